@@ -159,6 +159,26 @@ def test_tabs_share_their_questions_and_none_is_asked_once_they_are_gone(monkeyp
     asyncio.run(story())
 
 
+def test_answers_that_come_in_a_burst_are_drawn_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No pause ends here: the map comes without one, and no later answer wakes the tab."""
+
+    async def story() -> None:
+        door: Any = SlowDoor("")
+        feed = Feed(door)
+        tab = feed.frames()
+        while b"event: fleet" not in await anext(tab):
+            pass
+        later = asyncio.ensure_future(anext(tab))
+        await until(lambda: feed._evidence.check is not None)
+        await asyncio.sleep(0)
+        assert not later.done()
+        later.cancel()
+        await feed.stop()
+
+    monkeypatch.setattr("node.page.feed.TICK_SECONDS", 3600)
+    asyncio.run(asyncio.wait_for(story(), 60))
+
+
 # --- the map ---
 
 

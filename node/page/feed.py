@@ -21,6 +21,7 @@ from node.page.pace import Pace
 from node.page.verdict import ROWS_MAX, Check, Evidence, grounds
 
 LINGER_SECONDS = 10.0  # after the last tab: a reload finds all as it was
+TICK_SECONDS = 0.2  # at least, between two ticks: a tab draws the whole page for each, and answers come in bursts
 OWN_CHECK_SECONDS, ASKED_CHECK_SECONDS = 4.0, 60.0  # deadlines; the second is that of `spore safe`
 CHART_SECONDS = 120.0
 EVENTS_MAX, MESSAGE_CHARACTERS_MAX = 40, 400
@@ -85,6 +86,8 @@ class Feed:
                 fresh = [part for name, part in self._parts.items() if sent.get(name) != part]
                 sent = dict(self._parts)
                 yield b"".join([*fresh, frame("tick", {"now": time.time(), "seen": self._seen})])
+                if "fleet" in sent:  # the tab has what it shows first
+                    await asyncio.sleep(TICK_SECONDS)
                 await changed.wait()
         finally:
             self._readers.discard(changed)
