@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import os
 import sys
 from contextlib import suppress
 
@@ -15,6 +16,8 @@ M_ARENA_MAX = -8  # glibc's malloc.h
 
 def tune() -> None:
     sys.setswitchinterval(SWITCH_SECONDS)
+    # Else numpy starts a thread for each core, and we use none. Not in `os.environ`, which users' commands are given.
+    os.putenv("OPENBLAS_NUM_THREADS", "1")
     gc.freeze()  # what was imported stays; it is not looked through again and again
     gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 50)
     with suppress(AttributeError):  # another C library

@@ -6,6 +6,7 @@ exists and a command that ends with 0 mean that the end is coming; a command tha
 
 from __future__ import annotations
 
+import os
 import subprocess
 import time
 from collections.abc import Callable
@@ -81,6 +82,7 @@ class CommandHook:
         try:
             done = subprocess.run(
                 ["/bin/sh", "-c", self.command],
+                env=os.environ,  # without what the agent has set for itself (node/tuning.py)
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 timeout=COMMAND_SECONDS_MAX,

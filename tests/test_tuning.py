@@ -1,0 +1,22 @@
+"""What an agent sets for itself holds for it, and not for its users' commands."""
+
+import os
+import subprocess
+import sys
+
+AGENT = """
+import os, sys
+from node.notices.hooks import CommandHook
+from node.tuning import tune
+
+tune()
+import numpy
+print(len(os.listdir("/proc/self/task")))
+CommandHook(f"echo ${{OPENBLAS_NUM_THREADS-unset}} > {sys.argv[1]}; exit 1", 30).look()
+"""
+
+
+def test_numpy_starts_no_thread_in_an_agent_but_may_in_a_notice_command(tmp_path):
+    env = {name: value for name, value in os.environ.items() if not name.endswith("_NUM_THREADS")}
+    threads = subprocess.check_output([sys.executable, "-c", AGENT, tmp_path / "said"], env=env, text=True)
+    assert (threads, (tmp_path / "said").read_text()) == ("1\n", "unset\n")
