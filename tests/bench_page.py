@@ -52,7 +52,7 @@ def large(records: int, nodes: int) -> Iterator[LocalFleet]:
 
 def drawn(records: int = RECORDS, nodes: int = 1_000) -> None:
     """The first sweep begins 15 s after the start. It then takes half a core for minutes, since every record lacks its
-    copies; after the first minute the queue of repairs grows, too."""
+    copies; after the first minute the list of what is wanted grows, too."""
     with browser() as chromium, large(records, nodes) as fleet:
         began, before = time.monotonic(), resident_mib(fleet, "a")
         measure(fleet, chromium, "with the agent at rest", 5)
