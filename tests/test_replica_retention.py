@@ -8,6 +8,7 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
+from protocol.catalogue import SHARERS_MAX
 from protocol.fleet import Kind
 from protocol.values import Batch, Digest, Record, RecordKey, State
 from tests.replicas import NOW, Bench, digest, fleet, holding, member, only, place, private, record, store_of
@@ -301,3 +302,45 @@ def test_what_a_mate_of_a_shared_store_stated_is_not_withdrawn_by_us() -> None:
     newer = record(NAME, 6, origin="beta", at_ms=NOW + 1)
     out = alpha.told("beta", newer, holding("beta", 6), holding("gamma", 6), holding("zeta", 6)) + alpha.tick()
     assert [h for batch in drops(out) for h in batch.rows.holdings] == []
+
+
+def test_bytes_stay_for_a_name_that_is_not_among_the_sharers_which_one_look_shows() -> None:
+    """Hundreds of runs have the same configuration, and all but one are removed at once."""
+    names = [f"one/{number:03}" for number in range(SHARERS_MAX + 10)]
+    alpha = ready().has(*(record(name, 5) for name in (*names, NAME)), holding("alpha", 5), places=[private(5)])
+    alpha.told("beta", *(replace(record(name, 0, at_ms=NOW + 1), state=State.DELETED, size=0) for name in names))
+    assert len(forgotten(alpha.tick() + alpha.tick())) == len(names)
+    assert (alpha.replica.ctx.holds(digest(5)), alpha.catalogue.places(digest(5))) == (True, (private(5),))
+
+
+def test_bytes_go_with_more_names_than_one_look_shows() -> None:
+    names = [f"one/{number:03}" for number in range(SHARERS_MAX + 10)]
+    alpha = ready().has(*(record(name, 5) for name in names), holding("alpha", 5), places=[private(5)])
+    alpha.told("beta", *(replace(record(name, 0, at_ms=NOW + 1), state=State.DELETED, size=0) for name in names))
+    assert unlinked(alpha.tick() + alpha.tick()) == [private(5).path]
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+def test_a_delete_takes_a_users_file_of_another_name_only_if_that_was_deleted_too(deleted: bool) -> None:
+    """It has the same bytes, and its own version has expired, or was deleted while the other kept them."""
+    kinds = (Kind("one", versions=1), Kind("brief", expire_after_seconds=5))
+    alpha = Bench(of=fleet(kinds=kinds)).boot().connect("beta", "gamma")
+    first = alpha.accepted("brief/y", 5)
+    settle(alpha, first)
+    settle(alpha, alpha.accepted(NAME, 5))
+    if deleted:
+        alpha.done(e.Remove(3, first.name))
+    out = alpha.tick(5_000)
+    alpha.replica.retention.committed(first)  # as the sweep finds it
+    assert forgotten(out + alpha.tick()) == {first.key}
+    alpha.done(e.Remove(4, NAME))
+    assert [path for path in unlinked(alpha.tick()) if path != private(5).path] == ["x", "y"][: 1 + deleted]
+
+
+def test_a_flush_does_not_owe_what_was_dropped_while_it_waited_for_its_repair() -> None:
+    older = record(NAME, 5, "alpha")
+    alpha = ready().has(older, holding("alpha", 5), places=[private(5)])
+    assert forgotten(settle(alpha, alpha.accepted(NAME, 6))) == {older.key}
+    alpha.replica.repair.add(older, [holding("alpha", 5)])  # as one that larger ones have kept waiting
+    (answer,) = only(alpha.done(e.Flush(9, NOW * 2, leave=False)), f.Answer)
+    assert (answer.durable, alpha.replica.debts.open) == (True, {})

@@ -96,13 +96,13 @@ class Repair:
         return [record for record in self._waiting.values() if record.origin == self.ctx.node]
 
     def take_own(self) -> list[Record]:
-        """Before a flush: what was accepted here waits for its turn no longer."""
+        """Before a flush: what was accepted here waits for its turn no longer, unless it was dropped meanwhile."""
         own = self.own_waiting()
         for record in own:
             del self._waiting[record.key]
         self._queue = [danger for danger in self._queue if danger.key in self._waiting]
         heapify(self._queue)
-        return own
+        return [record for record in own if self.ctx.knows_record(record)]
 
     def worst(self, count: int) -> list[tuple[Danger, Record]]:
         """The most endangered that wait, for people."""

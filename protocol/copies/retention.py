@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from protocol.catalogue import SHARERS_MAX
 from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.context import Context
 from protocol.copies.debts import Debts
@@ -24,7 +25,7 @@ from protocol.copies.withdrawals import Withdrawals
 from protocol.effects import Release, Unlink
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
-from protocol.names import PEERS_FOLDER, called, publication_path, publishable
+from protocol.names import PEERS_FOLDER, called, is_folder_path, publication_path, publishable
 from protocol.values import NO_DIGEST, Batch, Digest, Place, Record, RecordKey, Rows, State
 
 TOMBSTONE_MS = 120 * 24 * 3600 * 1000  # tombstones outlive every certificate (at most 90 days)
@@ -108,7 +109,8 @@ class Retention:
             drops = [version for version in self._to_drop(versions) if not self._is_under_way(version)]
             if versions[0].state is State.LIVE and versions[0] not in drops:
                 self._name_held(versions[0])
-            if drops and self.ctx.is_naming(versions[0]):  # what makes room for it is about to lie elsewhere
+            moving = drops and self.ctx.is_naming(versions[0])  # what makes room for it is about to lie elsewhere
+            if moving or any(self._hides_sharers(version, drops) for version in drops):
                 self._names[name] = None
                 continue
             if drops:
@@ -121,6 +123,12 @@ class Retention:
         the manifest knows of it; and what it is called from now on may not be on the disk yet. That comes first."""
         apart = sibling_of(self.ctx, version)
         return self.ctx.under_way(version) or (apart is not None and self.ctx.under_way(apart))
+
+    def _hides_sharers(self, version: Record, drops: list[Record]) -> bool:
+        """Whether more versions may have its bytes than one look shows, and all that it shows are going: whether any
+        stays is seen once those drops are written."""
+        sharers = self.ctx.catalogue.sharers(version.digest) if self._dropping else ()
+        return len(sharers) >= SHARERS_MAX and all(r.key in self._dropping or r in drops for r in sharers)
 
     def _may_drop_later(self, name: str, left: int) -> bool:
         kind = self.ctx.kind(name)
@@ -208,7 +216,7 @@ class Retention:
         withdrawn = tuple(self.ctx.holding(digest, False) for digest in digests if self._own_statement(digest))
         rows = Rows(holdings=withdrawn)
         grave = versions[0] if versions and versions[0].state is State.DELETED else None
-        removable = tuple(p for p in gone if _is_ours(p) or (grave and self._is_meant(grave, p.digest, drops)))
+        removable = tuple(p for p in gone if _is_ours(p) or (grave and self._is_meant(grave, p, drops)))
 
         def ended() -> None:
             for key in dropped:
@@ -269,12 +277,22 @@ class Retention:
         known = (r for r in self.ctx.catalogue.sharers(record.digest) if r.sibling_of == record.name)
         return next((r for r in known if (r.hlc, r.origin) == (record.hlc, record.origin)), None)
 
-    def _is_meant(self, grave: Record, digest: Digest, drops: list[Record]) -> bool:
+    def _is_meant(self, grave: Record, place: Place, drops: list[Record]) -> bool:
         """Whether a delete means a user's own file with these bytes, too: not one that a scan found here later, for
-        whoever deleted the name cannot have known of it, nor that of a sibling, which has no path."""
+        whoever deleted the name cannot have known of it, nor that of a sibling, which has no path, nor one that nobody
+        has deleted: it has outlived the versions of another name."""
+        digest = place.digest
+        if not (is_folder_path(place.path) or self._was_deleted(place.path)):
+            return False
         stated = next((h.seq for h in self.ctx.catalogue.holdings(digest) if h.node == self.ctx.node), grave.hlc)
         meant = (r for r in drops if r.digest == digest and not r.sibling_of)
         return any(r.hlc >= SCANNED_MAX or stated < grave.hlc for r in meant)
+
+    def _was_deleted(self, path: str) -> bool:
+        """Whether a name that stands for this path, of whichever kind, has a tombstone."""
+        own = {kind.name: f"{self.ctx.node}/" * (kind.namespace == "node") for kind in self.ctx.fleet.kinds}
+        newest = (self.ctx.current(f"{kind}/{node}{path}") for kind, node in own.items())
+        return any(record is not None and record.state is State.DELETED for record in newest)
 
     def _remove_left_over(self, tombstone: Record) -> None:
         """The named file of what was deleted: a crash came between the drop and the removal. A user's file with other
