@@ -8,8 +8,8 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
-from protocol.values import NO_DIGEST, Rows, State
-from tests.replicas import Bench, digest, fleet, holding, only, place, private, record, sent
+from protocol.values import NO_DIGEST, Presence, Rows, State
+from tests.replicas import Bench, digest, fleet, holding, member, only, place, private, record, sent
 
 NAME = "checkpoint/checkpoints/step-5"
 PATH = "checkpoints/step-5"
@@ -290,6 +290,29 @@ def test_a_loss_that_was_written_down_just_before_a_crash_is_reported_by_the_nex
     assert [report.event for report in only(out, f.Report) if report.level == "error"] == ["lost"]
     assert f.Release((made,)) in out
     assert alpha.replica.debts.open == {}
+
+
+@pytest.mark.parametrize("peers", ["there", "said goodbye", "had it before"])
+def test_an_entry_whose_release_a_power_cut_has_swallowed_is_no_loss(peers: str) -> None:
+    """Releases are not synced. What was committed after one stands: its user has removed the file, as he might."""
+    source, alpha = f.Referenced(place(PATH, 5)), ready()
+    made = alpha.accepted(NAME, 5, source=source)
+    alpha.now_ms += -1_000 if peers == "had it before" else 1_000
+    assert f.Release((made,)) in alpha.receipt("beta", made) + alpha.receipt("gamma", made)
+    presence = Presence.LEFT if peers == "said goodbye" else Presence.IN
+    rows = [member(node, presence=presence) for node in ("beta", "gamma")]
+    again = Bench(boot=2).has(made, *rows, *(h for h in alpha.catalogue.holdings(digest(5)) if h.node != "alpha"))
+    out = again.done(e.Boot((f.Entry(made, source),), 0))
+    assert [report.event for report in only(out, f.Report)] == []
+    assert f.Release((made,)) in out
+    assert again.replica.debts.open == {}
+
+
+def test_what_a_node_that_is_gone_once_had_of_the_same_bytes_hides_no_loss() -> None:
+    alpha = Bench().has(member("beta", presence=Presence.LEFT), holding("beta", 5, seq=1)).boot()
+    alpha.accepted(NAME, 5, source=f.Referenced(place(PATH, 5)))
+    out = alpha.done(e.Withdrawn(place(PATH, 5), "it changed"))
+    assert [report.event for report in only(out, f.Report)] == ["lost"]
 
 
 @pytest.mark.parametrize("excluded", [False, True])

@@ -435,13 +435,13 @@ class Acceptance:
         """An artifact accepted by reference and changed before it was durable is lost; say which, in so many words.
 
         What stands in the log or in a private file is not: no user changes that, and what cannot be read today may be
-        readable tomorrow, so its entry stays and it stays at risk. Nor is what rests in a bucket.
+        readable tomorrow, so its entry stays and it stays at risk. Nor is what rests in a bucket, or was sent.
         """
         for debt in self.debts.of(digest):
             rests = debt.removed is not None and self.debts.rests_outside(debt.record)
             if debt.own and not debt.receipts and (rests or not debt.kept):
                 said = f"{debt.record.name} ({digest.hex()[:12]}) was lost before it was sent: {why}"
-                if not self.debts.rests_outside(debt.record):
+                if not (self.debts.rests_outside(debt.record) or self.debts.was_sent(debt.record)):
                     self.ctx.report("error", "lost", said)
                 self.debts.drop(debt.record.key)
                 self.ctx.emit(Release(self.debts.released_with(debt.record)))

@@ -205,6 +205,15 @@ class Debts:
         """Whether it is as safe as it can become, so that its bytes need not stay here for a copy to be made."""
         return self.is_alone and bool(self.in_bucket(record))
 
+    def was_sent(self, record: Record) -> bool:
+        """Whether another store has its bytes, by the manifest: one that counts, or that got them since it was made.
+
+        A debt that a start has found in the log has no receipts yet, though it may have been settled: a release is not
+        synced, and the receipts before it are.
+        """
+        others = (holding for holding in self.copies_of(record.digest) if holding.store != self.ctx.store)
+        return any(holding.seq > record.hlc or self.members.counts(holding.node, holding.store) for holding in others)
+
     def owes_for(self, digest: Digest) -> bool:
         """Whether these bytes were accepted here and are at risk, under whichever name."""
         withheld = any(debt.record.digest == digest for debt in self._withheld.values())
