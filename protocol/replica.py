@@ -424,6 +424,8 @@ class Replica:
         self.members.session_up(event.peer, event.hello)
         self.ctx.report("info", "peer_up", f"{event.peer} is connected")
         self.news.session_up(event.peer, event.hello)
+        if name := self.abilities.met(event.peer, event.hello.folders):
+            self.acceptance.declare(e.Declare(0, name))
         self.outbound.on_return(event.peer)
         if lived:  # its row may say something else by now; whoever comes to life is looked at with all others who do
             self._replan()
@@ -455,10 +457,9 @@ class Replica:
             self.shutdown.exit()
 
     def _on_message(self, event: e.Received) -> None:
-        peer, message = event.peer, event.message
-        if peer not in self.members.sessions:
-            return  # it said goodbye, or its session has just ended: whatever was in flight is void
-        self._readers[type(message)](peer, message)
+        """Of a peer that said goodbye, or whose session has just ended, whatever was in flight is void."""
+        if event.peer in self.members.sessions:
+            self._readers[type(event.message)](event.peer, event.message)
 
     def _on_receipt(self, peer: NodeId, receipt: m.Receipt) -> None:
         self.news.on_rows(peer, Rows(holdings=receipt.holdings))

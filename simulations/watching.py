@@ -50,7 +50,6 @@ class Watching:
         self.old: dict[tuple[str, int], None] = {}  # what lay here when we first looked and was not known then
         self.root_known = False  # all of that is known by now
         self.together = False  # whether a folder is one artifact
-        self.met_older = False
         self.saves: dict[str, SimFile] = {}  # the weights that were accepted last at each path
 
     def start(self) -> None:
@@ -121,14 +120,8 @@ class Watching:
         return self.claims.taken.get((path, inode), (self.node.name, 0))[0] == self.node.name
 
     def follow_fleet(self) -> None:
-        """As the agent's intake: while a member knows no folders, each file goes by itself.
-
-        Here that lasts through restarts. An agent takes folders in until it has met such a member again, and then takes
-        them apart, which is not simulated.
-        """
-        without = self.node.replica.abilities.without_folders()
-        self.met_older |= any(name in self.node.around.oracle.old_nodes for name in without)
-        self.together = not (self.met_older or without)
+        """As the agent's intake: while a member knows no folders, each file goes by itself."""
+        self.together = not self.node.replica.abilities.without_folders()
         self.node.later(FLEET_MS, self.follow_fleet)
 
     def _goes_with_folder(self, path: str) -> bool:

@@ -2,8 +2,12 @@
 
 from dataclasses import replace
 
+import pytest
+
 from protocol.clock import COUNTER_BITS
-from protocol.gossip.abilities import PATIENCE_MS, folders_name
+from protocol.gossip.abilities import PATIENCE_MS, folders_name, older_name
+from protocol.gossip.members import REPAIR_GRACE_MS
+from protocol.gossip.removed_nodes import removed_name
 from protocol.values import Member
 from tests.replicas import NOW, Bench, member, record
 
@@ -73,6 +77,37 @@ def test_a_node_that_died_before_it_heard_the_others_gives_them_time_again() -> 
     assert without_folders(alpha) == []
     alpha.tick(PATIENCE_MS)
     assert without_folders(alpha) == ["beta"]
+
+
+def restarted(alpha: Bench) -> Bench:
+    """With all the rows of its last life, in which it has said that it knows folders."""
+    tables = alpha.catalogue.tables
+    return Bench(boot=2).has(*tables.records.values(), member("beta"), record(folders_name("alpha"), 0, "alpha")).boot()
+
+
+def test_an_older_member_is_remembered_through_a_restart_until_it_is_upgraded() -> None:
+    alpha = restarted(Bench().boot().connect("beta", folders=False))
+    assert without_folders(alpha) == ["beta"]
+    alpha.connect("gamma").told("gamma", record(folders_name("beta"), 0, "beta"))
+    assert without_folders(alpha) == []
+
+
+def test_that_a_member_is_older_is_said_once() -> None:
+    alpha = Bench().boot().connect("beta", folders=False)
+    alpha.loses("beta")
+    alpha.connect("beta", folders=False).connect("gamma")
+    assert [key.name for key in alpha.catalogue.tables.records] == [older_name("beta")]
+
+
+@pytest.mark.parametrize(("node", "waited_for"), [("beta", ["beta"]), ("spot-7", [])])
+def test_an_older_member_that_is_away_counts_while_the_hosts_file_lists_it(node: str, waited_for: list[str]) -> None:
+    """It will be back, and a folder that was taken in meanwhile may have too few who can hold it."""
+    alpha = Bench().boot().connect("gamma").connect(node, folders=False)
+    alpha.loses(node)
+    alpha.tick(REPAIR_GRACE_MS)
+    assert without_folders(alpha) == waited_for
+    alpha.told("gamma", record(removed_name(node), 0, "gamma", meta=(("removed", 1),)))
+    assert without_folders(alpha) == []
 
 
 def test_a_node_says_once_for_all_that_it_knows_folders() -> None:

@@ -110,6 +110,23 @@ def test_checkpoints_in_a_half_upgraded_fleet_and_after_a_rollback(released_code
         assert [line for node in FOUR for line in lines(fleet, node) if "Traceback" in line] == []
 
 
+def test_a_checkpoint_goes_file_by_file_after_a_restart_at_which_no_older_agent_answers(released_code: Path) -> None:
+    """As a folder it would stay at risk: only one other node could hold it."""
+    step = "checkpoints/checkpoint-500"
+    with half_upgraded(released_code) as fleet:
+        written(fleet, "c", "models/c.pth", b"after this, all that c has heard before is committed")
+        durable(fleet, "c", "model/models/c.pth")
+        for node in FOUR:
+            fleet.kill(node)
+        write_folder(fleet.nodes["c"].root / step, CHECKPOINT)
+        fleet.start("c")
+        fleet.until(lambda: fleet.ask("c", "risk"), "c has taken it in", GENEROUS_SECONDS)
+        started(fleet, *RELEASED)
+        for path in CHECKPOINT:
+            durable(fleet, "c", f"checkpoint/{step}/{path}")
+        fleet.until(lambda: not fleet.ask("c", "risk"), "nothing is at risk", GENEROUS_SECONDS)
+
+
 def put_by_each_half_and_got_by_the_other(fleet: LocalFleet, code: Path, folder: Path) -> None:
     (folder / "put").write_bytes(os.urandom(200_000))
     put = ("put", str(folder / "put"), "--kind", "npz", "--wait", "2", "--timeout", "90", "--name")

@@ -4,6 +4,9 @@ hold a checkpoint, checkpoints go file by file, as they always did.
 Each node says it in its `Hello`, which settles the question for that life of it. For members without a session to it,
 it says so once for all by a record without meta, `spore/folders/NODE`. That is believed until a `Hello` says otherwise:
 the next life of a node may run an older release again, but most only start anew.
+
+An older release says nothing, so whoever meets one says it for it: `spore/older/NODE`. That stands until the node's own
+word is there. So it is known at once after a restart: a folder that is taken in by mistake may never become durable.
 """
 
 from __future__ import annotations
@@ -22,6 +25,11 @@ def folders_name(node: NodeId) -> str:
     return f"{RESERVED_KIND}/folders/{node}"
 
 
+def older_name(node: NodeId) -> str:
+    """The name of the record that says of a node that it was met with a release that knows no folders."""
+    return f"{RESERVED_KIND}/older/{node}"
+
+
 class Abilities:
     """Asked now and then, by whoever is about to make an artifact of a folder."""
 
@@ -35,10 +43,14 @@ class Abilities:
         name = folders_name(self.ctx.node)
         return name if self.ctx.current(name) is None else ""
 
+    def met(self, node: NodeId, folders: bool) -> str:
+        """The name of the record that this node is to make of a peer that has greeted it; mostly nothing."""
+        return "" if folders or self._recorded(node) is not None else older_name(node)
+
     def without_folders(self) -> list[NodeId]:
         """The members that would refuse a folder."""
         now, members = self.ctx.now_ms, self.members
-        around = [members.row(node) for node in members.peers if members.is_around(node)]
+        around = [members.row(node) for node in members.peers if members.is_around(node) or self._comes_back(node)]
         rows = {row.node: row for row in around if row is not None and not row.excluded}
         words = {node: self._word(node) for node in rows}
         silent = [node for node, word in words.items() if word is None]
@@ -53,15 +65,24 @@ class Abilities:
         """Whether a member has said that it is of a release that knows folders, and so what a guess is."""
         return node in self.members.peers and self._word(node) is True
 
+    def _comes_back(self, node: NodeId) -> bool:
+        """Whether one that is away is of an older release, and still expected."""
+        return node in self.ctx.fleet.hosts and node not in self.members.removed and self._word(node) is False
+
     def _silent_since(self, since_ms: int, node: NodeId) -> int:
         """One that died before it had time to say so has time when it is back."""
         had_time = self.ctx.now_ms - since_ms >= PATIENCE_MS
         return since_ms if had_time or self.members.is_alive(node) else self.ctx.now_ms
 
     def _word(self, node: NodeId) -> bool | None:
-        """What a node says of itself; None while it has said nothing."""
+        """Whether a node knows folders; None while nothing was said."""
         belief = self.members.swim.view.get(node)
         life, folders = self.members.peers[node].greeted
         if life and (belief is None or belief.instance in (0, life)):
             return folders
-        return True if self.ctx.current(folders_name(node)) is not None else None
+        return self._recorded(node)
+
+    def _recorded(self, node: NodeId) -> bool | None:
+        if self.ctx.current(folders_name(node)) is not None:
+            return True
+        return False if self.ctx.current(older_name(node)) is not None else None
