@@ -88,6 +88,7 @@ class Replica:
         self.shutdown = Shutdown(ctx, self.members, self.debts, self.evacuation, self._hold_nothing_more)
         self.sync_requests = SyncRequests(ctx, self.members, self.debts, self.outbound, self.inbound)
         self.releases = Releases(ctx, self.debts, self.publications)
+        self.acceptance.spare = self.releases.on_spare
         self.removed_nodes = RemovedNodes(ctx, self.members)
         self.abilities = Abilities(ctx, self.members)
         self.drain = NodeDrain(ctx, self.members, self.debts, self._hold_nothing_more, self._owe)
@@ -366,10 +367,9 @@ class Replica:
 
     def _on_settled(self, debt: Debt) -> None:
         """K receipts are committed: the artifact takes its final path here, and its WAL entry may go."""
-        record = debt.record
         if debt.own:
-            self.releases.on_settled(record, debt.removed)
-        self.retention.committed(record)
+            self.releases.on_settled(debt.record, debt.removed)
+        self.retention.committed(debt.record)
 
     # --- durability of our own writes ---
 

@@ -264,6 +264,29 @@ def test_new_times_alone_do_not_make_an_outranked_file_the_newest() -> None:
     assert alpha.catalogue.versions(NAME)[0] == newest
 
 
+def test_older_bytes_that_are_saved_again_over_what_a_mate_saved_are_the_newest() -> None:
+    """Our manifest still has them at that path: the file in between was for the mate to accept."""
+    group = [Host(node, address=f"{node}:7946", nfs_group="alpha") for node in ("alpha", "beta")]
+    alpha = Bench(of=fleet(*group, kinds=KINDS)).boot()
+    alpha.connect("beta", store=store_of("alpha")).connect("gamma", "delta")
+    durable(alpha, alpha.accepted("three/x.pth", 5))
+    alpha.told("beta", record("three/x.pth", 6, "beta", at_ms=alpha.now_ms + 5))
+    alpha.tick()
+    alpha.done(replace(alpha.put("three/x.pth", 5, request=1), watched=True))
+    assert alpha.catalogue.versions("three/x.pth")[0].digest == digest(5)
+
+
+@pytest.mark.parametrize("outranked", [False, True])
+def test_a_touched_file_that_is_durable_is_not_kept_twice(outranked: bool) -> None:
+    alpha = ready()
+    durable(alpha, alpha.accepted("three/x.pth", 5))
+    if outranked:
+        told_by_beta(alpha, "three/x.pth", 6, at_ms=alpha.now_ms + 5)
+    alpha.done(replace(alpha.put("three/x.pth", 5, request=1), watched=True))
+    alpha.tick()
+    assert [there.path for there in alpha.catalogue.places(digest(5))] == [PATH]
+
+
 def test_who_waits_for_a_name_waits_for_what_was_written_here() -> None:
     alpha = ready()
     ours = alpha.accepted(NAME, 5)

@@ -50,6 +50,7 @@ class Acceptance:
         self.room = True  # the local disk has room to accept
         self.healthy = True  # the last group commit reached the disk
         self.stopping = False
+        self.spare: Callable[[Digest], None] = lambda digest: None  # told of private copies that were made in vain
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
 
     # --- puts ---
@@ -69,7 +70,7 @@ class Acceptance:
             )
         elif current is not None and current.digest == put.digest and self._kept_already(put, current):
             self._hold_again(put, current)
-        elif same := self._published_before(put, versions) or self._unchanged(put, current):
+        elif same := self._published_before(put, versions) or self._unchanged(put, versions):
             self._hold_again(put, same)
         elif not put.known:
             self._put_scanned(put, versions)
@@ -129,16 +130,18 @@ class Acceptance:
             return None
         return next((v for v in versions if v.state is State.LIVE and v.digest == put.digest), None)
 
-    def _unchanged(self, put: Put, current: Record | None) -> Record | None:
+    def _unchanged(self, put: Put, versions: list[Record]) -> Record | None:
         """The version that a watched file has had all the time, when only its times are new: it does not outrank what
-        others have written since."""
+        others have written since. What a mate has saved since lay at this very path, whatever our manifest says."""
         before = self.ctx.place(put.place.path) if put.place and (put.watched or not put.request) else None
         if before is None or before.digest != put.digest:
             return None
-        if current is None or current.state is not State.LIVE or current.digest == put.digest:
+        if not versions or versions[0].state is not State.LIVE or versions[0].digest == put.digest:
             return None
-        versions = self.ctx.catalogue.sharers(put.digest)
-        return next((v for v in versions if v.state is State.LIVE and put.name in (v.name, v.sibling_of)), None)
+        writer = self.ctx.writer(self.ctx.node)
+        mates = [v for v in versions if v.origin != self.ctx.node and self.ctx.writer(v.origin) == writer]
+        same = (v for v in self.ctx.catalogue.sharers(put.digest) if put.name in (v.name, v.sibling_of))
+        return next((v for v in same if v.state is State.LIVE and all(m.order <= v.order for m in mates)), None)
 
     def _put_scanned(self, put: Put, versions: list[Record]) -> None:
         """A file found without knowledge: known bytes become a holding, others a version below all that is known.
@@ -225,9 +228,10 @@ class Acceptance:
         held = () if self.ctx.holds(put.digest) else self._holdings(put)
         replaced = self._replaced(put)
         rows = Rows(holdings=held + self._withdrawals(replaced))
+        copied = len(places) > 1 and self.ctx.place(places[-1].path) is None  # beside its user's file, just now
         self.ctx.commit(
             Batch(rows, places),
-            lambda: self._held_again(put, record, rows, replaced),
+            lambda: self._held_again(put, record, rows, replaced, copied),
             lambda error: self._refuse(put.request, f"{put.name} was not accepted: {error}"),
         )
 
@@ -254,7 +258,9 @@ class Acceptance:
         self.owe(record, not isinstance(put.source, Referenced))
         self._answer(put, record)
 
-    def _held_again(self, put: Put, record: Record, rows: Rows, replaced: Place | None) -> None:
+    def _held_again(self, put: Put, record: Record, rows: Rows, replaced: Place | None, copied: bool) -> None:
+        if copied and self.debts.enough(record, 0, 0):
+            self.spare(put.digest)
         self._report_replaced(replaced)
         self.tell(rows)
         self._answer(put, record)

@@ -58,6 +58,10 @@ class Releases:
             self._look_at_ms = self.ctx.now_ms + LOOK_MS
             self._forget_unprotected()
 
+    def on_spare(self, digest: Digest) -> None:
+        """Bytes that are durable were accepted again: no debt will end that would take their private copy along."""
+        self._protected[digest] = None
+
     def _needed_privately(self, record: Record) -> bool:
         """A snapshot's private copy is the artifact itself."""
         return is_snapshot(self.ctx.kind(record.name), record)
