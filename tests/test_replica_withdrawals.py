@@ -65,7 +65,9 @@ def test_rows_follow_what_lives_and_not_how_often_it_was_saved(monkeypatch: pyte
         node.watching.user_writes("models/best.pth", version.to_bytes(32, "big"), 1_000)
         world.schedule.run_until(version * 2_000)
         rows.append(max(len(each.disk.catalogue.tables.holdings) for each in world.nodes.values()))
-    assert max(rows[60:]) <= max(rows[:60]) + len(world.nodes)  # a look may come just before those of one version go
+    # Each node has a row for each of these versions: 3 that the kind keeps; 10 withdrawn in the last 20 s; and 2 for
+    # the 4 s and a bit that it may take to notice a file (1.5 s), send it, and reach the ticks that drop and forget.
+    assert max(rows) <= (3 + 10 + 2) * len(world.nodes)
 
 
 @pytest.mark.parametrize("scenario", ["swarm", "nfs-fleet", "deletes", "half-upgraded"])
