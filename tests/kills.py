@@ -1,6 +1,6 @@
 """Three real agents, killed with SIGKILL again and again at random moments, under puts, watched files, weights and a
-live database; every fourth time while a guess or a difference is under way. An outside oracle keeps what was accepted
-and checks it at the end.
+live database; every fourth time while a guess or a difference is under way, every eighth while a fetched file is
+written past the page cache. An outside oracle keeps what was accepted and checks it at the end.
 
     python tests/kills.py --kills 200 --seed 1
 
@@ -37,7 +37,7 @@ from node.demo.game import SelfPlay
 from node.local_fleet import FleetTrouble, LocalFleet
 from node.watching.unfinished import SIZE_BYTES_MIN
 from tests.promises import Attempt, Promises, broken_databases, broken_promises, recorded_versions
-from tests.tallies import AIMED_CHUNKS_MAX, AIMS, GUESSED, SLOW_ENOUGH, TalliedFleet
+from tests.tallies import AIMED_CHUNKS_MAX, AIMS, AMID_DIRECT, GUESSED, SLOW_ENOUGH, TalliedFleet, writes_directly
 from tests.weights import trained, weights
 
 HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}}
@@ -234,7 +234,10 @@ class Killer:
     rounds: int = 0
 
     def kill(self) -> None:
-        names = self._at_random() if self.rounds % 4 else self._amid(list(AIMS)[self.rounds // 4 % len(AIMS)])
+        if self.rounds % 8 == 2:
+            names = self._amid_a_direct_write()
+        else:
+            names = self._at_random() if self.rounds % 4 else self._amid(list(AIMS)[self.rounds // 4 % len(AIMS)])
         self.rounds += 1
         for name in names:
             self._kill(name)
@@ -250,6 +253,11 @@ class Killer:
         receiver = self.fleet.next_to_get(letter, self.random.randint(1, AIMED_CHUNKS_MAX), SETTLE_SECONDS)
         self.counts[AIMS[letter]] += bool(receiver)
         return [self.random.choice([WRITER, receiver or WRITER])]
+
+    def _amid_a_direct_write(self) -> list[str]:
+        receiver = self.fleet.killed_amid_a_direct_write(SETTLE_SECONDS)
+        self.counts[AMID_DIRECT] += bool(receiver)
+        return [receiver or WRITER]
 
     def _kill(self, name: str) -> None:
         self.fleet.kill(name)
@@ -423,6 +431,8 @@ def main() -> int:
     for what, count in counts.items():
         print(f"{what:36}{count:>10,}")
     print(f"{'seconds':36}{time.monotonic() - began:>10.0f}")
+    if not writes_directly(folder):
+        print(f"direct writes were only pretended: {folder} is on neither ext4 nor XFS")
     for problem in problems:
         print(f"BROKEN: {problem}")
     if problems:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.kills import run
 from tests.promises import Promises
-from tests.tallies import AIMS
+from tests.tallies import AIMS, AMID_DIRECT
 
 pytestmark = pytest.mark.processes
 
@@ -19,7 +19,7 @@ def held_promises(kills: int, seed: int, folder: Path) -> dict[str, int]:
     assert counts["names"] > 50
     assert counts["small puts"] > 100
     assert counts["kills with bytes in staging"] + counts["small puts unanswered"] > 0  # they hit something
-    assert [aim for aim in AIMS.values() if not counts.get(aim)] == []
+    assert [aim for aim in (*AIMS.values(), AMID_DIRECT) if not counts.get(aim)] == []
     return counts
 
 
