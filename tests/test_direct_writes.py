@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import resource
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -213,6 +214,17 @@ def test_not_on_a_network_file_system_nor_a_database(
         write(partial, 0)
         partial.close()
     assert files.direct == []
+
+
+def test_no_second_descriptor_is_kept_where_they_run_short(
+    tmp_path: Path, files: Noting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench = Bench(tmp_path, files)
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (12, 12))
+    partial = spared(bench)
+    assert files.fds == set()
+    write(partial, *range(len(CHUNKS)))
+    assert (published(bench, partial), files.direct) == (CONTENT, [])
 
 
 def test_nothing_goes_into_another_file_that_has_taken_the_name(tmp_path: Path, files: Noting) -> None:

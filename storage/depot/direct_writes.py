@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import resource
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -20,11 +21,17 @@ from storage.files import Bytes, FileLayer, file_system_of
 # ext4 and XFS of linux/magic.h. A network file system would wait for its server's disk at each chunk, and those that
 # copy on write gain nothing.
 SUITED = frozenset({0xEF53, 0x58465342})
+DESCRIPTORS_SHARE = 0.25  # of those that a process may have: where more are in use, the rest is for what must be opened
 
 
 def chunk_buffer() -> memoryview:
     """Room for one chunk that begins at a page, as direct writes need it. Shared memory, which a fork leaves alone."""
     return memoryview(mmap.mmap(-1, CHUNK_BYTES))
+
+
+def _is_spare(fd: int) -> bool:
+    """A new descriptor is the lowest that is free, so it tells how many are in use at least."""
+    return fd < DESCRIPTORS_SHARE * resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 class DirectWrites:
@@ -47,7 +54,7 @@ class DirectWrites:
                 return
             try:
                 self._fd = self._files.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_DIRECT)
-                suited = os.path.sameopenfile(self._fd, fd) and file_system_of(fd) in SUITED
+                suited = os.path.sameopenfile(self._fd, fd) and file_system_of(fd) in SUITED and _is_spare(self._fd)
             except OSError:
                 suited = False
             if not suited:
