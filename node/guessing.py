@@ -22,7 +22,8 @@ from node.bulk.stream import Patience
 from node.config.problems import ConfigError, Findings
 from node.watching.growing import Meta, stays_open
 from node.watching.intake import NUMBER
-from node.watching.unfinished import Identity, Sighting, Unfinished, sightings
+from node.watching.unfinished import SIZE_BYTES_MIN, Identity, Sighting, Unfinished, sightings
+from node.watching.writers import is_draft
 from protocol.copies.guesses import Waste, are_alike, receivers, stand_in
 from protocol.effects import Report
 from protocol.fleet import MIB
@@ -54,6 +55,17 @@ def is_switched_on(env: Mapping[str, str]) -> bool:
     return said not in ("false", "no", "off", "0")
 
 
+def _series_of(file: Unfinished) -> str:
+    """In a thread: what the saves of one file have in common, their path but for its numbers. In a folder, numbers in a
+    file's name tell shards apart, and a temporary name is another each time."""
+    folder, _, own = file.seen.path.rpartition("/")
+    if own.startswith(".") and is_draft(own):
+        own = file.heading()
+    elif file.seen.path == file.seen.top:
+        own = NUMBER.sub("", own)
+    return f"{NUMBER.sub('', folder)}/{own}"
+
+
 class Guessing:
     """Of one agent; all methods but `_take` run on the event loop."""
 
@@ -63,10 +75,11 @@ class Guessing:
         self.files: dict[int, Unfinished] = {}
         self._lanes: dict[NodeId, Lane] = {}
         self._connections: Connections | None = None
-        self._sizes: dict[Identity, int] = {}  # at the last look
+        self._seen: dict[Identity, Sighting] = {}  # at the last look
         self._tops: set[str] = set()  # the files and folders that it looked at
         self._samples: dict[str, bytes] = {}  # of the last saves, 16 KiB each
         self._waste = Waste()
+        self._taken: set[str] = set()  # the kinds of which guesses were begun here
 
     def start(self) -> None:
         if self._on:
@@ -83,11 +96,24 @@ class Guessing:
     def _take(self, origin: NodeId, number: int, kind_name: str) -> None:
         """Begin another node's guess here. Not on a shared root: there a mate could not have its room back."""
         core, kind = self._core, self._core.fleet.kind(kind_name)
-        barred = core.replica.inbound.stopping or core.replica.ctx.excluded or core.store.shared
-        if not barred and kind is not None and core.fleet.receives(core.node, kind_name):
+        barred = core.replica.inbound.stopping or core.store.shared
+        if not barred and kind is not None and core.replica.policy.receives(kind_name):
             core.depot.guesses.begin(origin, number, spare=not wanted_by_role(kind, core.replica.ctx.host.role))
             with suppress(RuntimeError):  # the loop has ended
-                core.loop.call_soon_threadsafe(core.intake.writing.set)  # its lease is to be watched
+                core.loop.call_soon_threadsafe(self._watch, kind_name)
+
+    def _watch(self, kind_name: str) -> None:
+        self._taken.add(kind_name)
+        self._core.intake.writing.set()
+
+    async def _tidy(self) -> None:
+        """Drop the guesses whose lease is over, and all once one is of a kind that this node has come to refuse."""
+        guesses = self._core.depot.guesses
+        if not all(map(self._core.replica.policy.receives, self._taken)):
+            self._taken.clear()
+            await asyncio.to_thread(guesses.drop_all)
+        if guesses.are_overdue():
+            await asyncio.to_thread(guesses.expire)
 
     async def _follow(self) -> None:
         core = self._core
@@ -99,8 +125,7 @@ class Guessing:
             took_seconds = time.monotonic() - began
             await self.heed(found, files | folders)
             self._steer()
-            if core.depot.guesses.are_overdue():
-                await asyncio.to_thread(core.depot.guesses.expire)
+            await self._tidy()
             grows = any(began - file.grown_seconds < GROWING_SECONDS for file in self.files.values())
             await asyncio.sleep(LOOK_SECONDS if grows else max(IDLE_SECONDS, min(LOOK_SHARE * took_seconds, 2.0)))
             if not (files or folders or self.files or self._lanes or core.depot.guesses.are_kept()):
@@ -123,15 +148,14 @@ class Guessing:
         """Follow what a look found. `kinds`: of the files and folders that it looked at."""
         now = time.monotonic()
         for seen in found:
-            file = next((f for f in self.files.values() if f.seen.identity == seen.identity and not f.finished), None)
+            file = self._followed(seen, kinds[seen.top])
             if file is not None and seen.size_bytes < file.seen.size_bytes:
                 self._give_up(file)  # it was begun anew
             elif file is not None:
-                file.grown_seconds = now if seen.size_bytes > file.seen.size_bytes else file.grown_seconds
-                file.seen, file.seen_seconds = seen, now
+                file.follow(seen, now)
             elif self._has_grown(seen):
                 await self._begin(seen, kinds[seen.top], now)
-        self._sizes = {seen.identity: seen.size_bytes for seen in found}
+        self._seen = {seen.identity: seen for seen in found}
         self._tops = set(kinds)
         for file in list(self.files.values()):
             file.in_sight = file.seen_seconds == now
@@ -139,9 +163,15 @@ class Guessing:
             if gone or now - file.grown_seconds > STILL_SECONDS or (file.finished and self._is_safe(file)):
                 self._give_up(file)
 
+    def _followed(self, seen: Sighting, kind_name: str) -> Unfinished | None:
+        """Not under another kind, which others receive: it was renamed, or has the inode of a file that was removed."""
+        unfinished = (file for file in self.files.values() if not file.finished and file.kind.name == kind_name)
+        return next((file for file in unfinished if file.seen.identity == seen.identity), None)
+
     def _has_grown(self, seen: Sighting) -> bool:
         """Since the last look; then it may have been small, or not in its folder yet."""
-        return seen.size_bytes > self._sizes.get(seen.identity, 0 if seen.top in self._tops else seen.size_bytes)
+        before = self._seen.get(seen.identity)
+        return seen.is_beyond(before) if before else seen.top in self._tops and seen.filled_bytes >= SIZE_BYTES_MIN
 
     async def _begin(self, seen: Sighting, kind_name: str, now: float) -> None:
         core, kind = self._core, self._core.fleet.kind(kind_name)
@@ -156,15 +186,12 @@ class Guessing:
                 held = await asyncio.to_thread(core.depot.some_chunks, HELD_CHUNKS_MAX)
             number = SystemRandom().getrandbits(48) + 1
             file = Unfinished(number, core.store.root, seen, name, kind, held, now, now)
-            sample = await asyncio.to_thread(file.sample)
-            file.barred |= self._is_like_the_last(seen, sample)
+            key, sample = await asyncio.to_thread(lambda: (_series_of(file), file.sample()))
+            file.barred |= self._is_like_the_last(key, sample)
             self.files[number] = file
 
-    def _is_like_the_last(self, seen: Sighting, sample: bytes) -> bool:
-        """Whether a file is much like the last one whose path differs in its numbers at most: the save before it, of
-        which the receivers will fetch the difference. In a folder, numbers in a file's name tell shards apart."""
-        folder, _, own = seen.path.rpartition("/")
-        key = f"{NUMBER.sub('', folder)}/{NUMBER.sub('', own) if seen.path == seen.top else own}"
+    def _is_like_the_last(self, key: str, sample: bytes) -> bool:
+        """Whether a file is much like the save before it, of which the receivers will fetch the difference."""
         before = self._samples.pop(key, b"")
         self._samples[key] = sample
         if len(self._samples) > PATHS_MAX:

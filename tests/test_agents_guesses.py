@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import mmap
 import os
+import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -11,10 +13,23 @@ from typing import BinaryIO
 
 import pytest
 
+from node.config import HOSTS_FILE_NAME
 from node.local_fleet import LocalFleet
 from node.watching.unfinished import SIZE_BYTES_MIN
 from protocol.fleet import MIB
-from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holders, holds, lines, logged, running, started, written
+from tests.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    durable,
+    holders,
+    holds,
+    lines,
+    logged,
+    running,
+    signalled,
+    started,
+    written,
+)
 from tests.released import keep_released, unpacked
 
 FIVE = {name: {"provider": name} for name in "abcde"}
@@ -103,6 +118,36 @@ def test_the_shards_of_a_checkpoint_travel_before_it_has_its_name(fleet: LocalFl
         holds(fleet, node, "checkpoints/run/checkpoint-5/z.weights", contents[1])
     assert sent_bytes(fleet) - before < sum(map(len, contents))
     nothing_is_left(fleet)
+
+
+def test_a_file_that_has_its_size_first_and_is_filled_through_a_mapping_travels_ahead(fleet: LocalFleet) -> None:
+    with begun(fleet, "training/mapped.npy", b"?") as file:
+        file.truncate(4 * SIZE_BYTES_MIN)
+        mapping = mmap.mmap(file.fileno(), 0)
+    with mapping:
+
+        def fill(size_bytes: int) -> int:
+            return mapping.write(os.urandom(min(size_bytes, len(mapping) - mapping.tell())))
+
+        fill(SIZE_BYTES_MIN + 2 * MIB)
+        fleet.until(lambda: fill(MIB // 32) and len(receivers(fleet)) == 2, "it is guessed", GENEROUS_SECONDS)
+        fill(len(mapping))
+        fleet.until(lambda: len(receivers(fleet, 60 * MIB)) == 2, "nearly all was guessed", GENEROUS_SECONDS)
+        ahead, before, content = receivers(fleet), sent_bytes(fleet), mapping[:]
+    for node in ahead:
+        holds(fleet, node, "training/mapped.npy", content)
+    assert sent_bytes(fleet) - before < len(content) // 2
+    nothing_is_left(fleet)
+
+
+def test_a_node_that_comes_to_refuse_a_kind_drops_its_guesses_before_the_origin_knows() -> None:
+    with running(min_copies=2) as fleet, begun(fleet, "models/big.pth") as file:
+        grow(fleet, lambda: receivers(fleet) == {"b", "c"}, file)
+        fleet.hosts = {**HOSTS, "c": {**HOSTS["c"], "receive": {"model": False}}}
+        (fleet.nodes["c"].folder / HOSTS_FILE_NAME).write_text(fleet.hosts_file())
+        signalled(fleet, "c", signal.SIGHUP)
+        logged(fleet, "c", " reloaded: ")
+        grow(fleet, lambda: receivers(fleet) == {"b"}, file)
 
 
 def test_a_file_that_is_removed_leaves_nothing_and_an_unwatched_one_never_leaves(fleet: LocalFleet) -> None:

@@ -7,6 +7,7 @@ import errno
 import os
 import sqlite3
 import time
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from node.bulk.guess_lane import Lane
+from node.bulk.guess_lane import Lane, _Sent
 from node.bulk.throttle import Throttle
 from node.config.problems import ConfigError
 from node.guessing import Guessing, is_switched_on
@@ -265,6 +266,71 @@ def test_a_save_that_is_much_like_the_one_before_it_is_not_guessed(tmp_path: Pat
     assert ranks == [(), ((STAND_IN, stand_in(names[1])),), ()]  # where the last save of its name was guessed
 
 
+def looking(bench: Bench) -> tuple[Guessing, Callable[..., list[Unfinished]]]:
+    """With a look at one file, or one folder; what is in sight after it."""
+    manifest = SimpleNamespace(versions=lambda name: [])
+    core: Any = SimpleNamespace(
+        env={}, node="alpha", fleet=replicas.fleet(), depot=bench.depot, store=bench.store, manifest=manifest
+    )
+    guessing = Guessing(core)
+
+    def look(top: str, kind: str = "model") -> list[Unfinished]:
+        found = sightings(bench.root, *(([], [top]) if (bench.root / top).is_dir() else ([top], [])))
+        asyncio.run(guessing.heed(found, {top: kind}))
+        return [file for file in guessing.files.values() if file.in_sight]
+
+    return guessing, look
+
+
+def test_a_file_that_has_its_size_first_is_guessed_as_far_as_it_is_filled(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    _, look = looking(bench)
+    bench.write("models/x.pth", b"")
+    look("models/x.pth")
+    with (bench.root / "models/x.pth").open("wb", buffering=0) as file:
+        file.truncate(1 << 30)
+        assert look("models/x.pth") == []
+        for mib in (20, 40):
+            file.write((CONTENT * 4)[: 20 * MIB])
+            (guessed,) = look("models/x.pth")
+            assert mib - 3 <= guessed.settled <= mib
+            assert guessed.grown_seconds == guessed.seen_seconds
+
+
+def test_a_file_that_grows_is_guessed_whole_where_its_blocks_are_told_late(tmp_path: Path) -> None:
+    guessing, _ = looking(Bench(tmp_path))
+    for size_bytes in (20 * MIB, 30 * MIB, 40 * MIB, 40 * MIB):
+        asyncio.run(guessing.heed([Sighting("x.pth", "x.pth", (1, 1), size_bytes, size_bytes)], {"x.pth": "model"}))
+    assert [file.settled for file in guessing.files.values()] == [40]
+
+
+def test_shards_under_temporary_names_are_compared_with_their_last_save(tmp_path: Path) -> None:
+    bench, barred = Bench(tmp_path), []
+    _, look = looking(bench)
+    for step in (1, 2):
+        folder = f"checkpoints/checkpoint-{step}"
+        bench.write(f"{folder}/config.json", b"{}")
+        look(folder, "checkpoint")
+        for shard, content in enumerate((CONTENT, CONTENT[::-1])):
+            head = (10).to_bytes(8, "little") + b'{"w%d": {}}' % shard
+            bench.write(f"{folder}/.tmp{'ab'[shard] * 3}{'xyz'[step] * 3}", head + bytes([step]) + content * 3)
+            barred.append(look(folder, "checkpoint")[-1].barred)
+    assert barred == [False, False, True, True]
+
+
+def test_a_file_that_has_come_to_be_of_another_kind_goes_no_more_to_those_who_receive_the_first(tmp_path: Path) -> None:
+    """By a rename; or it is a new file, to which ext4 has given the inode of the last one."""
+    bench = Bench(tmp_path)
+    _, look = looking(bench)
+    look("models/x.pth")
+    bench.write("models/x.pth", CONTENT * 3)
+    assert [file.kind.name for file in look("models/x.pth")] == ["model"]
+    (bench.root / "models").rename(bench.root / "checkpoints")
+    with (bench.root / "checkpoints/x.pth").open("ab") as file:
+        file.write(CONTENT)
+    assert [file.kind.name for file in look("checkpoints/x.pth", "checkpoint")] == ["checkpoint"]
+
+
 def followed(root: Path, path: str, held: frozenset[bytes] = frozenset()) -> Unfinished:
     (seen,) = sightings(root, [path], [])
     return Unfinished(1, root, seen, path, Kind("model"), held, 0.0, 0.0)
@@ -319,6 +385,15 @@ def test_no_piece_of_a_guess_leaves_while_real_bytes_do() -> None:
     throttle.looks = 3
     assert pace(1000) == 1000
     assert (throttle.looks, throttle.sent_bytes, throttle.real_bytes) == (0, 1000, 0)
+
+
+def test_a_request_ends_as_soon_as_its_receiver_is_no_longer_one(tmp_path: Path) -> None:
+    (tmp_path / "x.pth").write_bytes(CONTENT * 3)
+    lane, due = Lane("b", None, Throttle()), _Sent(followed(tmp_path, "x.pth"))  # type: ignore[arg-type]
+    lane._wanted = (due.file,)
+    frames: Any = SimpleNamespace(chunk=lambda _, size: memoryview(bytearray(size)), keep=lambda _: lane.want(()))
+    lane._send_chunks(frames, due)
+    assert due.chunks == 1
 
 
 def test_the_switch_is_read_as_people_write_it() -> None:

@@ -149,7 +149,11 @@ class Lane:
                 frames.keep(CHUNK_BYTES)
             else:
                 frames.drop_chunk()
-            if time.monotonic() > until or self._throttle.real_bytes != self._real_bytes:
+            if (
+                time.monotonic() > until
+                or self._throttle.real_bytes != self._real_bytes
+                or due.file not in self._wanted
+            ):
                 return
 
     def _pace(self) -> Callable[[int], int]:

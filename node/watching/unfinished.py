@@ -2,6 +2,9 @@
 
 Only what would be an artifact once it is closed is looked at: a file of a watched kind, or one in a folder that is one
 artifact. What is read here proves nothing, for a writer may go back to any byte. Acceptance hashes all of it anew.
+
+Some writers give a file its whole size first and fill it from the front: `numpy.memmap`, and safetensors (`set_len`,
+see its pull request 764). The blocks that such a file takes tell how far its writer is.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ from storage.refusals import StoreError
 
 SIZE_BYTES_MIN = ALIGNED_BYTES  # a smaller file travels within a moment, and has no chunks of its own in a folder
 ENTRIES_MAX = 1_000  # looked at in one folder: a checkpoint's large files are few
+BLOCK_BYTES = 512  # of `st_blocks`, see stat(2)
+AHEAD_BYTES = 2 << 20  # of blocks that may be counted before they are filled: a huge page of a mapping
 
 Identity = tuple[int, int]  # device and inode
 
@@ -43,6 +48,15 @@ class Sighting:
     path: str
     identity: Identity
     size_bytes: int
+    empty_bytes: int = 0  # of these, what may be room that is still to be filled
+
+    @property
+    def filled_bytes(self) -> int:
+        return self.size_bytes - self.empty_bytes
+
+    def is_beyond(self, before: Sighting) -> bool:
+        """Whether its writer has gone on since."""
+        return self.size_bytes > before.size_bytes or self.filled_bytes > max(before.filled_bytes, SIZE_BYTES_MIN - 1)
 
 
 @dataclass(slots=True, eq=False)
@@ -59,6 +73,9 @@ class Unfinished:
     seen_seconds: float
     became: Digest = b""  # the artifact, once it is one
     in_sight: bool = True  # the last look found it where it would be an artifact
+    appended: bool = (
+        False  # its size was seen to grow, and counts: ZFS tells of blocks late, and after it has packed them
+    )
     barred: bool = False  # it proved to be a database, or is much like the save before it
     leaves: dict[int, Digest] = field(default_factory=dict)  # of the chunks that were read, at the first time
     sent: dict[int, int] = field(default_factory=dict)  # how often each was
@@ -72,7 +89,13 @@ class Unfinished:
     @property
     def settled(self) -> int:
         """How many chunks its writer has left behind."""
-        return self.seen.size_bytes // CHUNK_BYTES if self.in_sight and not (self.finished or self.barred) else 0
+        written_bytes = self.seen.size_bytes if self.appended else self.seen.filled_bytes
+        return written_bytes // CHUNK_BYTES if self.in_sight and not (self.finished or self.barred) else 0
+
+    def follow(self, seen: Sighting, now_seconds: float) -> None:
+        self.grown_seconds = now_seconds if seen.is_beyond(self.seen) else self.grown_seconds
+        self.appended |= seen.size_bytes > self.seen.size_bytes
+        self.seen, self.seen_seconds = seen, now_seconds
 
     def first_time_to(self, peer: NodeId) -> bool:
         first = peer not in self._receivers
@@ -108,6 +131,13 @@ class Unfinished:
                 taken += bytes(view[middle : middle + SAMPLE_BYTES]) if self._read(index, view) else b""
         return taken
 
+    def heading(self) -> str:
+        """What tells it from other shards where its name does not: safetensors lists its tensors first."""
+        view = memoryview(bytearray(CHUNK_BYTES))
+        with suppress(StoreError, OSError):
+            self._read(0, view)
+        return chunk_digest(view[: min(8 + int.from_bytes(view[:8], "little"), SAMPLE_BYTES)]).hex()
+
     def _read(self, index: int, view: memoryview) -> bool:
         """It is opened for each chunk: a descriptor that stayed would keep a removed file on the disk."""
         files, seen = FileLayer(), self.seen
@@ -135,8 +165,14 @@ def sightings(root: Path, files: Collection[str], folders: Collection[str]) -> l
         with suppress(OSError):
             status = os.lstat(root / path)
             if stat.S_ISREG(status.st_mode) and status.st_size >= SIZE_BYTES_MIN and _may_be_guessed(root, path):
-                found.append(Sighting(top, path, (status.st_dev, status.st_ino), status.st_size))
+                identity = (status.st_dev, status.st_ino)
+                found.append(Sighting(top, path, identity, status.st_size, _empty_bytes(status)))
     return found
+
+
+def _empty_bytes(status: os.stat_result) -> int:
+    lacking_bytes = status.st_size - status.st_blocks * BLOCK_BYTES
+    return min(status.st_size, lacking_bytes + AHEAD_BYTES) if lacking_bytes > 0 else 0
 
 
 def _may_be_guessed(root: Path, path: str) -> bool:
