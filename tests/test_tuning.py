@@ -14,9 +14,21 @@ import numpy
 print(len(os.listdir("/proc/self/task")))
 CommandHook(f"echo ${{OPENBLAS_NUM_THREADS-unset}} > {sys.argv[1]}; exit 1", 30).look()
 """
+FROM_A_SHELL = """
+import resource
+from node.tuning import tune
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 512))
+tune()
+print(*resource.getrlimit(resource.RLIMIT_NOFILE))
+"""
 
 
 def test_numpy_starts_no_thread_in_an_agent_but_may_in_a_notice_command(tmp_path):
     env = {name: value for name, value in os.environ.items() if not name.endswith("_NUM_THREADS")}
     threads = subprocess.check_output([sys.executable, "-c", AGENT, tmp_path / "said"], env=env, text=True)
     assert (threads, (tmp_path / "said").read_text()) == ("1\n", "unset\n")
+
+
+def test_an_agent_that_a_shell_starts_may_open_as_many_files_as_the_hard_limit_allows():
+    assert subprocess.check_output([sys.executable, "-c", FROM_A_SHELL], text=True) == "512 512\n"
