@@ -110,7 +110,7 @@ FIELDS = {
     "peers": ["node", "address", "state", "role", "provider", "domain", "rtt_ms"],
     "risk": ["name", "digest", "size", "copies", "needed", "why", "kept"],
     "events": ["at", "level", "event", "message"],
-    "plan": ["name", "kind", "strategy", "copies", "domains", "enough", "holders", "others"],
+    "plan": ["name", "kind", "strategy", "copies", "domains", "enough", "holders", "others", "pinned"],
     "pin": ["name", "node", "pinned"],
     "broadcast": [
         *("name", "digest", "size", "receivers", "delivered", "done", "seconds", "bound_seconds", "limited_by"),

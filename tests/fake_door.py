@@ -358,7 +358,7 @@ class FakeDoor:
         holder = {**place, "counts": True, "holds": True, "why": "it lasts"}
         return {
             "name": name, "kind": "model", "strategy": "hybrid", "copies": 1, "domains": 1, "enough": True,
-            "holders": [holder], "others": [{"node": "node-b", "why": "it is down"}],
+            "holders": [holder], "others": [{"node": "node-b", "why": "it is down"}], "pinned": [],
         }  # fmt: skip
 
     async def broadcast(self, name: str) -> Facts:

@@ -43,7 +43,8 @@ class PolicyAnswers:
         kind = self.agent.fleet.kind_of(name)
         if kind is None:
             raise DoorError(f"the hosts file of this node has no kind {record.kind}, so no plan for {name}")
-        return plan_facts(name, kind, self.plan_of(record, kind))
+        pinned = [node for node in self.nodes() if self.agent.replica.declarations.is_pinned(node, record.name)]
+        return {**plan_facts(name, kind, self.plan_of(record, kind)), "pinned": pinned}
 
     def plan_of(self, record: Record, kind: Kind) -> Plan:
         """The plan of a version, by all that this node knows now."""
