@@ -187,6 +187,29 @@ def test_what_fails_is_logged_and_training_goes_on_unless_safety_is_required(
         Run("../run")
 
 
+def test_a_run_goes_on_in_a_fleet_of_three_right_after_its_machine_died_with_a_later_checkpoint(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with running() as fleet:
+        a, b = fleet.nodes["a"].folder, fleet.nodes["b"].folder
+        Run("run", wait=2, required=True, directory=a).after_save(write_folder(tmp_path / "step-1", {"w": b"1"}))
+        fleet.ask("a", "limit", rate="0.01")
+        Run("run", required=True, directory=a).after_save(write_folder(tmp_path / "step-2", {"w": os.urandom(8 << 20)}))
+        fleet.until(lambda: all(fleet.where(node, "checkpoint/checkpoints/run/step-2") for node in "bc"), "it is known")
+        getting = fleet.command("c", "get", "--newest", "checkpoint/checkpoints/run/*", "-o", str(tmp_path / "got"))
+        fleet.kill("a")
+        with subprocess.Popen(getting) as command:
+            run = Run("run", wait=2, timeout=None, directory=b)
+            assert Path(run.resume(tmp_path / "cache") or "").name == "step-1"
+        assert (command.returncode, (tmp_path / "got/w").read_bytes()) == (0, b"1")
+
+        third = write_folder(tmp_path / "step-3", {"w": b"3"})
+        assert "c" in {holder.node for holder in spore.where(run.after_save(third) or "", directory=b).holders}
+        assert "step-3 is not safe, and training goes on" in caplog.text
+        with pytest.raises(spore.TimedOut, match="1 of 2 receipts"):
+            Run("run", wait=2, timeout=1.5, required=True, directory=b).after_save(third)
+
+
 def test_a_node_that_reaches_nobody_does_not_say_that_a_run_has_no_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

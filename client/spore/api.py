@@ -1,7 +1,18 @@
 """All that `import spore` offers."""
 
 from spore.agents import Agent, start, stop
-from spore.errors import Damaged, Interrupted, NoAgent, NotAllowed, NotFound, OldAgent, Refused, SporeError, TimedOut
+from spore.errors import (
+    Damaged,
+    Interrupted,
+    NoAgent,
+    NotAllowed,
+    NotFound,
+    OldAgent,
+    OutOfReach,
+    Refused,
+    SporeError,
+    TimedOut,
+)
 from spore.games import configurations, find
 from spore.getting import get, read
 from spore.integrity import check_database, checksum, compare
@@ -31,9 +42,9 @@ from spore.values import (
 )
 
 __all__ = [
-    "Agent", "Artifact", "Configuration", "Damaged", "Database", "Fetched", "Found", "Holder", "Interrupted",
-    "NoAgent", "NotAllowed", "NotFound", "NotMoved", "OldAgent", "Progress", "Recommendation", "Refused", "Risk",
-    "Safety", "Saved", "SporeError", "Status", "Synced", "Target", "TimedOut", "Unprotected", "Verdict",
-    "Whereabouts", "check_database", "checksum", "compare", "configurations", "find", "get", "ls", "newest", "plan",
-    "put", "read", "recommend", "risk", "safe", "start", "status", "stop", "sync", "wait", "where",
+    "Agent", "Artifact", "Configuration", "Damaged", "Database", "Fetched", "Found", "Holder", "Interrupted", "NoAgent",
+    "NotAllowed", "NotFound", "NotMoved", "OldAgent", "OutOfReach", "Progress", "Recommendation", "Refused", "Risk",
+    "Safety", "Saved", "SporeError", "Status", "Synced", "Target", "TimedOut", "Unprotected", "Verdict", "Whereabouts",
+    "check_database", "checksum", "compare", "configurations", "find", "get", "ls", "newest", "plan", "put", "read",
+    "recommend", "risk", "safe", "start", "status", "stop", "sync", "wait", "where",
 ]  # fmt: skip

@@ -31,6 +31,10 @@ class NotFound(SporeError, LookupError):
     """There is no such artifact."""
 
 
+class OutOfReach(SporeError):
+    """The artifact is known, and no node that has it brought its bytes."""
+
+
 class TimedOut(SporeError, TimeoutError):
     """It was not done in time. What was accepted stays accepted, and the agent goes on sending it."""
 
@@ -49,6 +53,7 @@ _KINDS: tuple[tuple[str, type[SporeError]], ...] = (
     (r"only the agent's user and root may |.* a private file of another user", NotAllowed),
     (r"there is no artifact |no artifact (matches|is named like) |no version of |.* has no file ", NotFound),
     (r".* receipts.*; it stays accepted here$|.* is not in \w+://", TimedOut),
+    (r".* could not be fetched: |no reachable node holds ", OutOfReach),
     (r"this agent is stopping |the agent serves \d+ clients already", Interrupted),
     (r"the bytes of .* came wrong", Damaged),
 )
@@ -60,4 +65,4 @@ def error_of(sentence: str, exit_code: int) -> SporeError:
     kind = next((kind for words, kind in _KINDS if re.match(words, sentence)), usual)
     if kind is OldAgent:
         return OldAgent(f"the agent is too old for this ({sentence.partition(';')[0]}); upgrade it")
-    return kind(sentence)
+    return kind(re.sub(r"give --rows (\S+)$", r'give rows="\1"', sentence))

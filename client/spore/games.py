@@ -73,6 +73,6 @@ def _games(agent: Connection, glob: str, rows: str | None, limit: Limit) -> tupl
     try:
         counted: list[Facts] = list(agent.rows("counts", glob=glob, rows=rows, timeout_seconds=limit.left()))
     except (OldAgent, Refused) as problem:
-        return None, re.sub(r"--rows (\S+)", r'rows="\1"', str(problem))
+        return None, str(problem)
     short = (f"{row['name']}: {row['why']}" for row in counted if row["why"] and not row["skipped"])
     return sum(row["rows"] or 0 for row in counted), next(short, "")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -11,10 +12,14 @@ from typing import Any, BinaryIO
 
 from node.cli.archives import mode_of
 from node.cli.client import Client
-from node.cli.failures import EXIT_USAGE, CommandFailed
+from node.cli.failures import EXIT_USAGE, AgentRefused, CommandFailed
 from node.cli.getting_folders import beside, get_folder, unpack
+from node.cli.output import plain
 from node.cli.receiving import Incoming
 from node.trust.secret_files import fsync_folder
+
+MISSED_SECONDS = 60.0  # the fleet agrees that a machine is dead within a part of this
+AGAIN_SECONDS = 1.0
 
 
 def fetch(asked: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
@@ -32,6 +37,22 @@ def fetch(asked: dict[str, Any], output: str | None, directory: Path) -> tuple[d
             with _beside(target) as file:
                 receive(incoming, file)
     return facts, target
+
+
+def fetch_newest(asked: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
+    """A machine that died just now counts as a holder for some seconds more, and what it took along as the newest."""
+    until, told = time.monotonic() + MISSED_SECONDS, False
+    while True:
+        try:
+            return fetch(asked, output, directory)
+        except AgentRefused as refused:  # this one comes before the first byte
+            if " could not be fetched: " not in refused.sentence or time.monotonic() > until:
+                raise
+            if not told:
+                said = f"waiting until its holder is back, or known to be down: {plain(refused.sentence)}"
+                print(f"spore: {said}", file=sys.stderr)
+        told = True
+        time.sleep(AGAIN_SECONDS)
 
 
 def fetch_below(name: str, output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:

@@ -29,7 +29,7 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
     A file appears under its name once every byte is verified and on the disk, and so does a folder, whole. NAME may be
     a file in a folder; with a "/" at its end it is all that lies below a name.
     """
-    from node.cli.fetching import fetch, fetch_below
+    from node.cli.fetching import fetch, fetch_below, fetch_newest
     from node.cli.getting_folders import is_folder
 
     if newest and (here or version):
@@ -46,7 +46,7 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
         **({"newest": True} if newest else {}),
     }
     try:
-        facts, target = fetch(asked, output, directory)
+        facts, target = (fetch_newest if newest else fetch)(asked, output, directory)
     except AgentRefused:
         with Client(directory) as client:
             if version or newest or not is_folder(client, f"{name.rstrip('/')}/"):

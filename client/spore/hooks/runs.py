@@ -17,12 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from spore import api
-from spore.connection import Location, ask, pause
+from spore.connection import Limit, Location, ask, pause
 from spore.hooks.ranks import Ranks
 
 YOUNG_SECONDS = 60.0  # an agent that runs for longer has heard what the others have
 STILL_SECONDS = 2.0  # a younger one has when it has learnt nothing for so long
 CONTACT_SECONDS = 60.0  # for a first peer, and for the next of what that has to tell
+LOOK_SECONDS = 1.0  # of a wait for copies, between two looks at whether anybody is left to take one
+FETCHES_MAX = 30  # STILL_SECONDS apart: the fleet agrees that a machine is dead within a part of that
 UNHEARD = "the agent has not heard what the other nodes have"
 
 LOGGER = logging.getLogger("spore")
@@ -32,7 +34,8 @@ class Run:
     """Keeps checkpoints as `checkpoint/checkpoints/<run>/<their name>`. In a distributed job every rank calls.
 
     With `wait`, training goes on once so many other stores have a checkpoint, or after `timeout` seconds. What fails is
-    logged and training goes on, unless safety is `required`: then it is raised, on every rank.
+    logged and training goes on, unless safety is `required`: then it is raised, on every rank, and nodes that are away
+    or full are waited for, too.
 
     After each save, `saved` is the artifact (None if it was not accepted), and `fits_bytes` is as in `spore.status()`.
     """
@@ -93,9 +96,21 @@ class Run:
         ranks = Ranks()
         below = Path(cache or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "spore"))
 
-        def work() -> str | None:
+        def attempt() -> str | None:
             newest = ranks.first(self._newest)
             return ranks.each(lambda: self._fetched(newest, below))[ranks.rank] if newest else None
+
+        def work() -> str | None:
+            """A machine that died just now counts as a holder for some seconds more. Attempts are counted and not
+            timed, so that all ranks make the same number."""
+            for failures in range(FETCHES_MAX - 1):
+                try:
+                    return attempt()
+                except api.OutOfReach as problem:
+                    if not (failures or ranks.rank):
+                        LOGGER.warning("spore: waiting until its holder is back, or known to be down: %s", problem)
+                pause(STILL_SECONDS)
+            return attempt()
 
         return ranks.now(work)
 
@@ -123,8 +138,21 @@ class Run:
         return saved
 
     def _waited_for(self, saved: api.Saved) -> api.Saved:
-        api.wait(saved, self.wait, timeout=self.timeout, directory=self.directory)
-        return replace(saved, copies=api.where(saved, directory=self.directory).copies)
+        """Of three machines one may be dead: the GPUs do not stand for the whole timeout at every save then."""
+        limit = Limit(self.timeout)
+        while True:
+            seconds = min(limit.left() or math.inf, LOOK_SECONDS)
+            try:
+                api.wait(saved, self.wait, timeout=seconds, directory=self.directory)
+                return replace(saved, copies=api.where(saved, directory=self.directory).copies)
+            except api.TimedOut:
+                if time.monotonic() >= limit.until or not (self.required or self._may_get_copies(saved)):
+                    raise
+
+    def _may_get_copies(self, saved: api.Saved) -> bool:
+        """Whether the stores that can take it now are enough, or one of them is still to get it."""
+        holders = [each for each in ask(self.directory, "plan", name=saved.name)["holders"] if each["counts"]]
+        return len(holders) >= self.wait or not all(each["holds"] for each in holders)
 
     def _room(self, saved: api.Saved) -> int | None:
         status = api.status(directory=self.directory)
