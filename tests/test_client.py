@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import fsspec
 import pytest
@@ -18,7 +19,7 @@ import spore
 from node.local_fleet import LocalFleet
 from spore.connection import ask
 from spore.hooks.filesystem import SporeFileSystem
-from tests.agents import GENEROUS_SECONDS, durable, holds, plain, running, stopped, written
+from tests.agents import GENEROUS_SECONDS, durable, holders, holds, plain, running, stopped, written
 from tests.buckets import s3_store
 from tests.checkpoints import COMPLETE
 from tests.folders import write_folder
@@ -215,6 +216,55 @@ def test_a_configuration_and_given_models_are_brought_to_given_nodes() -> None:
             assert "not here" not in spore.sync("npz/tiny", to="b", timeout=1, directory=at).left[0].why
 
 
+def test_a_coordinator_that_holds_nothing_has_a_configuration_brought_to_a_node() -> None:
+    hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}, "boss": {"excluded": True}}
+    with running(hosts, min_copies=1) as fleet:
+        names = [f"npz/hex8_2p-[{number}].npz" for number in range(4)]
+        for name in names:
+            spore.put(
+                name.encode().ljust(100_000), kind="npz", name=name[4:], wait=1, directory=fleet.nodes["a"].folder
+            )
+        for name in names:
+            at = heard(fleet, "boss", name)
+        lacking = [(name, node) for name in names for node in "bc" if node not in holders(fleet, "boss", name)]
+        with stopped(fleet, "a", "b", "c"):  # the user's own pin is not served before the call sees it
+            fleet.ask("boss", "pin", name=lacking[0][0], node=lacking[0][1])
+            late = spore.sync(configuration="hex8_2p", to=["b", "c"], timeout=0.5, directory=at)
+        assert sorted((each.name, each.to) for each in late.left) == lacking
+        fleet.until(fleet.meshed, "the agents are connected", GENEROUS_SECONDS)
+
+        spore.put(b"new", kind="npz", name="hex8_2p-new.npz", wait=1, directory=fleet.nodes["a"].folder)
+        heard(fleet, "boss", "npz/hex8_2p-new.npz")
+        told: list[spore.Progress] = []
+        done = spore.sync(configuration="hex8_2p", to=["b", "c"], progress=told.append, directory=at)
+        assert (done.left, done.left_count, done.moved > 0, done.moved + done.there) == ((), 0, True, 10)
+        assert done.moved_bytes + done.there_bytes == told[-1].bytes_done == told[-1].bytes_total == 800_006
+        assert all((fleet.nodes[node].root / name[4:]).exists() for name, node in lacking)
+        pins = [
+            (each.name, node) for each in spore.ls(directory=at) for node in ask(at, "plan", name=each.name)["pinned"]
+        ]
+        assert pins == lacking[:1]
+
+
+@pytest.mark.soak
+def test_a_coordinator_has_more_brought_than_one_result_names() -> None:
+    hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}, "boss": {"excluded": True}}
+    with running(hosts, min_copies=1) as fleet:
+        for number in range(2_400):
+            spore.put(b"%d" % number, kind="npz", name=f"{number}.npz", directory=fleet.nodes["a"].folder)
+        at = fleet.nodes["boss"].folder
+        fleet.until(lambda: sum(each.copies > 1 for each in spore.ls(directory=at)) == 2_400, "all is known")
+        done = spore.sync(kind="npz", to="c", directory=at)
+        assert (done.left, done.left_count, done.moved > 1_000, done.moved + done.there) == ((), 0, True, 2_400)
+        assert len(list(fleet.nodes["c"].root.glob("*.npz"))) == 2_400
+
+
+def test_a_path_object_is_a_whole_name_and_not_its_last_part(fleet: LocalFleet) -> None:
+    name: Any = Path("by/path.npz")
+    spore.put(b"whole", kind="npz", name=name)
+    assert spore.read("npz" / name) == b"whole"
+
+
 def test_the_age_of_a_configuration_is_that_of_its_newest_file(fleet: LocalFleet) -> None:
     for name, hours in (("square19_3p-old.npz", 30), ("square19_3p-new.npz", 5)):
         Path(name).write_text(name)
@@ -302,6 +352,22 @@ def test_every_call_can_be_awaited_side_by_side_and_tells_its_progress_on_the_lo
     assert asyncio.run(program()) == [b"%d" % n for n in range(8)]
     assert threads == {threading.current_thread()}
     assert [name for name in spore.__all__ if name.islower() and not hasattr(spore.aio, name)] == []
+
+
+def test_progress_is_awaited_and_what_it_raises_ends_an_awaited_call(fleet: LocalFleet) -> None:
+    async def tell(told: spore.Progress) -> None:
+        raise KeyError(told.doing)
+
+    with pytest.raises(KeyError, match="reading"):
+        asyncio.run(spore.aio.put(bytes(3 << 20), kind="npz", name="ended-by-progress", progress=tell))
+    assert spore.ls("npz/ended-by-progress") == []
+
+
+def test_errors_speak_of_the_call_s_own_arguments(fleet: LocalFleet, tmp_path: Path) -> None:
+    with pytest.raises(spore.Refused, match='give rows="games\\.id"'):
+        spore.find("game-123")
+    with pytest.raises(spore.Refused, match=r"is not found; install .* command="):
+        spore.start(token="spore1-x", command=tmp_path / "bin/spore", directory=tmp_path)
 
 
 def test_a_cancelled_task_ends_its_call(fleet: LocalFleet) -> None:

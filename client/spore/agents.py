@@ -109,15 +109,14 @@ def _runs(process_id: int) -> bool:
 def _command(given: Location | Sequence[str] | None) -> list[str]:
     import shutil
 
-    if given is not None:
-        return [os.path.expanduser(given)] if isinstance(given, (str, os.PathLike)) else list(given)
-    found = shutil.which("spore", path=os.path.dirname(sys.executable)) or shutil.which("spore")
-    if found is None:
+    named = given or shutil.which("spore", path=os.path.dirname(sys.executable)) or "spore"
+    words = [os.path.expanduser(named)] if isinstance(named, (str, os.PathLike)) else list(named)
+    if shutil.which(words[0]) is None:
         raise Refused(
-            "the program `spore` is not on the path; install the agent in an environment of its own (Python 3.11 or "
+            f"the program `{words[0]}` is not found; install the agent in an environment of its own (Python 3.11 or "
             "later), and name its bin/spore with command="
         )
-    return [found]
+    return words
 
 
 def _launch(command: list[str], folder: Path, token: str | None, node: str | None) -> subprocess.Popen[bytes]:

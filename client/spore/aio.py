@@ -1,7 +1,8 @@
 """The calls of `spore`, to be awaited: `await spore.aio.put(…)`.
 
 Each is the very same function, run in a thread of its own: a wait for copies may take hours, and would keep a thread
-from the loop's few. Cancelling the task ends the call and the agent's request. `progress` is called on the loop.
+from the loop's few. Cancelling the task ends the call and the agent's request. `progress` is called on the loop,
+and awaited if it is a coroutine function.
 """
 
 from __future__ import annotations
@@ -10,12 +11,14 @@ import asyncio
 import contextvars
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent import futures
 from functools import partial, wraps
+from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from spore import api
-from spore.connection import abandoned
+from spore.connection import TICK_SECONDS, abandoned, heed
+from spore.values import Progress, Told
 
 if TYPE_CHECKING:
     from typing_extensions import ParamSpec  # type checkers know it; `typing` has it since Python 3.10
@@ -25,12 +28,29 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 
+def _tell_on(loop: asyncio.AbstractEventLoop, progress: Told, said: Progress) -> None:
+    """The call waits for it, so that what it raises ends the call, and nothing is told after the call's end."""
+
+    async def tell() -> None:
+        if isawaitable(result := progress(said)):
+            await result
+
+    heed()
+    telling = asyncio.run_coroutine_threadsafe(tell(), loop)
+    try:
+        while not futures.wait([telling], TICK_SECONDS).done:
+            heed()
+        telling.result()
+    finally:
+        telling.cancel()
+
+
 def _twin(function: Callable[Arguments, Result]) -> Callable[Arguments, Coroutine[Any, Any, Result]]:
     @wraps(function)
     async def awaited(*arguments: Any, **named: Any) -> Result:
         if named.get("progress"):
-            named["progress"] = partial(asyncio.get_running_loop().call_soon_threadsafe, named["progress"])
-        outcome: Future[Result] = Future()
+            named["progress"] = partial(_tell_on, asyncio.get_running_loop(), named["progress"])
+        outcome: futures.Future[Result] = futures.Future()
         outcome.set_running_or_notify_cancel()
         given_up = threading.Event()
 

@@ -86,11 +86,12 @@ def ask(directory: Location | None, command: str, **arguments: Any) -> Any:
 def pause(seconds: float) -> None:
     until = time.monotonic() + seconds
     while (left := until - time.monotonic()) > 0:
-        _heed()
+        heed()
         time.sleep(min(left, TICK_SECONDS))
 
 
-def _heed() -> None:
+def heed() -> None:
+    """End a call whose task was cancelled."""
     if abandoned.get()():
         raise Abandoned
 
@@ -158,12 +159,12 @@ class Connection:
     def request(self, command: str, arguments: Facts, number: int = 0) -> None:
         """What is None is left out: an older agent may not know it."""
         said = {name: value for name, value in arguments.items() if value is not None}
-        self.send(json.dumps({"id": number, "do": command, **said}).encode() + b"\n")
+        self.send(json.dumps({"id": number, "do": command, **said}, default=os.fspath).encode() + b"\n")
 
     def send(self, content: bytes | memoryview) -> None:
         view, began = memoryview(content), time.monotonic()
         while view:
-            _heed()
+            heed()
             try:
                 view, began = view[self.sock.send(view, getattr(socket, "MSG_NOSIGNAL", 0)) :], time.monotonic()
             except socket.timeout:
@@ -195,7 +196,7 @@ class Connection:
     def _read(self) -> None:
         began = time.monotonic()
         while True:
-            _heed()
+            heed()
             try:
                 piece = self.sock.recv(READ_BYTES)
                 break

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any
 
 from spore.archives import SIDECARS, created, unpack
@@ -57,7 +57,7 @@ def read(
 def name_of(name: str | Artifact | Saved | None) -> str:
     if name is None:
         raise NotFound("there is no artifact to get: spore.newest() returns None when nothing matches")
-    return name if isinstance(name, str) else name.name
+    return str(name) if isinstance(name, (str, PurePath)) else name.name  # a path's own `name` is its last part
 
 
 class Incoming:

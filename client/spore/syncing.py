@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from glob import escape
 
 from spore.connection import Connection, Limit, Location, call, checked
 from spore.errors import NotFound, Refused
 from spore.looking import listed
+from spore.pins import NOT_HERE, Pins
 from spore.values import Facts, NotMoved, Progress, Synced, Told, made
 
 SUMS = ("moved", "moved_bytes", "there", "there_bytes", "left_count")
@@ -27,8 +30,9 @@ def sync(
     """Bring a copy of each artifact to the nodes `to`; without any, send what this node owes and fetch what it lacks.
 
     Everything, or only `names` (whole names, globs, or last parts such as `best.pth`), or what has a `configuration` in
-    its name; `kind` narrows each. `priority` is low, normal, high or critical. What was not done after `timeout`
-    seconds is in the result, which is false then.
+    its name; `kind` narrows each. `priority` is low, normal, high or critical. What does not lie here, each node
+    fetches from a holder, with the priority of its kind. What was not done after `timeout` seconds is in the result,
+    which is false then.
     """
     if names is not None and configuration is not None:
         raise Refused("names and configuration= both say what to sync; give one of them")
@@ -38,9 +42,10 @@ def sync(
     def work(agent: Connection) -> Synced:
         globs = [_glob(kind, configuration)] if words is None else _globs(agent, words, kind)
         asked = [{"glob": glob, "to": node, "priority": priority} for glob in globs for node in nodes]
-        return _synced(agent, asked, limit, progress)
+        return _Sync(agent, limit, pins, progress).of(asked)
 
-    return call(directory, work, limit)
+    with closing(Pins(directory, limit)) as pins:
+        return call(directory, work, limit)
 
 
 def _glob(kind: str | None, configuration: str | None) -> str | None:
@@ -62,17 +67,65 @@ def _globs(agent: Connection, words: Sequence[str], kind: str | None) -> list[st
     return list(found)
 
 
-def _synced(agent: Connection, asked: list[Facts], limit: Limit, progress: Told | None) -> Synced:
-    sums, left = dict.fromkeys(SUMS, 0), []
-    seen: dict[int, tuple[int, int]] = {}
-    done = total = 0
-    for index, line in agent.several("sync", asked, lambda: {"timeout_seconds": limit.left()}):
-        row = checked(line).get("answer", {})
-        if row.get("result"):
-            sums = {name: sums[name] + row[name] for name in SUMS}
-            left += [made(NotMoved, each, to=asked[index]["to"]) for each in row["left"]]
-        elif row and progress:
-            before, seen[index] = seen.get(index, (0, 0)), (row["bytes"], row["bytes_total"])
-            done, total = done + row["bytes"] - before[0], total + row["bytes_total"] - before[1]
-            progress(Progress("syncing", asked[index]["glob"] or "*", done, total, row["why"]))
-    return made(Synced, sums, left=tuple(left))
+class _Sync:
+    """The account of one attempt."""
+
+    def __init__(self, agent: Connection, limit: Limit, pins: Pins, progress: Told | None) -> None:
+        self._agent, self._limit, self._pins, self._progress = agent, limit, pins, progress
+        self._sums = dict.fromkeys(SUMS, 0)
+        self._left: list[NotMoved] = []
+        self._total_bytes = 0
+
+    def of(self, asked: list[Facts]) -> Synced:
+        results = self._results(asked)
+        for result in results.values():
+            self._sums = {name: self._sums[name] + result[name] for name in SUMS}
+        for index, result in sorted(results.items()):
+            self._complete(asked[index], result)
+        return made(Synced, self._sums, left=tuple(self._left))
+
+    def _results(self, asked: list[Facts]) -> dict[int, Facts]:
+        """What this node can send itself."""
+        results, done = {}, 0
+        seen: dict[int, tuple[int, int]] = {}
+        for index, line in self._agent.several("sync", asked, lambda: {"timeout_seconds": self._limit.left()}):
+            row = checked(line).get("answer", {})
+            if row.get("result"):
+                results[index] = row
+            elif row:
+                before, seen[index] = seen.get(index, (0, 0)), (row["bytes"], row["bytes_total"])
+                done += row["bytes"] - before[0]
+                self._total_bytes += row["bytes_total"] - before[1]
+                self._tell(asked[index], done, row["why"])
+        return results
+
+    def _complete(self, request: Facts, result: Facts) -> None:
+        """What lies elsewhere. A result names a thousand at most, so it is asked for again while those arrive."""
+
+        def waits(why: str) -> None:
+            self._tell(request, self._sums["moved_bytes"] + self._sums["there_bytes"], why)
+
+        while True:
+            left = [made(NotMoved, each, to=request["to"]) for each in result["left"]]
+            far = [each for each in left if each.why.startswith(NOT_HERE)]
+            failed = list(self._arrivals(far, waits)) if far else []
+            if result["left_count"] == len(left) or len(failed) == len(far) or time.monotonic() > self._limit.until:
+                self._left += [*(each for each in left if not each.why.startswith(NOT_HERE)), *failed]
+                return
+            expected = result["left_count"] - len(far) + len(failed)
+            *_, result = self._agent.rows("sync", **request, timeout_seconds=self._limit.left())
+            self._sums["left_count"] += result["left_count"] - expected
+
+    def _arrivals(self, far: list[NotMoved], waits: Callable[[str], None]) -> Iterator[NotMoved]:
+        """Counts what arrives, and gives the others."""
+        for each in self._pins.bring(self._agent, far, waits):
+            if each.why:
+                yield each
+            else:
+                for name, more in (("moved", 1), ("moved_bytes", each.size), ("left_count", -1)):
+                    self._sums[name] += more
+                waits("")
+
+    def _tell(self, request: Facts, done: int, why: str) -> None:
+        if self._progress:
+            self._progress(Progress("syncing", request["glob"] or "*", done, self._total_bytes, why))
