@@ -67,6 +67,8 @@ def test_tab_completes_commands_options_and_names(agent: Agent, home: Path, shel
     assert after_tab(shell, "spore recomm") == "spore recommend"
     assert after_tab(shell, "spore ls --wi") == "spore ls --wide"
     assert after_tab(shell, "spore get model/mo") == "spore get model/models/best.pth"
+    Path("weights.pth").touch()
+    assert after_tab(shell, "spore put weig") == "spore put weights.pth"
 
 
 def test_a_start_file_gets_one_line_and_is_as_it_was_afterwards(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,6 +99,13 @@ def test_no_name_is_offered_that_a_shell_would_interpret(agent: Agent, monkeypat
     assert offered("model/", "rm") == ["model/a1", "model/a2", "model/棋"]
     monkeypatch.setattr(completing, "NAMES_MAX", 2)
     assert offered("model/", "rm") == ["model/a1", "model/a2", "model/"]  # else Tab would go on to `model/a`
+
+
+def test_options_and_patterns_are_completed_too(agent: Agent) -> None:
+    put(agent, "a1", b"x")
+    assert offered("model/", "ls") == ["model/a1"]
+    assert offered("", "sync", "--to") == offered("", "pin", "model/a1", "--node") == offered("", "remove") != []
+    assert offered("here", "get", "model/a1", "-o") == offered("here", "mirror") == ["here"]  # the shell's own files
 
 
 def test_without_an_agent_nothing_is_offered(directory: Path) -> None:

@@ -137,7 +137,8 @@ def test_an_agent_that_does_not_know_what_is_unprotected_says_the_rest(agent: Ag
 
     agent.door.unprotected = unknown  # type: ignore[method-assign]
     assert spore("risk").exit_code == 0
-    assert spore("risk", "--unprotected").exit_code == EXIT_USAGE
+    refused = spore("risk", "--unprotected")
+    assert (refused.exit_code, "too old for this" in refused.stderr) == (EXIT_USAGE, True)
 
 
 def test_the_sum_of_what_is_not_protected_is_in_the_status(agent: Agent) -> None:

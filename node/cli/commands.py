@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,7 +13,7 @@ import click
 
 from node.cli.adopting import adopt
 from node.cli.broadcasting import broadcast
-from node.cli.completing import ARTIFACT, NODE, completion
+from node.cli.completing import ARTIFACT, NODE, PLACE, completion
 from node.cli.failures import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
 from node.cli.finding import find
 from node.cli.folders import agent, check, init, join, revoke, token
@@ -46,7 +47,14 @@ WITH_TABLES = (
     status, put, ls, where, versions, find, risk, safe, rm, sync, mirrors, broadcast, plan, age, limit, peers, simulate,
     recommend, flush, verify, adopt, transfer,
 )  # fmt: skip
-COMPLETED = {"name": ARTIFACT, "node": NODE}  # arguments that name what the agent knows
+# What Tab offers: for the arguments of any command by their names, and for single options.
+COMPLETED = {
+    **dict.fromkeys(("name", "glob"), ARTIFACT),
+    **dict.fromkeys(("node", "sync --to", "pin --node", "unpin --node"), NODE),
+    **dict.fromkeys(("files", "places", "local", "runs", "left"), PLACE),
+    **dict.fromkeys(("get --output", "transfer --report", "transfer --retry"), PLACE),
+}
+OLDER = r"there is no command '\w+'|\w+ takes no '\w+'"  # so an agent refuses what came after its release
 
 
 class Spore(click.Group):
@@ -79,11 +87,11 @@ class Spore(click.Group):
             return EXIT_USAGE
         except click.UsageError as problem:
             command = problem.ctx.command_path if problem.ctx else self._asked_for(args, prog_name)
-            return _tell(f"{problem.format_message().rstrip('.')}; see `{command} --help`", EXIT_USAGE)
+            return _tell(f"{problem.format_message().rstrip('.?')}; see `{command} --help`", EXIT_USAGE)
         except click.ClickException as problem:
             return _tell(problem.format_message(), problem.exit_code)
         except CommandFailed as problem:
-            return _tell(problem.sentence, problem.exit_code)
+            return _tell(_sentence_of(problem), problem.exit_code)
         except BrokenPipeError:
             # Whoever read our output has seen enough (`spore ls | head`); nothing may be flushed into it at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -117,6 +125,12 @@ def _tell_alone(ctx: click.Context) -> None:
     click.echo(formatter.getvalue(), err=True, nl=False)
 
 
+def _sentence_of(problem: CommandFailed) -> str:
+    if older := re.match(OLDER, problem.sentence):
+        return f"the agent that runs is too old for this ({older[0]}); upgrade it, and restart it"
+    return problem.sentence
+
+
 def _tell(sentence: str, exit_code: int) -> int:
     click.echo(f"spore: {' '.join(sentence.split())}", err=True)
     return exit_code
@@ -136,8 +150,8 @@ def spore() -> None:
 
 def _add(command: click.Command) -> None:
     for parameter in command.params:
-        if isinstance(parameter, click.Argument) and parameter.name in COMPLETED:
-            parameter.type = COMPLETED[parameter.name]
+        key = f"{parameter.name}" if isinstance(parameter, click.Argument) else f"{command.name} --{parameter.name}"
+        parameter.type = COMPLETED.get(key, parameter.type)
     spore.add_command(wide_option(command) if command in WITH_TABLES else command)
 
 

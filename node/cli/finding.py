@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from node.cli.client import Client
-from node.cli.failures import EXIT_DONE, EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentRefused, CommandFailed
+from node.cli.failures import EXIT_DONE, EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
 from node.cli.options import SECONDS, folder_option, json_option
 from node.cli.output import (
     LISTED_MAX,
@@ -53,14 +53,9 @@ def find(
         raise CommandFailed("give either an ID or --count; see `spore find --help`", EXIT_USAGE)
     which = {"glob": glob, "rows": rows, "fetch": fetch, "timeout_seconds": timeout}
     with Client(directory) as client:
-        try:
-            if count:
-                return _count(list(client.rows("counts", **which)), fetch, as_json)
-            facts = client.ask("find", key=key, **which)
-        except AgentRefused as refused:
-            if refused.sentence.startswith("there is no command"):
-                raise CommandFailed("this agent is of a release without `find`; upgrade it", EXIT_USAGE) from None
-            raise
+        if count:
+            return _count(list(client.rows("counts", **which)), fetch, as_json)
+        facts = client.ask("find", key=key, **which)
     print_json(facts) if as_json else _print_found(facts, fetch)
     return EXIT_DONE if facts["found"] else EXIT_NOT_ACHIEVED
 

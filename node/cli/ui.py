@@ -14,7 +14,6 @@ import click
 
 from node.admin.local_socket import user_name
 from node.cli.client import Client
-from node.cli.failures import EXIT_USAGE, AgentRefused, CommandFailed
 from node.cli.options import folder_option, json_option
 from node.cli.output import plain, print_json
 
@@ -33,12 +32,7 @@ def ui(no_browser: bool, close: bool, directory: Path, as_json: bool) -> None:
     with the `ssh` command that leads there.
     """
     with Client(directory) as client:
-        try:
-            facts = client.ask("page", close=close)
-        except AgentRefused as refused:
-            if "there is no command" not in refused.sentence:
-                raise
-            raise CommandFailed("this agent is of a release without the page; restart it", EXIT_USAGE) from refused
+        facts = client.ask("page", close=close)
     if as_json:
         print_json(facts)
     elif close:
