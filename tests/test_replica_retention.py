@@ -10,6 +10,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.catalogue import SHARERS_MAX
 from protocol.fleet import Kind
+from protocol.names import folder_name
 from protocol.values import Batch, Digest, Record, RecordKey, State
 from tests.replicas import NOW, Bench, digest, fleet, holding, member, only, place, private, record, store_of
 
@@ -320,21 +321,28 @@ def test_bytes_go_with_more_names_than_one_look_shows() -> None:
     assert unlinked(alpha.tick() + alpha.tick()) == [private(5).path]
 
 
+@pytest.mark.parametrize("folders", [False, True])
 @pytest.mark.parametrize("deleted", [False, True])
-def test_a_delete_takes_a_users_file_of_another_name_only_if_that_was_deleted_too(deleted: bool) -> None:
+def test_a_delete_takes_a_users_file_of_another_name_only_if_that_was_deleted_too(deleted: bool, folders: bool) -> None:
     """It has the same bytes, and its own version has expired, or was deleted while the other kept them."""
     kinds = (Kind("one", versions=1), Kind("brief", expire_after_seconds=5))
     alpha = Bench(of=fleet(kinds=kinds)).boot().connect("beta", "gamma")
-    first = alpha.accepted("brief/y", 5)
-    settle(alpha, first)
-    settle(alpha, alpha.accepted(NAME, 5))
+    paths = [path + "/" * folders for path in ("x", "y")]
+
+    def accepted(name: str, path: str) -> Record:
+        put = replace(alpha.put(folder_name(name) if folders else name, 5), place=place(path, 5))
+        made = only(alpha.done(put), f.Log)[0].entry.record
+        settle(alpha, made)
+        return made
+
+    first, second = accepted("brief/y", paths[1]), accepted(NAME, paths[0])
     if deleted:
         alpha.done(e.Remove(3, first.name))
     out = alpha.tick(5_000)
     alpha.replica.retention.committed(first)  # as the sweep finds it
     assert forgotten(out + alpha.tick()) == {first.key}
-    alpha.done(e.Remove(4, NAME))
-    assert [path for path in unlinked(alpha.tick()) if path != private(5).path] == ["x", "y"][: 1 + deleted]
+    alpha.done(e.Remove(4, second.name))
+    assert [path for path in unlinked(alpha.tick()) if path != private(5).path] == paths[: 1 + deleted]
 
 
 def test_a_flush_does_not_owe_what_was_dropped_while_it_waited_for_its_repair() -> None:

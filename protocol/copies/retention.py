@@ -25,7 +25,7 @@ from protocol.copies.withdrawals import Withdrawals
 from protocol.effects import Release, Unlink
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
-from protocol.names import PEERS_FOLDER, called, is_folder_path, publication_path, publishable
+from protocol.names import PEERS_FOLDER, called, folder_name, is_folder_path, publication_path, publishable
 from protocol.values import NO_DIGEST, Batch, Digest, Place, Record, RecordKey, Rows, State
 
 TOMBSTONE_MS = 120 * 24 * 3600 * 1000  # tombstones outlive every certificate (at most 90 days)
@@ -282,7 +282,7 @@ class Retention:
         whoever deleted the name cannot have known of it, nor that of a sibling, which has no path, nor one that nobody
         has deleted: it has outlived the versions of another name."""
         digest = place.digest
-        if not (is_folder_path(place.path) or self._was_deleted(place.path)):
+        if not self._was_deleted(place.path):
             return False
         stated = next((h.seq for h in self.ctx.catalogue.holdings(digest) if h.node == self.ctx.node), grave.hlc)
         meant = (r for r in drops if r.digest == digest and not r.sibling_of)
@@ -291,7 +291,8 @@ class Retention:
     def _was_deleted(self, path: str) -> bool:
         """Whether a name that stands for this path, of whichever kind, has a tombstone."""
         own = {kind.name: f"{self.ctx.node}/" * (kind.namespace == "node") for kind in self.ctx.fleet.kinds}
-        newest = (self.ctx.current(f"{kind}/{node}{path}") for kind, node in own.items())
+        names = [f"{kind}/{node}{path.removesuffix('/')}" for kind, node in own.items()]
+        newest = map(self.ctx.current, map(folder_name, names) if is_folder_path(path) else names)
         return any(record is not None and record.state is State.DELETED for record in newest)
 
     def _remove_left_over(self, tombstone: Record) -> None:
