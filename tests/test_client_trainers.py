@@ -29,7 +29,12 @@ pytestmark = pytest.mark.processes
 PROGRAMS = Path(__file__).with_name("trainers")
 PYTHON = Path(sys.prefix, "trainers/bin/python")
 PROGRAM_SECONDS = 600.0  # the first import of torch compiles it
-WEIGHTS = {"kinds": {"weights": {"min_copies": 1}, "steps": {"min_copies": 1, "keep": 3}}}
+KINDS = {
+    "weights": {"min_copies": 1},
+    "steps": {"min_copies": 1, "keep": 3},
+    "everywhere": {"min_copies": 1, "strategy": "broadcast"},
+}
+WEIGHTS = {"kinds": KINDS}
 
 
 @pytest.fixture(scope="module")
@@ -208,6 +213,23 @@ def test_a_run_goes_on_in_a_fleet_of_three_right_after_its_machine_died_with_a_l
         assert "step-3 is not safe, and training goes on" in caplog.text
         with pytest.raises(spore.TimedOut, match="1 of 2 receipts"):
             Run("run", wait=2, timeout=1.5, required=True, directory=b).after_save(third)
+
+
+def test_a_run_waits_once_and_also_for_copies_beyond_min_copies(
+    fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A wait begins with a look at the checkpoint, and fails if half of its time is too short for that."""
+    timeouts, wait = [], api.wait
+
+    def slow(saved: spore.Saved, copies: int, timeout: float, progress: Any = None, **more: Any) -> int:
+        timeouts.append(timeout)
+        count = wait(saved, copies, timeout=GENEROUS_SECONDS, **more)
+        progress(spore.Progress("waiting", saved.name, 0, 0, ""))  # as if the last receipt were still on its way
+        return count
+
+    monkeypatch.setattr(api, "wait", slow)
+    Run("once", wait=2, kind="everywhere").after_save(write_folder(Path("step-1"), {"w": b"once"}))
+    assert (timeouts, "is not safe" in caplog.text) == ([600.0], False)
 
 
 def test_a_node_that_reaches_nobody_does_not_say_that_a_run_has_no_checkpoint(

@@ -17,13 +17,12 @@ from pathlib import Path
 from typing import Any
 
 from spore import api
-from spore.connection import Limit, Location, ask, pause
+from spore.connection import Location, ask, pause
 from spore.hooks.ranks import Ranks
 
 YOUNG_SECONDS = 60.0  # an agent that runs for longer has heard what the others have
 STILL_SECONDS = 2.0  # a younger one has when it has learnt nothing for so long
 CONTACT_SECONDS = 60.0  # for a first peer, and for the next of what that has to tell
-LOOK_SECONDS = 1.0  # of a wait for copies, between two looks at whether anybody is left to take one
 FETCHES_MAX = 30  # STILL_SECONDS apart: the fleet agrees that a machine is dead within a part of that
 UNHEARD = "the agent has not heard what the other nodes have"
 
@@ -139,20 +138,19 @@ class Run:
 
     def _waited_for(self, saved: api.Saved) -> api.Saved:
         """Of three machines one may be dead: the GPUs do not stand for the whole timeout at every save then."""
-        limit = Limit(self.timeout)
-        while True:
-            seconds = min(limit.left() or math.inf, LOOK_SECONDS)
-            try:
-                api.wait(saved, self.wait, timeout=seconds, directory=self.directory)
-                return replace(saved, copies=api.where(saved, directory=self.directory).copies)
-            except api.TimedOut:
-                if time.monotonic() >= limit.until or not (self.required or self._may_get_copies(saved)):
-                    raise
+        told = None if self.required else lambda _: self._give_up_if_too_few(saved)
+        api.wait(saved, self.wait, timeout=self.timeout, progress=told, directory=self.directory)
+        return replace(saved, copies=api.where(saved, directory=self.directory).copies)
 
-    def _may_get_copies(self, saved: api.Saved) -> bool:
-        """Whether the stores that can take it now are enough, or one of them is still to get it."""
-        holders = [each for each in ask(self.directory, "plan", name=saved.name)["holders"] if each["counts"]]
-        return len(holders) >= self.wait or not all(each["holds"] for each in holders)
+    def _give_up_if_too_few(self, saved: api.Saved) -> None:
+        """Once all other stores that can take it now have it, and they are not enough."""
+        origin = api.where(saved, directory=self.directory).origin
+        others = [each for each in api.plan(saved, directory=self.directory) if each.node != origin]
+        if len(others) < self.wait and all(each.holds for each in others):
+            raise api.TimedOut(
+                f"{saved.name} has {len(others)} of {self.wait} receipts, and no other store can take it now; "
+                "it stays accepted here"
+            )
 
     def _room(self, saved: api.Saved) -> int | None:
         status = api.status(directory=self.directory)
