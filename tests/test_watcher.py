@@ -334,3 +334,26 @@ def test_a_file_that_is_linked_in_while_open_is_not_open_for_ever(root: Path, ag
             await until(lambda: not watcher.being_written)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_who_asks_waits_for_a_file_that_was_open_at_the_last_look(root: Path, agent: Agent, whole: bool) -> None:
+    """Its close may not have been told yet; here it never is. While it is open, nobody waits for it."""
+
+    async def scenario() -> None:
+        async with watching(root, agent, settle_seconds=3600) as watcher:
+
+            async def asked() -> list[str]:
+                await (watcher.rescan() if whole else watcher.look_at("models/linked.pth"))
+                while list(watcher.deciding()):  # noqa: ASYNC110 - as a look waits, but it misses no moment
+                    await asyncio.sleep(0)
+                return agent.paths()
+
+            with (root / "staged").open("wb", buffering=0) as file:
+                file.write(b"weights")
+                os.link(root / "staged", root / "models" / "linked.pth")
+                await until(lambda: bool(watcher.being_written))
+                assert await asked() == []
+            assert await asked() == ["models/linked.pth"]
+
+    asyncio.run(asyncio.wait_for(scenario(), 60))

@@ -48,6 +48,10 @@ class Candidates:
     def __iter__(self) -> Iterator[str]:
         return iter([*self._in_hand, *self._now, *self._later])
 
+    def is_next(self, path: str) -> bool:
+        """Whether it is being looked at, or will be without settling first."""
+        return path in self._now or path in self._in_hand
+
     def add(self, candidate: Candidate, *, hurry: bool = True) -> bool:
         """Queue for a look now; False when there is no room. Without `hurry` one that waits goes on waiting."""
         path = candidate.path

@@ -165,8 +165,8 @@ class Watcher:
                 self._consider(FileSeen(path, kind, status, logged=True), live=False)
 
     def deciding(self) -> Iterator[str]:
-        """The files that were found and may still be reported soon: not those that a program is writing."""
-        return (path for path in self._candidates if path not in self._open)
+        """The files that were found and may still be reported soon: of open ones, those about to be looked at."""
+        return (path for path in self._candidates if path not in self._open or self._candidates.is_next(path))
 
     @property
     def being_written(self) -> tuple[str, ...]:
@@ -341,7 +341,7 @@ class Watcher:
             self.unprotected.known(seen.path)
         if not known or seen.logged or seen.kind in self._snapshot_kinds:
             live = live or self.liveness.scanned(seen.path, seen.status, remember=not known)
-            self._queue(Candidate(seen.path, seen.kind, live), hurry=False)
+            self._queue(Candidate(seen.path, seen.kind, live), hurry=seen.path in self._open)  # it may be closed by now
 
     # Looks: candidates become reports.
 
