@@ -13,7 +13,7 @@ import click
 
 from node.cli.adopting import adopt
 from node.cli.broadcasting import broadcast
-from node.cli.completing import ARTIFACT, NODE, PLACE, completion
+from node.cli.completing import ARTIFACT, NODE, PATH_TEXT, completion
 from node.cli.failures import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
 from node.cli.finding import find
 from node.cli.folders import agent, check, init, join, revoke, token
@@ -51,8 +51,8 @@ WITH_TABLES = (
 COMPLETED = {
     **dict.fromkeys(("name", "glob"), ARTIFACT),
     **dict.fromkeys(("node", "sync --to", "pin --node", "unpin --node"), NODE),
-    **dict.fromkeys(("files", "places", "local", "runs", "left"), PLACE),
-    **dict.fromkeys(("get --output", "transfer --report", "transfer --retry"), PLACE),
+    **dict.fromkeys(("files", "places", "local", "runs", "left"), PATH_TEXT),
+    **dict.fromkeys(("get --output", "transfer --report", "transfer --retry"), PATH_TEXT),
 }
 OLDER = r"there is no command '\w+'|\w+ takes no '\w+'"  # so an agent refuses what came after its release
 

@@ -152,7 +152,7 @@ class Known(click.types.StringParamType):
         return [CompletionItem(name) for name in names if name.startswith(incomplete) and re.fullmatch(WORD, name)]
 
 
-class Place(click.types.StringParamType):
+class PathText(click.types.StringParamType):
     """A text that is mostly a path. A shell that has our script offers files only where we say so."""
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
@@ -161,6 +161,6 @@ class Place(click.types.StringParamType):
         return [CompletionItem(incomplete, type="file")]
 
 
-PLACE = Place()
+PATH_TEXT = PathText()
 ARTIFACT = Known(lambda client, typed: (row["name"] for row in client.rows("ls", glob=f"{typed}*")))
 NODE = Known(lambda client, typed: (p["node"] for p in client.ask("peers") if p["node"].startswith(typed)))

@@ -73,9 +73,7 @@ class Unfinished:
     seen_seconds: float
     became: Digest = b""  # the artifact, once it is one
     in_sight: bool = True  # the last look found it where it would be an artifact
-    appended: bool = (
-        False  # its size was seen to grow, and counts: ZFS tells of blocks late, and after it has packed them
-    )
+    appended: bool = False  # its size was seen to grow, and counts: ZFS tells of blocks late, and packs them
     barred: bool = False  # it proved to be a database, or is much like the save before it
     leaves: dict[int, Digest] = field(default_factory=dict)  # of the chunks that were read, at the first time
     sent: dict[int, int] = field(default_factory=dict)  # how often each was
