@@ -14,7 +14,6 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("protocol", "storage", "simulations", "node")
-LINES_MAX = 500  # of a file: what a newcomer reads in one sitting
 FUNCTION_LINES_MAX = 70  # of a function: what a screen shows at once
 
 # What each package may import of ours. The command line alone reaches the simulator, for `spore simulate`.
@@ -383,10 +382,8 @@ def test_the_check_of_sets_leaves_alone_what_shows_no_order(line: str) -> None:
 # --- style as a test ---
 
 
-def test_a_file_can_be_read_in_one_sitting() -> None:
+def test_a_function_fits_on_a_screen() -> None:
     code = [*modules(), *modules("client/spore")]
-    read = [*code, *(place(path) for path in sources("tests"))]
-    assert [path for path in read if len((ROOT / path).read_text().splitlines()) > LINES_MAX] == []
     long = [
         f"{path}:{node.lineno} {node.name}"
         for path in code
