@@ -49,11 +49,11 @@ TRIED_MAX = 100_000  # fingerprints remembered for that; above, all are forgotte
 class AntiEntropy:
     """Sends sketches, answers them, and asks for what is lacking."""
 
-    def __init__(self, ctx: Context, members: Membership, random: Random) -> None:
+    def __init__(self, ctx: Context, members: Membership, random: Random, many_rows: int = MANY_ROWS) -> None:
         self.ctx = ctx
         self.members = members
         self.random = random
-        self.tables = Tables(ctx, members)
+        self.tables = Tables(ctx, members, many_rows)
         self._shown: set[NodeId] = set()  # they got our cells in answer to theirs, to see whether they want our tables
         self._changed_ms = 0
         self._due_ms = 0
@@ -151,7 +151,7 @@ class AntiEntropy:
         is shown our cells once, or the two would answer each other for ever; a newcomer always asks for something."""
         if self.tables.read(peer, ours, theirs, differing):
             return True
-        if not self.tables.are_known_to(peer) or min(ours, differing) < MANY_ROWS:
+        if not self.tables.are_known_to(peer) or min(ours, differing) < self.tables.many_rows:
             return False
         if peer in self._shown and theirs * NEARLY_NONE >= ours:
             return False

@@ -33,9 +33,10 @@ PAUSE_MS = 10_000  # after the disk has refused a page
 class Tables:
     """One reading at a time. It waits for a full disk, and outlasts its peer: the next comparison takes it up again."""
 
-    def __init__(self, ctx: Context, members: Membership) -> None:
+    def __init__(self, ctx: Context, members: Membership, many_rows: int = MANY_ROWS) -> None:
         self.ctx = ctx
         self.members = members
+        self.many_rows = many_rows
         self.peer: NodeId = ""  # who is being read
         self._serving: set[NodeId] = set()  # who said that it knows tables
         self._spared_until_ms: dict[NodeId, int] = {}  # whose tables were read whole, or did not come
@@ -70,7 +71,7 @@ class Tables:
     def read(self, peer: NodeId, ours: int, theirs: int, differing: int) -> bool:
         """Begin, or go on, if this peer's tables are the best way to its rows; whether they are."""
         spared = self.ctx.now_ms < self._spared_until_ms.get(peer, 0)
-        if peer not in self._serving or spared or min(theirs, differing) < MANY_ROWS:
+        if peer not in self._serving or spared or min(theirs, differing) < self.many_rows:
             return False
         if self.is_reading() or self.is_paused():
             return True
