@@ -238,9 +238,14 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Unlink:
-    """Remove these files of ours, each only if its stat is still that of the place (a changed file is the user's)."""
+    """Remove these files of ours, each only if its stat is still that of the place (a changed file is the user's).
+
+    `trash` names the deleted, expired or superseded versions whose bytes these places hold: the driver keeps those
+    bytes in the trash. It is empty for surplus replicas and spare private copies. Only `copies.deletion` emits this.
+    """
 
     places: tuple[Place, ...]
+    trash: tuple[Record, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,15 +7,35 @@ from dataclasses import dataclass
 from protocol.effects import Entry, Source
 from protocol.fleet import Fleet
 from protocol.messages import Hello, Message, TableRows
-from protocol.values import ChunkRange, Digest, Holding, NodeId, Place, Record
+from protocol.values import ChunkRange, Digest, Holding, NodeId, Place, Record, RecordKey
+
+
+@dataclass(frozen=True, slots=True)
+class BackupVerified:
+    """This node has verified that a bucket stores these versions. `bucket` is any string that identifies the bucket."""
+
+    bucket: str
+    keys: tuple[RecordKey, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class BackupLost:
+    """A version that was verified in a bucket no longer counts as stored there. Without a `key`, no version does."""
+
+    bucket: str
+    key: RecordKey | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Boot:
-    """The first event: what survived in the WAL, and the highest stamp this node is known to have used."""
+    """The first event: what survived in the WAL, and the highest stamp this node is known to have used.
+
+    `backups` lists the pending versions that an earlier run verified in a bucket.
+    """
 
     pending: tuple[Entry, ...]
     last_hlc: int
+    backups: tuple[BackupVerified, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -399,6 +419,8 @@ Event = (
     | MarkSeen
     | Indexed
     | RootKnown
+    | BackupVerified
+    | BackupLost
     | DiskChanged
     | FleetChanged
     | Timer

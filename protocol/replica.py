@@ -132,6 +132,8 @@ class Replica:
             e.Published: self.publications.on_published,
             e.Withdrawn: self._on_withdrawn,
             e.RootKnown: lambda event: self.retention.root_known(),
+            e.BackupVerified: self._on_backup_verified,
+            e.BackupLost: self.debts.backups.on_lost,
             e.DiskChanged: self._on_disk_changed,
             e.FleetChanged: self._on_fleet_changed,
             e.Timer: self._on_timer,
@@ -198,6 +200,8 @@ class Replica:
         self.policy.boot()
         self.members.boot()
         self.retention.boot()
+        for backup in event.backups:
+            self._on_backup_verified(backup)
         reached_ms = max(self.ctx.now_ms, stamp_ms(event.last_hlc))
         for entry in event.pending:  # logged, perhaps never committed: its stamp is not given twice
             self.ctx.clock.observe(entry.record.hlc, reached_ms)
@@ -331,6 +335,11 @@ class Replica:
             for record in self.ctx.catalogue.sharers(event.place.digest):
                 if record.state is State.LIVE:
                     self.inbound.fetch_again(record)
+
+    def _on_backup_verified(self, event: e.BackupVerified) -> None:
+        """Only a node without peers deletes data on the strength of a backup."""
+        if self.debts.is_alone:
+            self.debts.backups.on_verified(event)
 
     def _refetch(self, rows: Rows) -> None:
         """Bytes of ours are gone or damaged: they are fetched again only where copies are too few without them."""

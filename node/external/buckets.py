@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
 from node.external.ledger import Ledger
 from node.external.outputs import let_go_removed, prepare
-from protocol.effects import Report
+from protocol.effects import Entry, Report
+from protocol.events import BackupVerified
 from protocol.fleet import ExternalStorage
 from protocol.placement.outside import key_of
 from protocol.upkeep.advice import ROWS_MAX, Advice, upload
@@ -57,12 +59,22 @@ class Buckets:
             from node.external.uploads import Uploads
 
             if self._ledger is None:
-                self._ledger, core.replica.debts.in_bucket = Ledger(core.directory), self.having
+                self._ledger = Ledger(core.directory)
                 core.spawn(core.persist(let_go_removed, core), for_ever="upkeep: let_go_removed")
             self.each[storage] = Uploads(core, storage, self._ledger)
             self._tasks[storage] = asyncio.create_task(self.each[storage].run())
             core.spawn(_awaited(self._tasks[storage]), for_ever=f"copies to {storage.url}")
         core.spawn(self._prepare())
+
+    def verified(self, pending: Sequence[Entry]) -> tuple[BackupVerified, ...]:
+        """Return the pending versions that the ledger lists, by bucket. The agent passes them to `Boot`."""
+        core = self._core
+        buckets = [key_of(each) for each in core.fleet.routing_for(core.node).allowed_external_storage if each.url]
+        if not (buckets and core.replica.debts.is_alone):
+            return ()
+        keys = [entry.record.key for entry in pending]
+        with closing(Ledger(core.directory)) as ledger:
+            return tuple(BackupVerified(each, tuple(key for key in keys if ledger.has(each, key))) for each in buckets)
 
     async def _prepare(self) -> None:
         for why in (await self.astray()).values():

@@ -21,6 +21,7 @@ from node.external.ledger import LAST, Ledger
 from node.external.objects import is_aside
 from node.external.sending import NoBytes, Sending
 from protocol.effects import Report
+from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage
 from protocol.names import called
 from protocol.placement import outside
@@ -97,6 +98,7 @@ class Uploads:
         """All that was seen there."""
         self.ledger.forget_all(self.key)
         self.ledger.forget_all(self._aside_key)
+        self.core.post(BackupLost(self.key))
 
     def survey_soon(self) -> None:
         self._unsurveyed.set()
@@ -151,6 +153,7 @@ class Uploads:
             keys = {record.key for record, _ in page}
             known = self.ledger.keep_only(self.key, after, until, keys)
             self.ledger.keep_only(self._aside_key, after, until, keys)
+            self.core.post(BackupVerified(self.key, tuple(sorted(known))))
             rest_seconds, after = time.monotonic() - began, until
             yield [record for record, _ in page if record.key not in known and self.path_of(record) is not None]
             await asyncio.sleep(rest_seconds)  # others have half of the time
@@ -233,6 +236,7 @@ class Uploads:
         item.url = url
         self._behind.pop(item.path, None)
         self.ledger.add(self.key, record.key)
+        self.core.post(BackupVerified(self.key, (record.key,)))
         if is_newest and is_aside(url) and self.is_newest(record):
             self.ledger.add(self._aside_key, record.key)
         return None
@@ -278,6 +282,7 @@ class Uploads:
         if is_newest and not self.is_newest(record):  # S3 gives equal bytes one ETag, so a condition may have missed it
             for newest in self.core.manifest.versions(record.name)[:1]:
                 self.ledger.forget(self.key, newest.key)
+                self.core.post(BackupLost(self.key, newest.key))
                 self.on_record(newest)
         return url
 

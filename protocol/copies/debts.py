@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from protocol.context import Context
+from protocol.copies.backups import Backups
 from protocol.copies.siblings import logged_as
 from protocol.effects import Answer
 from protocol.gossip.members import Membership
@@ -74,7 +75,7 @@ class Debts:
         self.open: dict[RecordKey, Debt] = {}
         self.bytes = 0
         self.without: StoreId = b""  # our own store while this node is drained: soon it is no copy any more
-        self.in_bucket: Callable[[Record], object] = lambda record: False  # whether this node saw it verified in one
+        self.backups = Backups(ctx)
         self._withheld: dict[RecordKey, Debt] = {}
         self._by_digest: Multimap[Digest, RecordKey] = Multimap()
         self._uncounted: dict[Digest, None] = {}  # to be counted anew: at most what is open or waited for
@@ -203,7 +204,7 @@ class Debts:
 
     def rests_outside(self, record: Record) -> bool:
         """Whether it is as safe as it can become, so that its bytes need not stay here for a copy to be made."""
-        return self.is_alone and bool(self.in_bucket(record))
+        return self.is_alone and self.backups.has(record)
 
     def was_sent(self, record: Record) -> bool:
         """Whether another store has its bytes, by the manifest: one that counts, or that got them since it was made.

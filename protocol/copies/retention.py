@@ -227,7 +227,7 @@ class Retention:
             for key in dropped:  # a repair may have begun meanwhile, and would be offered for ever
                 self.debts.drop(key)
             self.tell(rows)
-            self.ctx.emit(Unlink(self.ctx.still_unneeded(removable)))
+            self.ctx.emit(Unlink(self.ctx.still_unneeded(removable), tuple(r for r in drops if r.digest in digests)))
 
         def failed(error: str) -> None:
             ended()
