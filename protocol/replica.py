@@ -31,6 +31,7 @@ from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.members import WAKE, Membership
 from protocol.gossip.news import News
 from protocol.gossip.removed_nodes import RemovedNodes
+from protocol.gossip.tables import MANY_ROWS
 from protocol.recent import Recent
 from protocol.swim.claims import Message as SwimMessage
 from protocol.swim.view import NOTHING, Base
@@ -65,15 +66,17 @@ class Replica:
         random: Random,
         boot: int,
         base: Base = NOTHING,
+        many_rows: int = MANY_ROWS,
     ) -> None:
-        """`base`: who is believed alive from the start; a simulation shares one among thousands of nodes."""
+        """`base`: who is believed alive from the start; a simulation shares one among thousands of nodes.
+        `many_rows`: a node that lacks this many rows reads a peer's tables."""
         self.ctx = ctx = Context(node, store, fleet, Recent(catalogue))
         self.boot = boot
         self.members = Membership(ctx, random, boot, base)
         self.debts = Debts(ctx, self.members, self._on_settled)
         self.outbound = Outbound(ctx, self.members, self.debts)
         self.evacuation = Evacuation(ctx, self.members, self.debts, self.outbound)
-        self.anti_entropy = AntiEntropy(ctx, self.members, random)
+        self.anti_entropy = AntiEntropy(ctx, self.members, random, many_rows)
         self.declarations = Declarations(ctx)
         self.policy = Policy(ctx, self.members, self.debts, self.declarations)
         self.publications = Publications(ctx, self.policy, self._tell)
