@@ -3,7 +3,8 @@
 `run` is the process, `agent` composes a node, `performer` has a line for each effect of the core, and `commits` makes
 durable effects durable in groups. `last_flush` ends an agent: it waits for last files, then sends what is at risk.
 `guessing` sends files ahead that are still being written, `tables` reads and commits a newcomer's rows in bulk. What
-all parts share is `core`. Around them:
+all parts share is `core`. `store_monitor` probes the root, and `restart` restarts an agent whose core has halted.
+Around them:
 
 | package | what it does |
 |---|---|

@@ -38,6 +38,7 @@ from node.notices.detection import detect
 from node.own_host import on_this_machine, root_of
 from node.performer import Performer
 from node.scrubber import Scrubber
+from node.store_monitor import HANG_SECONDS, StoreMonitor
 from node.transports.carriage import Carriage
 from node.trust.identity import Identity
 from node.trust.issuing import issuer_of, join_server_of
@@ -64,6 +65,8 @@ from storage.wal.entries import EntryUnreadable, decode_entry
 from storage.wal.log import Wal
 
 STOP_SECONDS = 2.0  # for threads and connections to end after the last flush
+PROBE_SECONDS = 1.0  # between probes of the store
+LOST_PROBES = 3  # in a row before a restart: a recursive removal or a swap of directories may still be running
 
 
 class Agent(Core):
@@ -99,6 +102,7 @@ class Agent(Core):
         upkeep.tell_room(self, state)  # before the first hello: a node that says it accepts nothing is passed over
         await self._open_network()
         self.spawn(self.committer.run(), for_ever="the group committer")
+        self.spawn(self._watch_store(), for_ever="the store monitor")
         self.scrubber = Scrubber(self)
         self.spawn(self.scrubber.run(), for_ever="the scrubber")
         for work in upkeep.FOR_EVER:
@@ -126,11 +130,12 @@ class Agent(Core):
         files = FileLayer()
         host = self.fleet.host(self.node)
         routing = self.fleet.routing_for(self.node)
-        root = root_of(host, self.directory)
-        root.mkdir(parents=True, exist_ok=True)
+        root = await self.in_thread(root_of, host, self.directory)
+        await self.in_thread(lambda: root.mkdir(parents=True, exist_ok=True))
         shared = bool(self.fleet.nfs_members(self.node)) or await self.in_thread(self._seems_shared, root, files)
         self.manifest = await Manifest.open(self.directory / "manifest.db", cluster=self.fleet.cluster, node=self.node)
         self.store = await self.in_thread(open_store, root, self.node, files, shared)
+        self.store_monitor = StoreMonitor(root, lambda: self.store.health(files))
         size_max = max(routing.wal_bytes_max, 4 * (1 << 20))
         segment = min(64 << 20, size_max // 4)
         self.wal = await self.in_thread(
@@ -174,6 +179,27 @@ class Agent(Core):
         freed = await self.in_thread(self.depot.sweep, True, self._paths_to_keep())
         if freed:
             self.report(Report("info", "staging_swept", f"{freed} bytes of old transfers were removed from staging"))
+
+    async def _watch_store(self) -> None:
+        """Stop accepting copies while the store is unhealthy, and halt if it was removed or replaced.
+
+        `upkeep.look_at_disk` reports other failures and resumes accepting, but it blocks while the root hangs.
+        """
+        hung, lost = False, 0
+        while True:
+            health = await self.store_monitor.probe(HANG_SECONDS)
+            if health.trouble and self.replica.members.own.accepting:
+                upkeep.tell_room(self, self.last_room_state())
+            if self.store_monitor.hangs() and not hung:
+                hung = True
+                self.report(Report("error", "store_failed", f"{health.trouble}; this node accepts no copies meanwhile"))
+            elif hung and not health.trouble:
+                hung = False
+                self.report(Report("info", "store_works", "the root responds again"))
+            lost = lost + 1 if health.lost else 0
+            if lost == LOST_PROBES:
+                self.halt(f"{health.trouble}; the agent is restarting with the store that it finds or creates there")
+            await asyncio.sleep(PROBE_SECONDS)
 
     def _seems_shared(self, root: Path, files: FileLayer) -> bool:
         """Where it is mounted from is a hint, and so are marks of others: claims cost little where nobody shares."""

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sqlite3
 import time
 from collections import deque
@@ -23,6 +24,7 @@ from node.commits import GroupCommitter
 from node.network.listener import Listener
 from node.network.sessions import Sessions
 from node.recent_reports import Journal
+from node.store_monitor import StoreMonitor
 from node.transports.relay_desk import RelayDesk
 from node.trust.identity import Identity
 from node.trust.refusals import RefusalLog
@@ -40,7 +42,7 @@ from protocol.fleet import RESERVED_KIND, Fleet
 from protocol.replica import Replica
 from protocol.values import NodeId
 from storage.depot.depot import Depot
-from storage.depot.room import Room
+from storage.depot.room import Room, RoomState
 from storage.depot.store import Store
 from storage.manifest.manifest import Manifest, ManifestFailed
 from storage.refusals import StoreError
@@ -50,6 +52,7 @@ DISK_THREADS = 4  # publishing, reserving and accepting at once; they wait for t
 MAY_PASS = (StoreError, ManifestFailed, sqlite3.Error, OSError)  # a disk may fail for a moment only
 AGAIN_SECONDS = 10.0  # after such a failure
 TICK_SECONDS_MAX = 60.0  # the core ticks each second; a minute without one is a hang, not a busy machine
+INTERNAL_ERROR = "the agent is restarting after an internal error; its log has the traceback. Try again in a moment"
 
 T = TypeVar("T")
 ReportSink = Callable[[Report], None]
@@ -61,6 +64,7 @@ class Core:
 
     manifest: Manifest
     store: Store
+    store_monitor: StoreMonitor
     wal: Wal
     pending: PendingEntries
     room: Room
@@ -99,6 +103,8 @@ class Core:
         self.damaged = 0  # files set aside in this life
         self.exit_report: f.Exit | None = None
         self.exited = asyncio.Event()
+        self.halted = ""  # why the state in memory is no longer trusted; see `halt`
+        self.on_halt: Callable[[], None] = lambda: None
         self.answers: dict[int, asyncio.Future[f.Answer]] = {}
         self.ticked = self.started
         self._requests = 0
@@ -115,6 +121,9 @@ class Core:
 
     def post(self, event: e.Event) -> None:
         """Give the core an event and perform what follows. Events that follow from effects wait their turn."""
+        if self.halted:
+            self._refuse(getattr(event, "request", 0))
+            return
         self._events.append(event)
         if self._handling:
             return
@@ -126,18 +135,19 @@ class Core:
             self._handling = False
 
     def _handle(self, event: e.Event) -> None:
-        """A fault in one event, or in performing one effect, is reported; the others still happen."""
+        """Handle one event. An exception leaves the core half updated, so it halts the agent."""
         if isinstance(event, e.SessionUp):
             self.guards.on_sign_of_life(event.peer)
         try:
             effects = self.replica.handle(event, self.now_ms())
         except sqlite3.Error as problem:
             self.unreadable.failed(problem, time.monotonic())
-            self._refuse(event, f"the disk of this node cannot be read: {problem}; check it, then try again")
+            self._fault(f"the core failed at {type(event).__name__}", problem)
+            self.halt(f"the disk of this node cannot be read: {problem}; check it, then try again")
             return
         except Exception as problem:
             self._fault(f"the core failed at {type(event).__name__}", problem)
-            self._refuse(event, "the agent failed at this request; its log says how")
+            self.halt(INTERNAL_ERROR)
             return
         if isinstance(event, e.Timer):
             self.ticked = time.monotonic()
@@ -146,15 +156,33 @@ class Core:
                 self.perform(effect)
             except Exception as problem:
                 self._fault(f"the effect {type(effect).__name__} was not performed", problem)
+                self.halt(INTERNAL_ERROR)
+            if self.halted:
+                return
 
-    def _refuse(self, event: e.Event, why: str) -> None:
-        """Whoever asked for what the core could not do is told: nothing else would ever answer."""
-        request = getattr(event, "request", 0)
-        if request:
-            self.perform(f.Answer(request, why))
+    def halt(self, why: str) -> None:
+        """Stop the core for good and fail every pending request with `why`. `node.run` then restarts the agent.
+
+        The core handles no further event, so the effects that a failed event left in it are never performed.
+        """
+        if self.halted:
+            return
+        self.halted = why
+        self._events.clear()
+        for task in self._tasks:  # some of them delete files on the strength of the core's state
+            task.cancel()
+        self.on_halt()
+        for request in list(self.answers):
+            self._refuse(request)
+
+    def _refuse(self, request: int) -> None:
+        future = self.answers.pop(request, None)
+        if future is not None and not future.done():
+            future.set_result(f.Answer(request, self.halted))
 
     def _fault(self, what: str, problem: BaseException) -> None:
         self.report(Report("error", "fault", f"{what}: {type(problem).__name__}: {problem}"))
+        logging.getLogger("spore").error("traceback: %s", what, exc_info=problem)
 
     def post_from_thread(self, event: e.Event) -> None:
         with suppress(RuntimeError):  # the loop has closed: the agent is gone
@@ -184,6 +212,38 @@ class Core:
         """Whoever asked is gone."""
         if self.answers.pop(request, None) is not None:
             self.post(e.Cancel(request))
+
+    # --- the store ---
+
+    def store_trouble(self) -> str:
+        """Why the store cannot be relied on, by the latest probe; "" if it is healthy. Never blocks."""
+        return self.halted or self.store_monitor.health().trouble
+
+    async def probe_store(self, seconds: float) -> str:
+        """Like `store_trouble`, from a probe that begins now. Returns within `seconds` even if the root hangs."""
+        health = await self.store_monitor.probe(seconds)
+        return self.halted or health.trouble
+
+    async def room_state(self) -> RoomState:
+        """The disk space now; the last known figures if the root hangs."""
+        state = await self.store_monitor.unless_hanging(lambda: asyncio.to_thread(self.room.state), None)
+        return state or self.last_room_state()
+
+    def last_room_state(self) -> RoomState:
+        """The disk space as the core last heard it, for a store that cannot be measured."""
+        own, routing = self.replica.members.own, self.replica.ctx.routing
+        return RoomState(
+            accepting=False,
+            local=self.replica.acceptance.room,
+            used_percent=100.0 * own.used_bytes / max(1, own.capacity_bytes),
+            cap_percent=routing.disk_cap_percent,
+            capacity_bytes=own.capacity_bytes,
+            used_bytes=own.used_bytes,
+            reserved_bytes=0,
+            held_bytes=self.held_bytes,
+            max_bytes=routing.max_bytes,
+            trouble=self.store_trouble(),
+        )
 
     # --- threads and tasks ---
 
@@ -253,9 +313,10 @@ class Core:
     async def load_revocations(self) -> None:
         """Revocations are replicated records under our own kind; TLS reads this mapping at every handshake."""
         prefix = f"{RESERVED_KIND}/revoked/"
-        for listed in await self.manifest.queries.list_artifacts(prefix + "*"):
-            since = dict(listed.record.meta).get("since")
-            if isinstance(since, int):
-                self.revocations[listed.record.name.removeprefix(prefix)] = since
+        async for page in self.manifest.queries.all_artifacts(prefix + "*"):
+            for listed in page:
+                since = dict(listed.record.meta).get("since")
+                if isinstance(since, int):
+                    self.revocations[listed.record.name.removeprefix(prefix)] = since
         if hasattr(self, "sessions"):
             self.sessions.recheck()

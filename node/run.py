@@ -1,7 +1,7 @@
 """`spore agent`: one process. Lock, log, signals, service manager; everything else is `node.agent`.
 
 Exit codes: 0 when all that was accepted here is durable, 1 when the final flush left something at risk (the log says
-what), 2 when the node cannot start as it is configured.
+what), 2 when the node cannot start as it is configured. An agent whose core has halted restarts itself.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from node.network.listener import ListenError
 from node.notices.announced import Announced
 from node.notify import Notifier
 from node.priority import go_first
+from node.restart import Restarts
 from node.starting import Phases, Starting
 from node.trust.identity import Identity, IdentityError
 from node.trust.secret_files import open_lock
@@ -46,6 +47,8 @@ EXIT_USAGE = 2
 DISK_SECONDS = 2.0  # between looks whether the manifest has been unreadable for too long
 TOGETHER_SECONDS = 1.0  # signals within this are one: a whole process group is signalled, and a parent in it forwards
 END_SHARE, END_SECONDS_MIN, END_SECONDS_MAX = 0.05, 0.25, 1.0  # before the budget is over the process ends regardless
+CLOSE_SECONDS = 3.0  # for a halted agent to close its connections and end its child processes before it restarts
+RESTART_SECONDS = 5.0  # with less of the grace period left, a restart would not get to the final flush
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 
@@ -56,7 +59,8 @@ def run(directory: Path, starting: Starting | None = None) -> int:
     try:
         with _lock(directory):
             identity, fleet = load_node(directory)
-            return asyncio.run(_serve(directory, identity, fleet, logger, starting or Starting(directory)))
+            restarts = Restarts.inherited(os.environ)
+            return asyncio.run(_serve(directory, identity, fleet, logger, starting or Starting(directory), restarts))
     except (
         AdminRefused,
         StartRefused,
@@ -130,27 +134,42 @@ def _lock(directory: Path) -> Iterator[None]:
         yield
 
 
-async def _serve(directory: Path, identity: Identity, fleet: Fleet, logger: logging.Logger, starting: Starting) -> int:
+async def _serve(
+    directory: Path, identity: Identity, fleet: Fleet, logger: logging.Logger, starting: Starting, restarts: Restarts
+) -> int:
     def report(report: Report) -> None:
         logger.log(LEVELS.get(report.level, logging.INFO), "%s: %s", report.event, report.message)
 
     with starting, Notifier.from_environment(os.environ) as notifier:
         agent = Agent(directory, identity, fleet, os.environ, report)
         asyncio.get_running_loop().set_exception_handler(unexpected(agent.report))
-        process = _Process(agent, notifier)
+        process = _Process(agent, notifier, restarts)
+        if restarts.count:
+            starting.phase = lambda: (f"waiting {restarts.pause_seconds():g} s after repeated failures", None)
+            restarts.enforce_grace_period(process.started)
+            restarts.pause(agent.fleet.flush_seconds(agent.node))
         try:
             starting.phase = Phases(agent)
             await agent.start()
             return await process.run(starting)
         finally:
-            await agent.stop()
+            try:
+                await agent.stop()
+            finally:
+                if process.restarting:
+                    process.restart()
 
 
 class _Process:
     """Signals and the service manager around one running agent."""
 
-    def __init__(self, agent: Agent, notifier: Notifier) -> None:
+    def __init__(self, agent: Agent, notifier: Notifier, restarts: Restarts) -> None:
         self.agent = agent
+        self.restarts = restarts
+        self.started = threading.Event()  # set once the handlers of SIGTERM and SIGINT are installed
+        self.halted = asyncio.Event()
+        self.restarting = False
+        agent.on_halt = self.halted.set
         self.notifier = notifier
         self.report = agent.report
         self.stopping = asyncio.Event()
@@ -174,9 +193,13 @@ class _Process:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: self._signalled(loop))
+        self.started.set()
+        if self.restarts.over_at:
+            self._stop()
         loop.add_signal_handler(signal.SIGHUP, self._reload)
         loop.add_signal_handler(signal.SIGUSR1, self.announced.signalled)
         self.announced.start()
+        self.restarts.deliver_deferred()
         watchdog = asyncio.create_task(self.notifier.keep_watchdog(self.agent.healthy))
         disk = asyncio.create_task(self._end_without_disk())
         agent = self.agent
@@ -185,8 +208,7 @@ class _Process:
             Report("info", "started", f"{agent.node} of {agent.fleet.cluster} listens on port {agent.listener.port}")
         )
         try:
-            await self.stopping.wait()
-            return await self._leave()
+            return await self._until_the_end()
         finally:
             self.announced.stop()
             watchdog.cancel()
@@ -195,6 +217,42 @@ class _Process:
             await self.admin.stop()
             await self.service.entrance.stop()
             self.service.close()
+
+    async def _until_the_end(self) -> int:
+        """Wait for the final flush to finish, or for the core to halt."""
+
+        async def leave() -> int:
+            await self.stopping.wait()
+            return await self._leave()
+
+        leaving, halted = asyncio.create_task(leave()), asyncio.create_task(self.halted.wait())
+        try:
+            await asyncio.wait({leaving, halted}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            leaving.cancel()
+            halted.cancel()
+        if not self.agent.halted:
+            return leaving.result()
+        await self._prepare_restart()
+        return EXIT_UNSAFE
+
+    async def _prepare_restart(self) -> None:
+        """Wait until the manifest is readable, because a start would be refused otherwise, and begin the restart."""
+        while not await self.agent.unreadable.readable():  # noqa: ASYNC110 - `_end_without_disk` bounds this wait
+            await asyncio.sleep(DISK_SECONDS)
+        if self.over_at and (self.restarts.over_at or self.over_at - time.monotonic() < RESTART_SECONDS):
+            self.report(Report("error", "unsafe", f"the final flush was not finished: {self.agent.halted}"))
+            return
+        self.restarting = True
+        pause = self.restarts.following(self.over_at).pause_seconds()
+        self.report(Report("error", "restarting", f"restarting from disk in {pause:g} s: {self.agent.halted}"))
+        self.notifier.reloading()
+        late = threading.Timer(CLOSE_SECONDS, self.restart)
+        late.daemon = True
+        late.start()
+
+    def restart(self) -> None:
+        self.restarts.following(self.over_at).execute(self.agent.directory)
 
     def _signalled(self, loop: asyncio.AbstractEventLoop) -> None:
         """The first signal begins the final flush, the second means now. The time that is left runs from here, however
@@ -220,6 +278,8 @@ class _Process:
         go_first()
         flush_seconds = self.agent.fleet.flush_seconds(self.agent.node)
         self.budget_seconds = self.announced.ending.budget_seconds(flush_seconds)
+        if self.restarts.over_at:
+            self.budget_seconds = max(0.0, min(self.budget_seconds, self.restarts.over_at - time.monotonic()))
         self.over_at = time.monotonic() + self.budget_seconds
         reserve = min(END_SECONDS_MAX, max(END_SECONDS_MIN, self.budget_seconds * END_SHARE))
         end = threading.Timer(max(END_SECONDS_MIN, self.budget_seconds - reserve), self._time_is_over)
@@ -240,6 +300,8 @@ class _Process:
         os._exit(EXIT_UNSAFE if self._is_unsafe() else 0)
 
     def _is_unsafe(self) -> bool:
+        if self.agent.store_trouble():
+            return True
         try:
             return bool(self.agent.replica.debts.own_open() or self.last.not_taken_in)
         except RuntimeError:  # they change while this thread looks at them: then there are some

@@ -50,6 +50,12 @@ class Unreadable:
         except (sqlite3.Error, TimeoutError) as problem:
             self.failed(problem, time.monotonic())
 
+    async def readable(self) -> bool:
+        """Whether the manifest can be read now."""
+        before = self.last
+        await self.look(writes=False)
+        return self.last == before
+
     def too_long(self) -> bool:
         return self.last - self.since > PATIENCE_SECONDS
 

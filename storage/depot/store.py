@@ -22,6 +22,15 @@ from storage.refusals import StoreRefused, failure
 STORE_FILE_BYTES_MAX = 64  # a UUID in text is 36 bytes and a line end; anything longer is not ours
 
 
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The result of checking a store. `trouble` is "" if the store works. `lost` is true if the store was removed or
+    replaced, which waiting does not repair."""
+
+    trouble: str = ""
+    lost: bool = False
+
+
 @dataclass(slots=True)
 class Store:
     """An opened store; made by `open_store`, read by everything that touches the root. `shared` turns true, once, when
@@ -31,6 +40,7 @@ class Store:
     node: NodeId
     shared: bool
     uuid: StoreId
+    mount_point: Path = Path("/")  # of the file system that held the root when the store was opened
 
     @property
     def own(self) -> Path:
@@ -62,18 +72,27 @@ class Store:
 
     def trouble(self, files: FileLayer) -> str:
         """Why nothing can be written here now, in a sentence; "" when all seems well. Costs a few system calls."""
+        return self.health(files).trouble
+
+    def health(self, files: FileLayer) -> Health:
+        """Check that the root still holds this store and is writable. Blocks if the root hangs.
+
+        A store whose disk is unmounted is not lost: a new store would fill the disk below the mount point.
+        """
         try:
             if _read_id(files, self.own / "store") != self.uuid:
-                return f"another store lies at {self.root}: check what is mounted there"
+                return Health(f"the store at {self.root} was replaced by another one", lost=True)
             if files.statvfs(self.root).f_flag & os.ST_RDONLY:
-                return str(failure(OSError(errno.EROFS, ""), f"write below {self.root}"))
+                return Health(str(failure(OSError(errno.EROFS, ""), f"write below {self.root}")))
         except FileNotFoundError:
-            return f"the store is not at {self.root} any more: check that its disk is mounted"
+            if os.path.ismount(self.mount_point):
+                return Health(f"the store at {self.root} was removed", lost=True)
+            return Health(f"the store is not at {self.root} any more: check that its disk is mounted")
         except OSError as error:
-            return str(failure(error, f"read the store at {self.root}"))
+            return Health(str(failure(error, f"read the store at {self.root}")))
         except StoreRefused as refused:
-            return str(refused)
-        return ""
+            return Health(str(refused))
+        return Health()
 
 
 def open_store(root: Path, node: NodeId, files: FileLayer, shared: bool = False) -> Store:
@@ -85,9 +104,14 @@ def open_store(root: Path, node: NodeId, files: FileLayer, shared: bool = False)
         folders = [own, own / "staging", own / "staging" / node, own / "versions", own / "claims"]
         for folder in folders:
             _ensure_real_folder(files, folder)
-        return Store(root, node, shared, _store_id(files, own, node))
+        return Store(root, node, shared, _store_id(files, own, node), _mount_point(root))
     except OSError as error:
         raise StoreRefused(f"the store {own} cannot be opened: {failure(error, 'prepare it')}") from error
+
+
+def _mount_point(root: Path) -> Path:
+    real = root.resolve()
+    return next((path for path in (real, *real.parents) if os.path.ismount(path)), Path("/"))
 
 
 def _ensure_real_folder(files: FileLayer, folder: Path) -> None:
