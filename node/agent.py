@@ -98,7 +98,7 @@ class Agent(Core):
         await self._open_storage()
         self._make_core()
         state = await self.in_thread(self.room.state)
-        self.post(e.Boot(self._recovered, self.manifest.last_hlc()))
+        self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
         upkeep.tell_room(self, state)  # before the first hello: a node that says it accepts nothing is passed over
         await self._open_network()
         self.spawn(self.committer.run(), for_ever="the group committer")
