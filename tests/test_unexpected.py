@@ -206,7 +206,7 @@ def test_a_disk_that_fails_for_a_moment_ends_no_work_for_good(tmp_path: Path, mo
         if problems:
             raise problems.pop()
 
-    async def revoked(glob: str) -> tuple[Listed, ...]:
+    async def revoked(glob: str, limit: int, after: str) -> tuple[Listed, ...]:
         asked.append(glob)
         if len(asked) == 1:
             raise sqlite3.OperationalError("disk I/O error")
@@ -223,7 +223,7 @@ def test_a_disk_that_fails_for_a_moment_ends_no_work_for_good(tmp_path: Path, mo
             assert (problems, agent.not_running()) == ([], [])
             agent.manifest.queries.list_artifacts = revoked  # type: ignore[method-assign]
             agent.perform(Report("warning", "revoked", "c is shut out"))
-            await until(lambda: len(asked) == 2, "the revocations to be read after all")
+            await until(lambda: len(asked) >= 2, "the revocations to be read after all")
         finally:
             await agent.stop()
 
