@@ -46,6 +46,8 @@ async def look_at_disk(core: Core) -> None:
     while True:
         state = await core.in_thread(core.room.state)
         tell_room(core, state)
+        if not state.trouble:
+            await core.in_thread(core.depot.trash.expire)
         if core.depot.predecessors.saves:
             await core.in_thread(core.depot.predecessors.saves.tidy)
         await give_way(core, state)

@@ -189,8 +189,8 @@ class Connection:
             match request.command:
                 case "get":
                     await self._get(request.id, **request.arguments)
-                case "ls":
-                    await self._rows(request.id, self._door.ls(**request.arguments))
+                case "ls" | "matching" | "trash" | "undelete" as command:
+                    await self._rows(request.id, getattr(self._door, command)(**request.arguments))
                 case "contents":
                     await self._rows(request.id, self._door.contents(**request.arguments))
                 case "find" | "page" as command:

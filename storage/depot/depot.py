@@ -50,6 +50,7 @@ from storage.depot.shared_root import SharedRoot
 from storage.depot.staged_bytes import parts_of
 from storage.depot.staging import NOTHING_MISSING, Reservation, Staging
 from storage.depot.store import Store
+from storage.depot.trash import Dropped, Trash
 from storage.depot.trees import Trees, hash_blob
 from storage.depot.unpacking import Unpacking
 from storage.files import FileLayer
@@ -100,7 +101,10 @@ class Depot:
         self.mates = SharedRoot(store, self._files, self._places, self.trees)
         self._acceptance = Safekeeping(*shared, copy_max_bytes, self.recognition.withdraw_if_present)
         self._publisher = Publisher(*shared, self._lookups, self.open_blob, quick_check)
-        self._removal = Removal(store, self._files, self._places, self._private, self._lookups, self.recognition)
+        self.trash = room.trash = Trash(store, self._files, self._has_file)
+        self._removal = Removal(
+            store, self._files, self._places, self._private, self._lookups, self.recognition, self.trash, room
+        )
         self._folder_acceptance = FolderAcceptance(self.trees, self._private, self._staging, room, copy_max_bytes)
         self._folder_publisher = FolderPublisher(self.trees, self._staging, room, self._lookups, self.open_blob)
 
@@ -142,6 +146,24 @@ class Depot:
                     blob.close()
                     held.append(digest)
         return tuple(held)
+
+    def _has_file(self, digest: Digest) -> bool:
+        """Whether any known path of a digest exists. Unlike `held_among`, this withdraws nothing."""
+        return not all(map(self._is_gone, self._places.of(digest)))
+
+    def open_trashed(self, digest: Digest) -> Blob | None:
+        """The bytes of a dropped version, from a live artifact that shares them or from the trash. Not verified."""
+        with suppress(StoreError):
+            if self._has_file(digest) and (blob := self.open_blob(digest)) is not None:
+                return blob
+        return self.trash.open(digest)
+
+    def trash_logged(self, dropped: Dropped) -> None:
+        """Copy a version that exists only in the WAL to the trash, before the core drops it: it has no file to move."""
+        with suppress(StoreError):
+            content = self._lookups.inline_of(dropped.record.digest)
+            if content is not None and self.room.can_spare(len(content)):
+                self.trash.copy_in(dropped, InlineBlob(content))
 
     def open_partial(self, digest: Digest) -> PartialBlob | None:
         """What is on its way in, to serve those chunks of it that are verified. None when nothing of it is."""
@@ -313,6 +335,7 @@ class Depot:
 
     def reserve(self, transfer: int, parcels: Sequence[Parcel]) -> Reservation:
         """Reserve room for a transfer, allocate it on the disk, and say what of it is missing."""
+        self.trash.evict_first(parcel.record.digest for parcel in parcels)
         missing: list[tuple[ChunkRange, ...]] = []
         refused: list[str] = []
         small = [(p.record.digest, p.record.size) for p in parcels if chunk_count(p.record.size) <= 1]
@@ -417,9 +440,12 @@ class Depot:
         with sentences(f"mark {place.path} as recorded"):
             Claims(self.store, self._files).record(place.path, place.size, place.mtime_ns, place.digest)
 
-    def unlink(self, places: Sequence[Place]) -> tuple[str, ...]:
-        """Remove files of ours, durably, each only if it is still what its place says; sentences for what stayed."""
-        return self._removal.unlink(places)
+    def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
+        """Remove files of ours, durably, each only if it is still what its place says; sentences for what stayed.
+
+        One copy of each `dropped` version is moved to the trash.
+        """
+        return self._removal.unlink(places, dropped)
 
     def sweep(self, starting: bool = True, keep: Collection[str] | None = None) -> int:
         """Bound staging and clear old claims; bytes freed. At start it also removes what the last life left behind.
@@ -428,6 +454,7 @@ class Depot:
         taken for left behind.
         """
         now_seconds = time.time()
+        self.trash.reload()
         freed_bytes = self._staging.sweep(now_seconds, starting)
         excess_bytes = self._staging.staged_bytes - self._staging_bytes_max
         if excess_bytes > 0:

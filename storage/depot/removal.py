@@ -1,17 +1,24 @@
-"""What is removed: a file or folder of ours, durably, and only if it is still what its place says."""
+"""What is removed: a file or folder of ours, durably, and only if it is still what its place says.
+
+The bytes of a dropped version are moved to the trash instead of being deleted.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
 
 from protocol.names import is_folder_path, is_held
-from protocol.values import Place
+from protocol.values import Digest, Place
 from storage.depot.folders import checked_parts, entry_status, looks_like, same_file, stamp_of, walk
 from storage.depot.places import DepotLookups, Places
 from storage.depot.private import PrivateFiles
-from storage.depot.recognition import Recognition
+from storage.depot.recognition import Likeness, Recognition
+from storage.depot.room import Room
 from storage.depot.store import Store
+from storage.depot.trash import Dropped, OtherFileSystem, Reason, Trash
 from storage.files import FileLayer
 from storage.refusals import LooksAlike, StoreError, failure, sentences
 
@@ -27,6 +34,8 @@ class Removal:
         private: PrivateFiles,
         lookups: DepotLookups,
         recognition: Recognition,
+        trash: Trash,
+        room: Room,
     ) -> None:
         self.store = store
         self.recognition = recognition
@@ -34,15 +43,19 @@ class Removal:
         self._places = places
         self._private = private
         self._lookups = lookups
+        self._trash = trash
+        self._room = room
         self._unlink_later: dict[str, Place] = {}  # one for each private version that a put wanted again, until a sweep
 
-    def unlink(self, places: Sequence[Place]) -> tuple[str, ...]:
-        """Sentences for what stayed."""
+    def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
+        """Remove the places, keeping one copy of each dropped version in the trash. Sentences for what stayed."""
+        ranked = sorted(dropped, key=lambda each: (list(Reason).index(each.reason), each.record.order))
+        wanted = {each.record.digest: each for each in ranked}  # the entry that is evicted last gets the bytes
         stayed: list[str] = []
         folders: set[str] = set()
-        for place in places:
+        for place in sorted(places, key=lambda place: is_held(place.path)):  # a hard link may have been modified
             try:
-                if self._unlink_if_ours(place):
+                if self._unlink_or_copy(place, wanted):
                     folders.add(place.path.rstrip("/").rpartition("/")[0])
             except StoreError as error:
                 stayed.append(str(error))
@@ -51,22 +64,46 @@ class Removal:
                 self._files.fsync_dir(self.store.root / folder)
             except OSError as error:
                 stayed.append(str(failure(error, f"sync the folder {folder or '.'}")))
+        for each in reversed(ranked):
+            self._trash.refer(each)
+        if dropped:
+            self._room.trim_trash()
         return tuple(stayed)
 
-    def _unlink_if_ours(self, place: Place) -> bool:
+    def _unlink_or_copy(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
+        """Remove one place. A file on another file system is copied to the trash first, if there is space."""
+        try:
+            return self._unlink_if_ours(place, wanted)
+        except OtherFileSystem:
+            dropped = wanted.pop(place.digest)
+        if self._room.can_spare(place.size) and (blob := self.recognition.open(place, Likeness.SAME)):
+            with closing(blob):
+                self._trash.copy_in(dropped, blob)
+        return self._unlink_if_ours(place, wanted)
+
+    def _move_to_trash(
+        self, place: Place, wanted: dict[Digest, Dropped], path: Path, listing: Path | None = None
+    ) -> bool:
+        """Move the first copy of a wanted digest to the trash; returns whether this copy was moved."""
+        moved = place.digest in wanted and self._trash.move_in(wanted[place.digest], path, listing)
+        if moved:
+            del wanted[place.digest]
+        return moved
+
+    def _unlink_if_ours(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
         """What merely looks like the file of a place goes only if all its bytes are the same, too."""
         try:
-            return self._unlink_unless_pinned(place)
+            return self._unlink_unless_pinned(place, wanted)
         except LooksAlike:
             now = self.recognition.proved(place)
             if now is None:
                 raise
-            return self._unlink_unless_pinned(now)
+            return self._unlink_unless_pinned(now, wanted)
 
-    def _unlink_unless_pinned(self, place: Place) -> bool:
+    def _unlink_unless_pinned(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
         with self._private.removing(place.path) as free:
             if free:
-                return self._unlink_one(place)
+                return self._unlink_one(place, wanted)
         self._unlink_later[place.path] = place
         raise StoreError(
             f"{place.path} is wanted again by a put under way; if that is refused, a later sweep removes it"
@@ -80,13 +117,13 @@ class Removal:
                 if not free:
                     continue
                 del self._unlink_later[path]
-                if self._lookups.place_at(path) is None and self._unlink_one(place):  # a pin outlives its commit
+                if self._lookups.place_at(path) is None and self._unlink_one(place, {}):  # a pin outlives its commit
                     freed_bytes += place.size
         return freed_bytes
 
-    def _unlink_one(self, place: Place) -> bool:
+    def _unlink_one(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
         if is_folder_path(place.path):
-            self.recognition.trees.remove(place)
+            self.recognition.trees.remove(place, partial(self._move_to_trash, place, wanted))
             return True
         parts = checked_parts(place.path)
         with sentences(f"remove {place.path}"):
@@ -103,5 +140,6 @@ class Removal:
                 refusal = LooksAlike if looks_like(place, stamp) else StoreError
                 raise refusal(f"{place.path} was changed since, so it is a user's file now and stays")
             self._places.taking_away(place.path)
-            self._files.unlink(folder.path / parts[-1])
+            if not (same_file(place, stamp) and self._move_to_trash(place, wanted, folder.path / parts[-1])):
+                self._files.unlink(folder.path / parts[-1])
             return True

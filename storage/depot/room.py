@@ -6,15 +6,16 @@ acceptance of our own stops. A reservation counts from the moment it is made unt
 then on the file system itself counts them. What cannot be measured is refused.
 
 Guesses and last saves have only room that is far from every limit, and go before any answer that they could change.
+The trash is evicted before them, and only as far as needed.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from protocol.fleet import Routing
 from protocol.values import Digest
@@ -25,6 +26,7 @@ RESUME_POINTS = 2.0  # stop and resume apart by this much of the disk, so that o
 RESUME_SHARE = 8  # local acceptance resumes an eighth of `min_free_bytes` above where it stopped
 DEFAULTS = Routing()  # of every threshold: stated once, in `protocol.fleet`
 BLOCK_BYTES = 4096  # a file takes whole blocks; many small ones would otherwise be counted at a fraction
+FEASIBLE_SLACK_BYTES = 16 * BLOCK_BYTES  # sizes in the trash are estimates; in doubt, the trash is evicted
 ALLOWANCE_BYTES = 1 << 20  # a hundred small files; others may take as much meanwhile between any two looks
 
 
@@ -88,6 +90,21 @@ class Spare(Protocol):
     def drop_all(self) -> None: ...
 
 
+class TrashSize(NamedTuple):
+    """The disk space that the trash uses, and the part of it that counts against `max_bytes`."""
+
+    total_bytes: int
+    replica_bytes: int
+
+
+class Evictable(Protocol):
+    """The part of `storage.depot.trash.Trash` that `Room` calls, under its own lock."""
+
+    def size(self, exact: bool = False) -> TrashSize: ...
+
+    def evict(self, size_bytes: int, replicas_only: bool = False) -> bool: ...
+
+
 @dataclass(slots=True)
 class _Reservation:
     size_bytes: int
@@ -136,6 +153,7 @@ class Room:
         self._uncounted_bytes = 0
         self._guessed_bytes: Callable[[], int] = lambda: 0
         self._spares: tuple[Spare, ...] = ()
+        self.trash: Evictable | None = None
 
     def give_way(self, guessed_bytes: Callable[[], int], *spares: Spare) -> None:
         """What guesses take of `max_bytes`, and all that goes when room is short. Both are called under the lock."""
@@ -178,7 +196,8 @@ class Room:
         """The same for many at once, with one look at the disk: what is reserved counts before it is allocated."""
         asked = list(sizes)
         with self._lock:
-            usage = self._look(sum(size_bytes + BLOCK_BYTES for _, size_bytes in asked))
+            wanted = [size_bytes + BLOCK_BYTES for _, size_bytes in asked]
+            usage = self._look(wanted)
             return [self._reserve(transfer, digest, size_bytes, usage) for digest, size_bytes in asked]
 
     def _reserve(self, transfer: int, digest: Digest, size_bytes: int, usage: DiskUsage | None) -> str:
@@ -263,11 +282,58 @@ class Room:
                     f"{self._limits.min_free_bytes}: {missing} are missing; free some space or lower min_free_bytes"
                 )
 
-    def _look(self, coming_bytes: int = 0, own_bytes: int = 0) -> DiskUsage | None:
-        """The usage, without guesses and last saves if they could be in the way of these bytes."""
-        kept = any(self._spares)  # first: while they are being dropped, the disk still shows them
+    def trim_trash(self) -> None:
+        """Evict from the trash what no longer fits. Call this after adding to the trash."""
+        with self._lock:
+            self._usage_after_eviction((), 0)
+
+    def _usage_after_eviction(self, coming: Sequence[int], own_bytes: int) -> DiskUsage | None:
+        """Measure the disk, after evicting as much trash as these replicas and local bytes need."""
+        if self.trash is None:
+            return self._usage()
+        size = self.trash.size()  # waits for a deletion in progress, so that the measurement reflects it
         usage = self._usage()
-        if kept and not self._is_ample(usage, coming_bytes, own_bytes):
+        if usage is None or not any(self._shortage(usage, size, sum(coming), own_bytes)):
+            return usage
+        known, size = size, self.trash.size(exact=True)
+        usage = usage if size == known else self._usage()
+        while usage is not None and size.total_bytes:
+            disk_bytes, replica_bytes = self._shortage(usage, size, *self._feasible(usage, size, coming, own_bytes))
+            if not (self.trash.evict(replica_bytes, replicas_only=True) or self.trash.evict(disk_bytes)):
+                break
+            size, usage = self.trash.size(), self._usage()
+        return usage
+
+    def _feasible(self, usage: DiskUsage, size: TrashSize, coming: Sequence[int], own_bytes: int) -> tuple[int, int]:
+        """The requested bytes that could fit with an empty trash. A hopeless request must not empty it."""
+        limits = self._limits
+        used_bytes = usage.used_bytes + self._pending_bytes - size.total_bytes - FEASIBLE_SLACK_BYTES
+        local_max = usage.total_bytes - used_bytes - limits.min_free_bytes
+        replica_max = min(local_max, int(usage.total_bytes * limits.cap_percent / 100.0) - used_bytes)
+        if limits.max_bytes is not None:
+            replica_max = min(replica_max, limits.max_bytes - self._held_and_reserved_bytes() + FEASIBLE_SLACK_BYTES)
+        return sum(each for each in coming if each <= replica_max), own_bytes if own_bytes <= local_max else 0
+
+    def _shortage(self, usage: DiskUsage, size: TrashSize, coming_bytes: int, own_bytes: int) -> tuple[int, int]:
+        """How much trash to evict for the disk's limits, and how much of the replicas in it for `max_bytes`.
+
+        The trash stays below the thresholds at which acceptance resumes, so it never affects the hysteresis. It also
+        never exceeds the remaining free space: a program that writes between two measurements needs that headroom.
+        """
+        limits, used_bytes = self._limits, usage.used_bytes + self._pending_bytes + coming_bytes
+        free_bytes = usage.total_bytes - used_bytes - own_bytes
+        over_cap = used_bytes + 1 - int(usage.total_bytes * (limits.cap_percent - RESUME_POINTS) / 100.0)
+        under_min = limits.min_free_bytes + limits.min_free_bytes // RESUME_SHARE - free_bytes
+        over_free = (size.total_bytes - free_bytes + 1) // 2
+        held_bytes = self._held_and_reserved_bytes() + coming_bytes + size.replica_bytes
+        over_max = 0 if limits.max_bytes is None else held_bytes - limits.max_bytes
+        return max(0, over_cap, under_min, over_free), max(0, over_max)
+
+    def _look(self, coming: Sequence[int] = (), own_bytes: int = 0) -> DiskUsage | None:
+        """The usage, without trash, guesses and last saves if they could be in the way of these bytes."""
+        kept = any(self._spares)  # first: while they are being dropped, the disk still shows them
+        usage = self._usage_after_eviction(coming, own_bytes)
+        if kept and not self._is_ample(usage, sum(coming), own_bytes):
             for spare in self._spares:
                 spare.drop_all()
             return self._usage()

@@ -230,8 +230,11 @@ class Trees:
 
     # What goes
 
-    def remove(self, place: Place) -> None:
-        """Remove a folder of ours, if nobody changed anything in it. It vanishes whole. Raises StoreError."""
+    def remove(self, place: Place, keep: Callable[[Path, Path], object] | None = None) -> None:
+        """Remove a folder of ours, if nobody changed anything in it. It vanishes whole. Raises StoreError.
+
+        `keep` gets the detached directory and its listing file, and may move the directory to the trash.
+        """
         folder = self.store.root / place.path
         with sentences(f"remove {place.path}"):
             self.places.drop(place.path)
@@ -248,6 +251,8 @@ class Trees:
                 self.files.rename(draft, folder)  # over an empty folder at worst
                 raise
             self.files.fsync_dir(folder.parent)
+        if keep is not None:
+            keep(draft, self.folder / f"{place.digest.hex()}.json")
         self.discard(draft)
 
     def set_aside(self, place: Place) -> str:
