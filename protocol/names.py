@@ -17,6 +17,7 @@ OWN_NAME_BYTES = 80  # of a name: `peers/<node>/`, which has 70 at most, instead
 NODE_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9._-]{0,61}[a-z0-9])?")
 KIND_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 OWN_FOLDER = ".spore"  # below every root: store UUID, staging, versions
+REMOVED_FOLDER = f"{OWN_FOLDER}/removed"  # replicas that a user deleted from the root, and that the node still holds
 CHECKPOINT_INDEX = ".metadata"  # lies with the shards of PyTorch's torch.distributed.checkpoint: none loads without it
 PEERS_FOLDER = "peers"  # below every root: what other nodes wrote under their own names
 NOT_PARTS = frozenset(("", ".", ".."))  # what a file system would read as something else than a name
@@ -75,6 +76,21 @@ def held_facts(path: str) -> tuple[bytes, str, int]:
     """Of such a path: the digest, the node, and since when, in nanoseconds since 1970."""
     digest, node, since = path.rstrip("/").rpartition("/")[2].split("+")
     return bytes.fromhex(digest), node, int(since, 16)
+
+
+def path_key(path: str) -> str:
+    """Return a file name of fixed length that identifies a path below the root."""
+    return blake2b(path.encode(), digest_size=16).hexdigest()
+
+
+def rescued_path(digest: bytes, path: str) -> str:
+    """Return where a node keeps a replica that a user deleted from `path`. A shared root appends the node's name."""
+    return f"{REMOVED_FOLDER}/{digest.hex()}-{path_key(path)}"
+
+
+def is_rescued(path: str) -> bool:
+    """Return whether a place holds a replica that a user deleted from the root."""
+    return path.startswith(f"{REMOVED_FOLDER}/")
 
 
 class NameRefused(ValueError):

@@ -250,10 +250,12 @@ class Inbound:
             wait = 0 if waited or not self.policy.is_target(record) else PUSH_GRACE_MS
             self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms + wait))
 
-    def fetch_again(self, record: Record) -> None:
+    def fetch_again(self, record: Record, damaged: bool = False) -> None:
         """We held these bytes and lost them, to a disk, or while the cluster has too few copies without ours."""
         if self.policy.receives(record.kind) and not self.policy.drops(record) and len(self.wanted) < WANTED_MAX:
             self.wanted.setdefault(record.digest, Wanted(record, self.ctx.now_ms))
+            if damaged:
+                self.publications.expect_repair(record)
 
     def fetch_for_user(self, request: int, record: Record, direct: bool = False) -> None:
         """Get the bytes into staging for `spore get`; nothing is held afterwards."""

@@ -18,6 +18,7 @@ from protocol.transfers.inbound_state import Incoming
 from protocol.values import ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
 
 PUBLISH_COUNT = 1_000  # own artifacts published together: one sync of the file system for all
+REPAIRS_MAX = 50_000  # damaged files that are remembered; the copies of earlier ones are stored privately
 
 
 class Publications:
@@ -34,6 +35,7 @@ class Publications:
         self._paths: dict[int, frozenset[str | None]] = {}  # of those, once they were asked for
         self._unrecorded: list[Published] = []  # while the manifest takes no writes; offers are refused meanwhile
         self._followed: dict[RecordKey, tuple[int, str]] = {}  # who waits for a version to have its path; a user each
+        self._repairs: dict[RecordKey, None] = {}  # own files that the disk damaged and that are fetched again
         self._op = 0
         self._settled: list[Record] = []
         self._own_published: Callable[[Record], None] = lambda record: None
@@ -97,6 +99,12 @@ class Publications:
         places = tuple(self.ctx.places(record.digest))  # the other name's may still be on its way to the disk
         if places and not self.ctx.is_naming(record) and self.lacks_name(record, places):
             self.publish([record])
+
+    def expect_repair(self, record: Record) -> None:
+        """Let the fetched copy of a damaged file take that file's path, even if a user wrote the file."""
+        self._repairs[record.key] = None
+        if len(self._repairs) > REPAIRS_MAX:
+            del self._repairs[next(iter(self._repairs))]
 
     def follow(self, event: Follow) -> None:
         """Give the newest version the path of its name, which a user's own file gives up by its user's word."""

@@ -55,6 +55,7 @@ class Places:
         self._taken_away: OrderedDict[str, None] = OrderedDict()  # the latest paths
         self._linked: OrderedDict[str, None] = OrderedDict()  # likewise
         self.prove: Callable[[Place], Place | None] = _nothing  # whoever reads files says how (recognition.py)
+        self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)
 
     def of(self, digest: Digest) -> tuple[Place, ...]:
         """Places of a digest: committed ones first. A recent word about a path replaces the committed one."""
@@ -105,6 +106,7 @@ class Places:
         """We are about to remove the file at a path ourselves, or to move it aside."""
         with self._lock:
             _note(self._taken_away, path)
+        self.release(path)
 
     def took_away(self, path: str) -> bool:
         """Whether its absence is our own doing: no user deleted it."""

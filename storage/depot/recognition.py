@@ -17,12 +17,14 @@ from dataclasses import dataclass, field, replace
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest
 from protocol.names import is_folder_path
 from protocol.values import NO_DIGEST, Place
+from storage.archive.tree import Tree
 from storage.depot.blobs import FileBlob
 from storage.depot.copies import Pace, hash_file, hash_from_disk
 from storage.depot.folder_blob import FolderBlob
 from storage.depot.folders import Stamp, looks_like, open_below, same_file, stamp_of
 from storage.depot.places import DepotLookups, Places
 from storage.depot.quarantine import set_aside
+from storage.depot.replica_links import ReplicaLinks
 from storage.depot.store import Store
 from storage.depot.trees import Trees
 from storage.files import FileLayer
@@ -67,12 +69,14 @@ class Recognition:
     on_withdrawn: OnWithdrawn
     on_damaged: OnWithdrawn
     on_recognised: Callable[[Place, Place], None]
+    links: ReplicaLinks = field(init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _unseen: OrderedDict[str, Place] = field(default_factory=OrderedDict)  # by path: only their stat was looked at
     _in_part: OrderedDict[str, _Found] = field(default_factory=OrderedDict)  # by path: to be read whole
 
     def __post_init__(self) -> None:
-        self.places.prove = self.proved
+        self.links = ReplicaLinks(self.store, self.files)
+        self.places.prove, self.places.release = self.proved, self.links.release
         self.trees.withdraw, self.trees.recognised = self.withdraw_if_present, self.on_recognised
 
     # Asking
@@ -118,6 +122,18 @@ class Recognition:
         if likeness is Likeness.OTHER:
             self.withdraw_if_present(place, f"{place.path} was changed after it was accepted")
         return None
+
+    def revalidate_folder(self, place: Place | None, tree: Tree, watched: bool) -> Place | None:
+        """Return the place of a directory whose current state is `tree`, after hashing it if its stat has changed.
+
+        A restored directory keeps its place. A modified replica is rescued. A user's own directory that a kind
+        `watched` is not read here, because the watcher ingests it again.
+        """
+        if place is None or place.inode == tree.mark or place.digest == NO_DIGEST or (watched and not place.published):
+            return place
+        self.trees.open(place)
+        now = self.places.at(place.path)
+        return now if now is not None and now.inode == tree.mark else None
 
     # Reading
 
@@ -233,7 +249,16 @@ class Recognition:
             self.places.drop(place.path)
         elif newest is not None:
             return
+        self.rescue(place)
         self.on_withdrawn(place, why)
+
+    def rescue(self, place: Place) -> None:
+        """Keep the bytes of a replica that a user deleted or replaced. Call this before the place is withdrawn."""
+        rescued = self.links.rescue(place, self.trees)
+        if rescued is not None:
+            if self.places.at(place.path) == place:
+                self.places.drop(place.path)
+            self.on_recognised(place, rescued)
 
     def found_damaged(self, place: Place) -> str:
         """Set a file aside, unless its user has put another in its place, before or while it was read."""

@@ -1,0 +1,18 @@
+"""Tells the files that users wrote from those that spore created, so that a deleted file is not created again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from protocol.names import is_rescued, rescued_path
+from protocol.values import Place
+
+# In a record's meta: a user wrote the file in the root of its origin. The record is in the WAL, so the mark survives a
+# restart. The origin must not publish such a version: if its path is empty, the user deleted or renamed the file.
+IN_ROOT_MARK = ("in_root", 1)
+
+
+def was_rescued(paths: Sequence[str], places: Iterable[Place]) -> bool:
+    """Return whether one of `places` is a replica that a user removed from one of `paths`."""
+    rescued = [place for place in places if is_rescued(place.path)]
+    return any(place.path.startswith(rescued_path(place.digest, path)) for place in rescued for path in paths)

@@ -1,0 +1,58 @@
+"""Keeps replicas as private as the original was.
+
+A file with mode 0644 in a directory with mode 0700 is private, but its replicas get new parent directories. The origin
+therefore records which permission bits the directories denied, and every node clears those bits on its replica. The
+recorded mode is unchanged, because it is part of a directory artifact's digest and `spore get` restores it.
+
+Directories above the root are ignored. They protect everything on one node and are its operator's choice.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from protocol.values import Record, text_in
+from storage.archive.layout import Listing
+
+UMASK = "umask"  # a meta field: the permission bits, in octal, that replicas must not have
+_CLASSES = ((stat.S_IXGRP, stat.S_IRWXG), (stat.S_IXOTH, stat.S_IRWXO))  # a search bit, and the bits that depend on it
+
+
+def umask_meta(root: Path, original: Path, listing: Listing | None = None) -> tuple[tuple[str, str], ...]:
+    """Return the meta field for a file or directory; empty if its parent directories are open to all.
+
+    For a directory artifact, pass its `listing`. An archive has no modes for directories that contain files, so a
+    private subdirectory makes the whole replica private.
+    """
+    above_root = set(Path(os.path.realpath(root)).parents)
+    original = Path(os.path.realpath(original))
+    directories = {parent for parent in original.parents if parent not in above_root}
+    if listing is not None:
+        inner = {entry.path.rpartition("/")[0] for entry in listing.entries} - {""}
+        directories.update(original / parent for path in inner for parent in (path, *Path(path).parents[:-1]))
+    umask = _denied_by(directories)
+    return ((UMASK, f"{umask:03o}"),) if umask else ()
+
+
+def umask_of(record: Record) -> int:
+    """Return the permission bits to clear on a replica. An unreadable field clears all but the owner's."""
+    try:
+        return int(text_in(record.meta, UMASK) or "0", 8) & 0o077
+    except ValueError:
+        return 0o077
+
+
+def _denied_by(directories: Iterable[Path]) -> int:
+    umask = 0
+    for directory in directories:
+        with suppress(FileNotFoundError, NotADirectoryError):  # a trainer may delete it while it is ingested
+            try:
+                mode = os.stat(directory).st_mode
+            except PermissionError:
+                mode = 0
+            umask |= sum(bits for search, bits in _CLASSES if not mode & search)
+    return umask
