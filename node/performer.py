@@ -21,7 +21,8 @@ from protocol import events as e
 from protocol.effects import Report
 from protocol.gossip.news import pages
 from protocol.messages import Lacking, Prints, RowsMessage
-from protocol.values import Digest, NodeId, Place, Rows
+from protocol.values import Digest, NodeId, Rows
+from storage.depot.trash import Dropped
 from storage.refusals import StoreError
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ class Performer:
             case f.Publish():
                 self.core.spawn(self._publish(effect))
             case f.Unlink():
-                self.core.spawn(self._unlink(effect.places))
+                self.core.spawn(self._unlink(effect))
             case f.Mark() | f.LookForMark() | f.ClaimFiles() | f.Index():
                 mates.perform(self.core, effect)
             case f.CheckHeld():
@@ -171,8 +172,10 @@ class Performer:
             return
         self.core.post(e.Published(effect.op, outcome.done, outcome.failed, outcome.moved))
 
-    async def _unlink(self, places: tuple[Place, ...]) -> None:
-        for sentence in await self.core.in_thread(self.core.depot.unlink, places):
+    async def _unlink(self, effect: f.Unlink) -> None:
+        places = effect.places
+        dropped = [Dropped.of(record, self.core.manifest.versions(record.name)) for record in effect.trash]
+        for sentence in await self.core.in_thread(self.core.depot.unlink, places, dropped):
             self.core.report(Report("warning", "not_removed", sentence))
         named = [place for place in places if not place.private]
         for place in await self.core.in_thread(self.core.depot.missing, named):

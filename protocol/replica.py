@@ -18,6 +18,7 @@ from protocol.context import Context
 from protocol.copies.acceptance import Acceptance
 from protocol.copies.debts import Debt, Debts
 from protocol.copies.declarations import Declarations
+from protocol.copies.deletion import Deletions
 from protocol.copies.policy import Policy
 from protocol.copies.repair import Repair
 from protocol.copies.retention import Retention
@@ -74,6 +75,7 @@ class Replica:
         self.boot = boot
         self.members = Membership(ctx, random, boot, base)
         self.debts = Debts(ctx, self.members, self._on_settled)
+        self.deletions = Deletions(ctx, self.debts, self._tell)
         self.outbound = Outbound(ctx, self.members, self.debts)
         self.evacuation = Evacuation(ctx, self.members, self.debts, self.outbound)
         self.anti_entropy = AntiEntropy(ctx, self.members, random, many_rows)
@@ -84,7 +86,7 @@ class Replica:
         self.swarms = self.inbound.swarms
         self.swarms.tell_pieces = self.outbound.on_pieces
         name_held = self.publications.name_held
-        self.retention = Retention(ctx, self.members, self.debts, self._tell, self._owe_anew, name_held)
+        self.retention = Retention(ctx, self.members, self.debts, self.deletions, self._tell, self._owe_anew, name_held)
         self.news = News(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
         self.acceptance = Acceptance(ctx, self.debts, self._tell, self._owe_anew)
         self.adoption = Adoption(ctx, self.members, self.debts, self.acceptance, self.publications, self._owe_anew)
@@ -97,7 +99,7 @@ class Replica:
         self.drain = NodeDrain(ctx, self.members, self.debts, self._hold_nothing_more, self._owe)
         self.repair = Repair(ctx, self.members, self.debts, self.policy, self._can_send, self._owe)
         self.mates = Mates(ctx, self.members, self.policy, random)
-        self.eviction = Eviction(ctx, self.members, self.debts, self.inbound, self._tell)
+        self.eviction = Eviction(ctx, self.members, self.debts, self.inbound, self.deletions)
         self.sweep = Sweep(*(ctx, self.members, self.debts, self.retention, self.inbound, self.repair, self.eviction))
         self.table_intake = TableIntake(ctx, self.news, self.inbound)
         self.outbound.start_from(boot * TRANSFERS_PER_BOOT)
@@ -271,6 +273,7 @@ class Replica:
         self.sync_requests.tick()
         self.swarms.tick()
         self.retention.tick()
+        self.deletions.tick()
         self.anti_entropy.tick()
         self._state_debt()
         self.repair.pump()

@@ -172,7 +172,8 @@ def test_a_deleted_file_stays_known_until_it_is_gone_and_is_removed_again_after_
     again = Bench().has(*alpha.catalogue.versions(NAME), places=[named]).boot()
     (scan,) = only(again.tick(FIRST_MS), f.Scan)
     again.done(e.Scanned(scan.op, tuple((version, ()) for version in again.catalogue.versions(NAME)), last=True))
-    assert f.Unlink((named,)) in again.tick()
+    (unlink,) = only(again.tick(), f.Unlink)
+    assert (unlink.places, [version.digest for version in unlink.trash]) == ((named,), [named.digest])
     again.done(e.Withdrawn(named, "it was removed"))
     assert again.catalogue.place(named.path) is None
 

@@ -12,7 +12,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
 from node.external.ledger import Ledger
-from node.external.outputs import let_go_removed, prepare
+from node.external.outputs import prepare
 from protocol.effects import Entry, Report
 from protocol.events import BackupVerified
 from protocol.fleet import ExternalStorage
@@ -60,7 +60,6 @@ class Buckets:
 
             if self._ledger is None:
                 self._ledger = Ledger(core.directory)
-                core.spawn(core.persist(let_go_removed, core), for_ever="upkeep: let_go_removed")
             self.each[storage] = Uploads(core, storage, self._ledger)
             self._tasks[storage] = asyncio.create_task(self.each[storage].run())
             core.spawn(_awaited(self._tasks[storage]), for_ever=f"copies to {storage.url}")

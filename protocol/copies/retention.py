@@ -5,7 +5,7 @@ of all is durable, if its own writer has a newer one or it has a name of its own
 than `expire_after`, however few there are; and when a user removes it (see removals.py). A tombstone drops every
 version below it, and goes itself after 120 days: by then whoever has not heard of it has lost its certificate, and
 joins anew without its rows. Each node applies the rule to what it has committed, so that all end with the same rows.
-Bytes go only when no kept record shares their digest.
+`deletion` removes the rows and the bytes.
 
 A file whose version has been dropped looks like a user's new one. So nothing is dropped while its bytes take their
 name, nor after a start before the root was read: a crash may have come between a rename and its commit.
@@ -16,17 +16,17 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from protocol.catalogue import SHARERS_MAX
-from protocol.clock import SCANNED_MAX, stamp_ms
+from protocol.clock import stamp_ms
 from protocol.context import Context
 from protocol.copies.debts import Debts
+from protocol.copies.deletion import Deletions
 from protocol.copies.removals import removed_of
 from protocol.copies.siblings import Siblings, are_kept, continues, is_void, outranked, sibling_of
 from protocol.copies.withdrawals import Withdrawals
-from protocol.effects import Release, Unlink
+from protocol.effects import Release
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
-from protocol.names import PEERS_FOLDER, called, folder_name, is_folder_path, publication_path, publishable
-from protocol.values import NO_DIGEST, Batch, Digest, Place, Record, RecordKey, Rows, State
+from protocol.values import Record, Rows, State
 
 TOMBSTONE_MS = 120 * 24 * 3600 * 1000  # tombstones outlive every certificate (at most 90 days)
 ROOT_KNOWN_MS_MAX = 10 * 60 * 1000  # a scan that does not end must not keep every version for ever
@@ -41,6 +41,7 @@ class Retention:
         ctx: Context,
         members: Membership,
         debts: Debts,
+        deletions: Deletions,
         tell: Callable[[Rows], None],
         owe: Callable[[Record, bool], None],
         name_held: Callable[[Record], None],
@@ -49,13 +50,13 @@ class Retention:
         self.ctx = ctx
         self.members = members
         self.debts = debts
-        self.tell = tell
+        self.deletions = deletions
         self.owe = owe
         self._name_held = name_held
         self.siblings = Siblings(ctx, members, tell)
         self.withdrawals = Withdrawals(ctx)
         self._names: dict[str, None] = {}
-        self._dropping: dict[RecordKey, None] = {}  # their drop is on its way to the disk
+        self._dropping = deletions.dropping
         self._from_ms = 0  # nothing is dropped before
 
     def boot(self) -> None:
@@ -103,7 +104,7 @@ class Retention:
                 self._outlived(v) or self._goes_alone(v) for v in versions
             ):  # the common case
                 if versions and versions[0].state is State.DELETED:
-                    self._remove_left_over(versions[0])
+                    self.deletions.unlink_deleted(versions[0])
                 continue
             all_named = self.siblings.complete(versions)
             drops = [version for version in self._to_drop(versions) if not self._is_under_way(version)]
@@ -204,33 +205,7 @@ class Retention:
         return not (fresh or owed or self.ctx.catalogue.holdings(version.digest))
 
     def _drop(self, drops: list[Record], versions: list[Record]) -> None:
-        dropped = {record.key: None for record in drops}
-        gone: list[Place] = []
-        digests: list[Digest] = []
-        for digest in dict.fromkeys(record.digest for record in drops if record.state is State.LIVE):
-            staying = (r for r in self.ctx.catalogue.sharers(digest) if r.key not in self._dropping)
-            kept = self.ctx.coming(digest) or any(r.key not in dropped for r in staying)
-            if not kept:
-                digests.append(digest)
-                gone += self.ctx.catalogue.places(digest)
-        withdrawn = tuple(self.ctx.holding(digest, False) for digest in digests if self._own_statement(digest))
-        rows = Rows(holdings=withdrawn)
-        grave = versions[0] if versions and versions[0].state is State.DELETED else None
-        removable = tuple(p for p in gone if _is_ours(p) or (grave and self._is_meant(grave, p, drops)))
-
-        def ended() -> None:
-            for key in dropped:
-                self._dropping.pop(key, None)
-
-        def done() -> None:
-            ended()
-            for key in dropped:  # a repair may have begun meanwhile, and would be offered for ever
-                self.debts.drop(key)
-            self.tell(rows)
-            self.ctx.emit(Unlink(self.ctx.still_unneeded(removable), tuple(r for r in drops if r.digest in digests)))
-
         def failed(error: str) -> None:
-            ended()
             self.ctx.report("error", "commit_failed", f"older versions are not dropped yet: {error}")
             for record in drops:
                 self.committed(record)
@@ -241,15 +216,7 @@ class Retention:
             unsent = debt is not None and not self.debts.rests_outside(record)
             if self.let_go(record, debt is not None and debt.kept, here) and unsent:
                 self.ctx.report("info", "superseded", f"{record.name}: an older version is dropped before it was sent")
-        # A named file stays in the manifest until it is gone from the disk. Forgotten sooner, the next scan would take
-        # it for a new version, above what replaced it, or bring a deleted name back.
-        # But what was changed after the name was deleted is a user's new one, and the next scan shall find it.
-        stays = [place for place in gone if grave and place not in removable]
-        news = [place.path for place in stays if grave and _is_news(grave, place)]
-        alone = tuple(place.left_alone() for place in stays if place.path not in news)
-        forget = (*(place.path for place in removable if place.private), *news)
-        self._dropping |= dict.fromkeys(dropped)
-        self.ctx.commit(Batch(rows, alone, tuple(dropped), forget), done, failed)
+        self.deletions.drop_versions(drops, versions, failed)
 
     def let_go(self, record: Record, kept: bool, here: bool = True, owed: bool = False) -> bool:
         """Nothing is owed for a version any more, and its log entry may go; whether that is so. What stays under a name
@@ -276,50 +243,3 @@ class Retention:
             return apart
         known = (r for r in self.ctx.catalogue.sharers(record.digest) if r.sibling_of == record.name)
         return next((r for r in known if (r.hlc, r.origin) == (record.hlc, record.origin)), None)
-
-    def _is_meant(self, grave: Record, place: Place, drops: list[Record]) -> bool:
-        """Whether a delete means a user's own file with these bytes, too: not one that a scan found here later, for
-        whoever deleted the name cannot have known of it, nor that of a sibling, which has no path, nor one that nobody
-        has deleted: it has outlived the versions of another name."""
-        digest = place.digest
-        if not self._was_deleted(place.path):
-            return False
-        stated = next((h.seq for h in self.ctx.catalogue.holdings(digest) if h.node == self.ctx.node), grave.hlc)
-        meant = (r for r in drops if r.digest == digest and not r.sibling_of)
-        return any(r.hlc >= SCANNED_MAX or stated < grave.hlc for r in meant)
-
-    def _was_deleted(self, path: str) -> bool:
-        """Whether a name that stands for this path, of whichever kind, has a tombstone."""
-        own = {kind.name: f"{self.ctx.node}/" * (kind.namespace == "node") for kind in self.ctx.fleet.kinds}
-        names = [f"{kind}/{node}{path.removesuffix('/')}" for kind, node in own.items()]
-        newest = map(self.ctx.current, map(folder_name, names) if is_folder_path(path) else names)
-        return any(record is not None and record.state is State.DELETED for record in newest)
-
-    def _remove_left_over(self, tombstone: Record) -> None:
-        """The named file of what was deleted: a crash came between the drop and the removal. A user's file with other
-        bytes was an older version when it was deleted, or none at all: it stays."""
-        kind = self.ctx.kind(tombstone.name)
-        if kind is None:
-            return
-        per_node = kind.namespace == "node"
-        origin = called(tombstone.name).split("/")[1] if per_node else tombstone.origin
-        if not publishable(tombstone.name, origin, per_node):
-            return
-        place = self.ctx.catalogue.place(publication_path(tombstone.name, origin, self.ctx.node, per_node))
-        if place is None or place.digest == NO_DIGEST:
-            return
-        if _is_ours(place) or tombstone.deletes(place.digest):
-            self.ctx.emit(Unlink(self.ctx.still_unneeded((place,))))
-
-    def _own_statement(self, digest: Digest) -> bool:
-        return any(h.node == self.ctx.node for h in self.ctx.catalogue.holdings(digest))
-
-
-def _is_news(grave: Record, place: Place) -> bool:
-    """Whether a user wrote this file after its name was deleted."""
-    return place.mtime_ns > stamp_ms(grave.hlc) * 1_000_000 and not grave.deletes(place.digest)
-
-
-def _is_ours(place: Place) -> bool:
-    """Whether we made this file for others, or for ourselves: versions that go give it up, and never a user's own."""
-    return place.private or place.published or place.path.startswith(f"{PEERS_FOLDER}/")

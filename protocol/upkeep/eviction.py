@@ -18,20 +18,20 @@ The origin's own copy goes in the same way only where its put has asked for that
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import nsmallest
 
 from protocol.context import Context
 from protocol.copies.debts import Debts
-from protocol.effects import CheckHeld, Unlink
+from protocol.copies.deletion import Deletions
+from protocol.effects import CheckHeld
 from protocol.events import HeldChecked
 from protocol.gossip.members import Membership
 from protocol.messages import Confirm, Confirmed
-from protocol.names import PEERS_FOLDER
 from protocol.placement.ranking import Seat, durable, seat_of, unranked
 from protocol.transfers.inbound import Inbound
-from protocol.values import ROTATED_MARK, Batch, Digest, Holding, NodeId, Place, Record, Rows, StoreId
+from protocol.values import ROTATED_MARK, Digest, Holding, NodeId, Record, StoreId
 
 BATCH_MAX = 64  # contents asked about at once: one message to each holder
 CANDIDATES_MAX = 10_000  # remembered of a sweep; the next one finds the rest
@@ -69,20 +69,18 @@ class Asking:
 class Eviction:
     """Decides which copies go, and confirms those of others."""
 
-    def __init__(
-        self, ctx: Context, members: Membership, debts: Debts, inbound: Inbound, tell: Callable[[Rows], None]
-    ) -> None:
+    def __init__(self, ctx: Context, members: Membership, debts: Debts, inbound: Inbound, deletions: Deletions) -> None:
         self.ctx = ctx
         self.members = members
         self.debts = debts
         self.inbound = inbound
         self.series = inbound.policy.series
-        self.tell = tell
+        self.deletions = deletions
         self.excess_bytes = 0  # what others have written too much of; 0 while the disk is no emergency
         self._freed_bytes = 0  # since the disk was looked at last
         self._candidates: dict[Digest, Candidate] = {}
         self._asking: dict[Digest, Asking] = {}
-        self._promised: dict[Digest, int] = {}  # until when we keep what we confirmed
+        self._promised = deletions.promised  # until when we keep what we confirmed
         self._retry: dict[Digest, int] = {}
         self._quiet_from_ms = 0  # nobody has come or gone since
 
@@ -151,15 +149,12 @@ class Eviction:
 
     def _may_go(self, digest: Digest) -> bool:
         """Whether our copy of these bytes is one that we made for others, and that nobody here needs."""
-        if digest in self._asking or digest in self._promised or self.debts.of(digest):
-            return False
-        if self.ctx.coming(digest) or self.ctx.logging(digest) or self.inbound.publications.is_moving(digest):
+        if digest in self._asking or not self.deletions.may_evict(digest):
             return False
         sharers = self.ctx.catalogue.sharers(digest)
         if not sharers or any(self._ours(record) for record in sharers):
             return False
-        ours = [h.node for h in self.ctx.catalogue.holdings(digest) if h.store == self.ctx.store]
-        return ours == [self.ctx.node] and all(map(_made_for_others, self.ctx.places(digest)))
+        return not self.inbound.publications.is_moving(digest)
 
     def _ours(self, record: Record) -> bool:
         kind, declarations = self.ctx.kind(record.name), self.inbound.policy.declarations
@@ -241,7 +236,7 @@ class Eviction:
                 seat = seat_of(self.members.alive[peer])
                 asking.confirmed[seat.store] = seat
             if self._is_safe(asking):
-                self._drop(asking.record)
+                self._drop(asking)
             elif not asking.asked:
                 self._give_up(digest)
 
@@ -264,27 +259,17 @@ class Eviction:
 
     # --- dropping ---
 
-    def _drop(self, record: Record) -> None:
-        digest = record.digest
-        del self._asking[digest]
-        if not (self.members.policies_agree() and self._may_go(digest)):
+    def _drop(self, asking: Asking) -> None:
+        record = asking.record
+        del self._asking[record.digest]
+        if not (self.members.policies_agree() and self._may_go(record.digest)):
             return
-        places = tuple(self.ctx.places(digest))
-        rows = Rows(holdings=(self.ctx.holding(digest, False),))
-        self._freed_bytes += record.size
-        # A named file stays known until it is gone, or a scan would take it for a user's new one.
-        forget = tuple(place.path for place in places if place.private)
 
-        def done() -> None:
-            self.tell(rows)
-            self.ctx.emit(Unlink(self._still_unneeded(places)))
+        def report() -> None:
             self.ctx.report("info", "copy_given_up", f"{record.name}: enough other nodes hold it, and confirmed it")
 
-        self.ctx.commit(Batch(rows, forget_places=forget), done)
-
-    def _still_unneeded(self, places: tuple[Place, ...]) -> tuple[Place, ...]:
-        """A put of the same bytes, or a fetch, may have come to need them while the withdrawal was written."""
-        return tuple(p for p in places if not (self.ctx.coming(p.digest) or self.ctx.holds(p.digest)))
+        if self.deletions.evict(record.digest, asking.confirmed, report):
+            self._freed_bytes += record.size
 
     # --- confirming ---
 
@@ -321,8 +306,3 @@ class Eviction:
             return False
         sharers = self.ctx.catalogue.sharers(digest)
         return self.series.is_known and bool(sharers) and all(map(self.series.copies_needed, sharers))
-
-
-def _made_for_others(place: Place) -> bool:
-    """Whether we made this file: a private version, or one published for the cluster; never a user's own."""
-    return place.private or place.published or place.path.startswith(f"{PEERS_FOLDER}/")
