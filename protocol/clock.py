@@ -7,6 +7,8 @@ every written version (see `scanned`).
 
 from __future__ import annotations
 
+from collections import deque
+
 from protocol.values import MODIFIED, SAVED, Hlc, Record, number_in
 
 COUNTER_BITS = 16
@@ -15,6 +17,7 @@ FOLLOWED_MAX = HLC_MAX - (1 << 40)  # our clock follows no stamp above: each of 
 UNHEARD = 1_000 << COUNTER_BITS  # numbers left out above one of an earlier life: it may have gone on from there
 FUTURE_MS_MAX = 5 * 60 * 1000  # our clock does not follow a peer's that is further ahead than this
 SCANNED_MAX = 1 << 34  # a written stamp has milliseconds above bit 16; seconds fit 34 bits until the year 2514
+LEADS_MAX = 256  # moments remembered for `stamp_at`; most files are ingested within seconds of being written
 
 
 def stamp_ms(hlc: Hlc) -> int:
@@ -35,9 +38,17 @@ def modified_ns(record: Record) -> int:
 
 
 def saved_stamp(record: Record) -> Hlc:
-    """What ranks it among other names: its stamp, or that of the version of a folder to which it only adds a little."""
+    """Return the save time that ranks a version among other names (see copies/save_times.py).
+
+    It is the time that the record states, else the modification time if that is plausible, else the stamp.
+    """
     saved = number_in(record.meta, SAVED)
-    return record.hlc if saved is None else saved
+    if saved is not None:
+        return saved
+    modified = number_in(record.meta, MODIFIED)
+    if modified is None or record.hlc < SCANNED_MAX or modified // 1_000_000 > stamp_ms(record.hlc) + FUTURE_MS_MAX:
+        return record.hlc
+    return max(modified // 1_000_000, 0) << COUNTER_BITS
 
 
 def age_ms(hlc: Hlc, now_ms: int) -> int:
@@ -50,6 +61,7 @@ class HybridClock:
 
     def __init__(self, last: Hlc = 0) -> None:
         self.last = last
+        self._leads: deque[tuple[int, int]] = deque(maxlen=LEADS_MAX)  # (now_ms, ms of `last`) while `last` was ahead
 
     def stamp(self, now_ms: int, above: Hlc = 0) -> Hlc:
         """A new stamp: above all of ours, and above `above` (the version it replaces), however far ahead that is.
@@ -58,6 +70,7 @@ class HybridClock:
         """
         reach_ms = max(now_ms + FUTURE_MS_MAX, stamp_ms(self.last))
         self.last = max(self.last + 1, now_ms << COUNTER_BITS)
+        self._note_lead(now_ms)
         if above < self.last:
             return self.last
         if stamp_ms(above) <= reach_ms:
@@ -68,6 +81,20 @@ class HybridClock:
         """Follow a peer's stamp, unless it lies more than `FUTURE_MS_MAX` ahead of our own wall clock."""
         if stamp_ms(hlc) <= now_ms + FUTURE_MS_MAX:
             self.last = max(self.last, hlc)
+            self._note_lead(now_ms)
+
+    def stamp_at(self, then_ms: int) -> Hlc:
+        """Return the stamp of an earlier moment: its time, or more if this clock had already seen a later stamp then.
+
+        A checkpoint saved on a node whose clock is slow thus ranks above the checkpoint that the run resumed from.
+        """
+        seen = (last_ms + 1 for at_ms, last_ms in reversed(self._leads) if at_ms <= then_ms)
+        return max(then_ms, next(seen, 0)) << COUNTER_BITS
+
+    def _note_lead(self, now_ms: int) -> None:
+        last_ms = stamp_ms(self.last)
+        if last_ms > now_ms and (not self._leads or last_ms > self._leads[-1][1]):
+            self._leads.append((now_ms, last_ms))
 
     def restate(self, hlc: Hlc) -> None:
         """Never fall behind what we ourselves once said, even if our wall clock did.

@@ -29,6 +29,7 @@ ROTATED_MARK = ("rotated", 1)  # the same, of a put whose user has the original:
 MODIFIED = "mtime"  # a meta field: see `clock.modified_ns`
 STAND_IN = "rank"  # a meta field: see `Record.ranked_by`
 SAVED = "saved"  # a meta field: see `clock.saved_stamp`
+SAVED_NS = "saved_ns"  # a meta field of a put, never stored: the save time, where it is not the modification time
 DELETED_BYTES = "bytes"  # a meta field of a tombstone: see `Record.deletes`
 DELETED_ORIGIN, DELETED_STAMP = "origin", "stamp"  # likewise: see `Record.deleted_version`
 NO_DIGEST = bytes(DIGEST_BYTES)  # stands in tombstones and other records without bytes

@@ -20,7 +20,7 @@ from node.bulk.elsewhere import Elsewhere
 from node.bulk.range_reader import SourceFailed
 from protocol import events as e
 from protocol.chunks import CHUNK_BYTES
-from protocol.clock import saved_stamp
+from protocol.copies.save_times import save_order
 from protocol.fleet import RESERVED_KIND
 from protocol.names import called, folder_name, is_folder, is_incomplete
 from protocol.values import Record, State
@@ -245,9 +245,9 @@ def _file_in(layout: Layout, record: Record, path: str) -> tuple[Entry, int]:
     raise DoorError(f"{called(record.name)} has no file {path}; `spore ls {called(record.name)}/` lists it")
 
 
-def _rank(record: Record) -> tuple[bool, int, object]:
+def _rank(record: Record) -> tuple[bool, object, object]:
     """Logs that lie beside checkpoints are written after them."""
-    return is_folder(record.name), saved_stamp(record), record.order
+    return is_folder(record.name), save_order(record), record.order
 
 
 def _is_whole(record: Record) -> bool:

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from statistics import median_high
 
 from node.watching.growing import stays_open
 from protocol.clock import modified_ns, saved_stamp
@@ -40,6 +41,19 @@ def saved_before(tree: Tree, versions: Sequence[Record]) -> tuple[tuple[str, int
     written = [entry for entry, mtime_ns in zip(entries, tree.mtimes_ns, strict=True) if mtime_ns > since_ns]
     anew = not written or any(entry.size == largest or entry.path.endswith(WEIGHTS) for entry in written)
     return () if anew else ((SAVED, saved_stamp(versions[0])),)
+
+
+def save_time_ns(tree: Tree) -> int:
+    """Return when a checkpoint was saved: when its weights, its largest file and half of its files had been written.
+
+    Unlike the latest modification time, this ignores a few results that an evaluation added later.
+    """
+    files = [pair for pair in zip(tree.listing.entries, tree.mtimes_ns, strict=True) if pair[0].type == "file"]
+    if not files:
+        return 0
+    largest = max(entry.size for entry, _ in files)
+    weights = (mtime_ns for entry, mtime_ns in files if entry.size == largest or entry.path.endswith(WEIGHTS))
+    return max(median_high(mtime_ns for _, mtime_ns in files), *weights)
 
 
 def left_out_of(left_out: dict[str, str]) -> str:

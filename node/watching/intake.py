@@ -25,6 +25,7 @@ from node.watching.latecomers import FACT, Latecomers
 from node.watching.links import file_of, named_by_link
 from node.watching.stability import has_log
 from node.watching.surroundings import Taken
+from node.watching.wall_clock import save_time_meta
 from node.watching.watcher import Watcher
 from node.watching.whole_folders import WholeFolders
 from protocol.effects import Answer, PrivateCopy, Referenced, Report
@@ -430,6 +431,9 @@ class Intake:
         accepted, judged, self.put_at = taken.accepted, taken.judged, time.time()
         if judged.sentence:
             self.report(Report("warning", "begun_anew", judged.sentence))
+        meta = taken.meta + accepted.meta + judged.note + self.stand_in(name, accepted.digest, accepted.leaves)
+        if accepted.place is not None:
+            meta += save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)
         number = 0
         if isinstance(accepted.source, PrivateCopy) or self.depot.store.shared:
             number, answer = self.request()
@@ -445,7 +449,7 @@ class Intake:
                 accepted.source,
                 accepted.place,
                 known,
-                taken.meta + accepted.meta + judged.note + self.stand_in(name, accepted.digest, accepted.leaves),
+                meta,
                 apart=judged.apart,
                 watched=True,
             )

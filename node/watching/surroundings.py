@@ -30,6 +30,7 @@ class Taken:
     accepted: Accepted
     judged: Judged = field(default_factory=Judged)
     meta: tuple[tuple[str, str | int], ...] = ()
+    saved_ns: int = 0  # when a checkpoint directory was saved; 0 stands for the modification time
 
 
 class Surroundings(Protocol):

@@ -23,7 +23,14 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from node.watching.folder_contents import database_in, left_out_of, mark_without_logs, open_file, saved_before
+from node.watching.folder_contents import (
+    database_in,
+    left_out_of,
+    mark_without_logs,
+    open_file,
+    save_time_ns,
+    saved_before,
+)
 from node.watching.found import FolderFound, found_at
 from node.watching.growing import BYTES_PER_SECOND, folder_so_far
 from node.watching.surroundings import Surroundings, Taken
@@ -428,7 +435,8 @@ class WholeFolders:
         await intake.wait_for_room()  # its files have names of ours by now
         known = found.live or intake.is_new(name, seen, accepted)
         meta = ((OPEN_MARK,) if look.lacks else ()) + saved_before(look.tree, intake.manifest.versions(name))
-        intake.put(name, Taken(accepted, meta=meta), known)
+        saved_ns = 0 if look.lacks else save_time_ns(look.tree)
+        intake.put(name, Taken(accepted, meta=meta, saved_ns=saved_ns), known)
         self._known(found.path)
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
