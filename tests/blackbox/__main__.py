@@ -1,0 +1,17 @@
+"""Run one seed of the black-box test: `python -m tests.blackbox --seed 7 --rounds 12`. Needs root."""
+
+import argparse
+import os
+import sys
+
+from tests.blackbox.scenario import SHORT_PLAN, random_plan, run
+
+parser = argparse.ArgumentParser(prog="python -m tests.blackbox", description=__doc__)
+parser.add_argument("--seed", type=int, default=1)
+parser.add_argument("--rounds", type=int, help="the number of random rounds; default: the fixed plan that CI runs")
+options = parser.parse_args()
+if os.geteuid() != 0:
+    parser.error("network namespaces and tmpfs mounts need root")
+outcome = run(options.seed, SHORT_PLAN if options.rounds is None else random_plan(options.seed, options.rounds))
+print(outcome)
+sys.exit(1 if outcome.violations else 0)

@@ -1,0 +1,191 @@
+"""Records what users wrote and what spore acknowledged, and compares observations with that history.
+
+The oracle imports nothing from the product and performs no I/O. It knows contents only by their fingerprints.
+Several threads may call it at the same time.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+
+MIN_COPIES = 2  # the default of `min_copies`
+KEEP = 3  # the default of `keep`: a checkpoint with this many successors needs only one copy
+
+
+class Rule(StrEnum):
+    """The ways in which a run can fail. docs/testing.md defines them."""
+
+    LOST = "lost"
+    STALE = "stale"
+    WRONG = "wrong"
+    RESURRECTED = "resurrected"
+    UNDER_REPLICATED = "under-replicated"
+    PREMATURE = "premature"
+    MODIFIED = "modified"
+    REAPPEARED = "reappeared"
+    CRASHED = "crashed"
+    STUCK = "stuck"
+
+
+@dataclass(frozen=True, slots=True)
+class Violation:
+    rule: Rule
+    detail: str
+
+    def __str__(self) -> str:
+        return f"{self.rule}: {self.detail}"
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """One content that one writer saved under one artifact name."""
+
+    serial: int  # orders all versions of a run
+    name: str
+    writer: str
+    fingerprint: str
+    series: str = ""  # the artifact name of the run directory, if this is a checkpoint
+
+    def __str__(self) -> str:
+        return f"{self.name} ({self.fingerprint}, written by {self.writer})"
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """The state of a healed cluster, as seen from outside."""
+
+    fetched: Mapping[str, str]  # artifact name -> fingerprint of the result of `get`; failed names are absent
+    newest: Mapping[str, str]  # series -> fingerprint of the result of `get --newest`
+    disks: Mapping[str, Collection[str]]  # machine -> the fingerprints of everything on its disk
+
+
+def base_name(name: str) -> str:
+    """Return the name under which a conflict copy (`NAME~node`) or a directory (`NAME/`) was written."""
+    return name.partition("~")[0].rstrip("/")
+
+
+class Oracle:
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._versions: list[Version] = []
+        self._acknowledged: dict[tuple[str, str], Version] = {}  # the newest for each name and writer
+        self._optional: set[str] = set()  # names that the cluster may have or lack
+        self._deleted: set[str] = set()
+        self._reads: set[tuple[str, str]] = set()
+        self._reported: list[Violation] = []
+        self.acknowledgements = Counter[str]()  # by command
+
+    # --- the history ---
+
+    def wrote(self, name: str, writer: str, fingerprint: str, series: str = "") -> Version:
+        with self._lock:
+            version = Version(len(self._versions), name, writer, fingerprint, series)
+            self._versions.append(version)
+            return version
+
+    def acknowledged(self, versions: Iterable[Version], command: str) -> None:
+        """Record that `command` reported these versions as durable."""
+        with self._lock:
+            self.acknowledgements[command] += 1
+            for version in versions:
+                key = version.name, version.writer
+                if version.serial >= self._acknowledged.get(key, version).serial:
+                    self._acknowledged[key] = version
+
+    def deleted(self, name: str) -> None:
+        """Record that `spore rm` succeeded. The workload never writes such a name again."""
+        with self._lock:
+            self._deleted.add(name)
+
+    def possibly_deleted(self, name: str) -> None:
+        """Record a `spore rm` that may or may not take effect."""
+        with self._lock:
+            self._deleted.discard(name)
+            self._optional.add(name)
+
+    def disk_was_full(self) -> None:
+        """Accept that spore may have evicted the checkpoints that are superseded by now, to store newer ones."""
+        with self._lock:
+            self._optional |= {version.name for version in self._versions if self._is_superseded(version)}
+
+    def read(self, name: str, fingerprint: str) -> None:
+        """Record a result of `get`. It is judged at the end, because a writer may not have recorded its version yet."""
+        with self._lock:
+            self._reads.add((name, fingerprint))
+
+    def report(self, rule: Rule, detail: str) -> None:
+        """Record a violation that needs no history to be recognized, such as a crash."""
+        with self._lock:
+            if (violation := Violation(rule, detail)) not in self._reported:
+                self._reported.append(violation)
+
+    # --- the expectations ---
+
+    def required(self) -> list[Version]:
+        """Return the acknowledged versions that the cluster must still have."""
+        with self._lock:
+            exempt = self._optional | self._deleted
+            return [version for version in self._acknowledged.values() if version.name not in exempt]
+
+    def deleted_names(self) -> set[str]:
+        with self._lock:
+            return set(self._deleted)
+
+    def violations(self) -> list[Violation]:
+        """Return the violations that have already happened, and that no repair can undo."""
+        with self._lock:
+            written = {(version.name, version.fingerprint) for version in self._versions}
+            wrong = [
+                Violation(Rule.WRONG, f"`get {name}` returned {fingerprint}, which no user wrote under that name")
+                for name, fingerprint in sorted(self._reads)
+                if (base_name(name), fingerprint) not in written
+            ]
+            return [*self._reported, *wrong]
+
+    def judge(self, seen: Observation) -> list[Violation]:
+        """Return the differences between an observation and the history. Repair may still remove them."""
+        with self._lock:
+            required = self.required()
+            latest = {version.series: version for version in sorted(required, key=lambda version: version.serial)}
+            found = [self._judge_version(version, seen) for version in required]
+            found += [self._judge_series(version, seen) for series, version in latest.items() if series]
+            found += [
+                Violation(Rule.RESURRECTED, f"`get {name}` succeeds after `rm`")
+                for name in sorted(seen.fetched)
+                if base_name(name) in self._deleted
+            ]
+            return [violation for violation in found if violation]
+
+    def _judge_version(self, version: Version, seen: Observation) -> Violation | None:
+        history = [other for other in self._versions if other.name == version.name]
+        own = [other for other in history if other.writer == version.writer]
+        current = {other.fingerprint for other in own if other.serial >= version.serial}
+        # A conflict copy is an acceptable place for a version only if another writer used the same name.
+        fetched = {
+            fingerprint
+            for name, fingerprint in seen.fetched.items()
+            if base_name(name) == version.name and ("~" not in name or len(own) < len(history))
+        }
+        holders = sorted(machine for machine, disk in seen.disks.items() if not current.isdisjoint(disk))
+        if fetched.isdisjoint(current):
+            rule = Rule.STALE if fetched & {other.fingerprint for other in own} else Rule.LOST
+            return Violation(rule, f"{version}: `get` returns {sorted(fetched)}; it is on the disks of {holders}")
+        if len(holders) < (1 if self._is_superseded(version) else MIN_COPIES):
+            return Violation(Rule.UNDER_REPLICATED, f"{version} is only on the disks of {holders}")
+        return None
+
+    def _judge_series(self, latest: Version, seen: Observation) -> Violation | None:
+        newest = seen.newest.get(latest.series)
+        if newest in {version.fingerprint for version in [latest, *self._successors(latest)]}:
+            return None
+        return Violation(Rule.STALE, f"`get --newest` returns {newest}, although {latest} was acknowledged")
+
+    def _successors(self, checkpoint: Version) -> list[Version]:
+        return [version for version in self._versions[checkpoint.serial + 1 :] if version.series == checkpoint.series]
+
+    def _is_superseded(self, version: Version) -> bool:
+        return bool(version.series) and len(self._successors(version)) >= KEEP
