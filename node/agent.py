@@ -32,11 +32,13 @@ from node.metrics_port import MetricsPort
 from node.mirrors.deliveries import Deliveries
 from node.mirrors.tunnels import Tunnels
 from node.network.listener import Listener
+from node.network.session import SessionLimits
 from node.network.sessions import Sessions
 from node.network.web import Web
 from node.notices.detection import detect
-from node.own_host import on_this_machine, root_of
+from node.own_host import on_this_machine, root_of, unexpanded_root
 from node.performer import Performer
+from node.reloading import needing_restart, overridden
 from node.scrubber import Scrubber
 from node.store_monitor import HANG_SECONDS, StoreMonitor
 from node.transports.carriage import Carriage
@@ -80,6 +82,8 @@ class Agent(Core):
         self._laptop = (directory / LAPTOP_MARK).exists()
         here = on_this_machine(fleet, identity.node, env, self.machine, self._laptop)
         super().__init__(directory, identity, here, env, report)
+        self._started_with = here
+        self._root_warning = ""
         self.writer = ThreadPoolExecutor(1, thread_name_prefix="wal")
         self.metrics = Metrics()
         self.metrics_port = MetricsPort(self.render_metrics, self.report)
@@ -131,6 +135,9 @@ class Agent(Core):
         host = self.fleet.host(self.node)
         routing = self.fleet.routing_for(self.node)
         root = await self.in_thread(root_of, host, self.directory)
+        self._root_warning = unexpanded_root(host, root)
+        if self._root_warning:
+            self.report(Report("warning", "root_not_expanded", self._root_warning))
         await self.in_thread(lambda: root.mkdir(parents=True, exist_ok=True))
         shared = bool(self.fleet.nfs_members(self.node)) or await self.in_thread(self._seems_shared, root, files)
         self.manifest = await Manifest.open(self.directory / "manifest.db", cluster=self.fleet.cluster, node=self.node)
@@ -284,6 +291,7 @@ class Agent(Core):
             on_event=self.post,
             report=self.report,
             refusals=self.refusals,
+            limits=SessionLimits(connect_seconds=self.fleet.routing_for(self.node).dial_seconds_max),
             behind=self.committer.behind,
         )
         issuer = issuer_of(self)
@@ -366,14 +374,26 @@ class Agent(Core):
 
     def change_fleet(self, fleet: Fleet) -> None:
         """A new hosts file is in force: limits, kinds and peers follow without a restart."""
-        self._told = fleet
         self.fleet = on_this_machine(fleet, self.node, self.env, self.machine, self._laptop)
+        for setting, variable in overridden(self._told, fleet, self.node, self.env).items():
+            self.report(
+                Report("warning", "not_applied", f"the change of `{setting}` has no effect: ${variable} is set")
+            )
+        self._told = fleet
+        for sentence in self.not_applied():
+            self.report(Report("warning", "not_applied", sentence))
         routing = self.fleet.routing_for(self.node)
         self.room.set_limits(RoomLimits.of(routing))
         self.limits.apply()
         self.deliveries.follow_fleet()
         self.external.buckets.follow_fleet()
         self.spawn(self.persist(self.intake.watch))
+
+    def not_applied(self) -> list[str]:
+        """One sentence for each setting of the hosts file that is not in effect, with the remedy."""
+        waiting = needing_restart(self._started_with, self.fleet, self.node)
+        sentences = [f"the change of `{name}` takes effect only when the agent is restarted" for name in waiting]
+        return [*sentences, self._root_warning] if self._root_warning else sentences
 
     def found_spot(self, why: str) -> None:
         """The provider calls this machine a spot one; what the hosts file states for this node itself goes before."""

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.config import apply_environment, apply_host_environment
+from node.loading import StartRefused
 from node.notices.detection import Machine
 from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Fleet, Host
 from protocol.names import OWN_FOLDER
@@ -70,8 +71,27 @@ def replace_host(fleet: Fleet, host: Host) -> Fleet:
 
 def root_of(host: Host, directory: Path) -> Path:
     """A relative root lies in the node's folder. The first release took it from the working directory: a store that it
-    made there stays in use."""
-    root = directory / (host.root or "files")
-    if host.root and not os.path.exists(root / OWN_FOLDER) and os.path.exists(Path(host.root, OWN_FOLDER, "store")):
-        return Path(host.root).absolute()
+    made there stays in use. So does a store in a directory named `~`, made by a release that did not expand it.
+
+    Raises StartRefused if the root names the home directory of an unknown user.
+    """
+    stated = host.root or "files"
+    expanded = os.path.expanduser(stated)
+    root = directory / expanded
+    for earlier in (directory / stated, Path(stated).absolute()) if host.root else ():
+        if not os.path.exists(root / OWN_FOLDER) and os.path.exists(earlier / OWN_FOLDER / "store"):
+            return earlier
+    if expanded.startswith("~") and not os.path.exists(root / OWN_FOLDER):
+        raise StartRefused(f"the root {stated} cannot be expanded: there is no such user here; write an absolute path")
     return root
+
+
+def unexpanded_root(host: Host, root: Path) -> str:
+    """A warning if `root_of` chose a store in a directory named `~`; otherwise ""."""
+    expanded = os.path.expanduser(host.root or "")
+    if expanded == (host.root or "") or root == Path(expanded):
+        return ""
+    return (
+        f"`root: {host.root}` means {expanded}, but an earlier release created the store in {root}, which stays in "
+        f"use: stop the agent, move everything in {root} (including .spore) to {expanded}, and start it again"
+    )

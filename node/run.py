@@ -183,7 +183,7 @@ class _Process:
         except ValueError as problem:
             raise StartRefused(str(problem)) from problem
         self.service = Service(agent, self.announced.facts)
-        self.admin = AdminServer(agent.directory / "agent.sock", self.service)
+        self.admin = AdminServer(agent.directory / "agent.sock", self.service, halted=lambda: agent.halted)
 
     async def run(self, starting: Starting) -> int:
         await self.service.entrance.resume()
@@ -331,7 +331,8 @@ class _Process:
         except (ConfigError, StartRefused, IdentityError, OSError) as problem:
             self.report(Report("error", "not_reloaded", f"the hosts file in force stays: {problem}"))
         else:
-            self.report(Report("info", "reloaded", f"{path} is in force"))
+            but = ", except for the settings named above" if self.agent.not_applied() else ""
+            self.report(Report("info", "reloaded", f"{path} is in force{but}"))
         self.notifier.ready()
 
     async def _leave(self) -> int:

@@ -219,10 +219,25 @@ class FileLayer:
     def copy_file_range(
         self, source_fd: int, target_fd: int, size_bytes: int, source_offset: int, target_offset: int
     ) -> int:
-        """Copy up to `size_bytes` inside the kernel and return how many went; 0 is the end of the source."""
-        if sys.platform == "darwin":
-            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
-        return os.copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
+        """Copy up to `size_bytes` inside the kernel and return how many went; 0 is the end of the source.
+
+        OSError where the platform or the file systems cannot: the caller copies through memory instead."""
+        if hasattr(os, "copy_file_range"):
+            return os.copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
+        return _copy_file_range(source_fd, target_fd, size_bytes, source_offset, target_offset)
+
+
+def _copy_file_range(source_fd: int, target_fd: int, size_bytes: int, source_offset: int, target_offset: int) -> int:
+    """For a Python that was built against a glibc before 2.27, as conda-forge's is: call the C library in use."""
+    if sys.platform != "linux" or not hasattr(_libc(), "copy_file_range"):
+        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+    source, target = (ctypes.byref(ctypes.c_int64(offset)) for offset in (source_offset, target_offset))
+    size = ctypes.c_size_t(min(size_bytes, 1 << 30))  # ctypes reads the result as an int
+    count: int = _libc().copy_file_range(source_fd, source, target_fd, target, size, 0)
+    if count < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return count
 
 
 def _fallocate(fd: int, mode: int, offset: int, size_bytes: int) -> None:

@@ -20,7 +20,7 @@ from blake3 import blake3
 from node.admin.content import Content
 from node.admin.door import EXIT_NOT_ACHIEVED, EXIT_USAGE, Door, DoorError, Facts, PutRequest, WaitRequest
 from node.admin.folder_names import names_folder, shown
-from node.admin.local_socket import BLOCK_BYTES, INLINE_BYTES_MAX
+from node.admin.local_socket import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX
 from node.admin.requests import BadRequest, Id, Request, read_request
 
 REQUESTS_MAX = 1024  # in flight: with receipts 0.3 s away that still is 3,000 puts a second
@@ -28,6 +28,7 @@ CONTENT_BYTES_MAX = 16 << 20  # of small contents in flight: 1,024 puts of 16 Ki
 READ_BUFFER_BYTES = 256 << 10  # asyncio receives at most this much at once, and keeps twice this
 UNREAD_BYTES_MAX = 1 << 20  # of answers; beyond it no further request is read
 ROWS_BETWEEN_TURNS = 200  # rows written before others get their turn on the event loop
+LINE_SECONDS = 1.5  # for the rest of a line that has begun; granted twice, because this process may have been paused
 GONE_LOOK_SECONDS = 0.25  # between looks whether a client that stopped sending has left altogether
 
 _ENCODE = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode  # `json.dumps` makes one at each call
@@ -37,7 +38,16 @@ _LOGGER = logging.getLogger("spore")
 class Connection:
     """Serves one client until it leaves. `user` is 0 for root and the agent's, who may also destroy."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, door: Door, *, user: int) -> None:
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        door: Door,
+        *,
+        user: int,
+        halted: Callable[[], str],
+    ) -> None:
+        self._halted = halted
         self._reader, self._writer, self._door, self._user = reader, writer, door, user
         self._tasks: set[asyncio.Task[None]] = set()
         self._contents: set[Content] = set()
@@ -72,17 +82,33 @@ class Connection:
     # --- reading ---
 
     async def _line(self) -> bytes | None:
-        """The next line; None at the end. Of one that is too long, enough to be refused; the rest is dropped."""
-        try:
-            return await self._reader.readuntil(b"\n")
-        except asyncio.IncompleteReadError as end:
-            return end.partial or None
-        except asyncio.LimitOverrunError as overrun:
-            start = await self._reader.readexactly(overrun.consumed)
+        """The next line; None at the end. A client may be idle between lines, but not in the middle of one."""
+        first = await self._reader.read(1)
+        if first in (b"", b"\n"):
+            return first or None
+        for _ in range(2):
+            try:
+                async with asyncio.timeout(LINE_SECONDS):
+                    return first + await self._reader.readuntil(b"\n")
+            except TimeoutError:
+                continue
+            except asyncio.IncompleteReadError as end:
+                return first + end.partial
+            except asyncio.LimitOverrunError:
+                await self._drop_long_line()
+                return b""
+        self._refuse(None, f"a request has at most {LINE_BYTES_MAX} bytes and a line end; none arrived", EXIT_USAGE)
+        return None
+
+    async def _drop_long_line(self) -> None:
+        """Refuse a line that overflows the buffer at once, without waiting for its end, and then discard it."""
+        self._refuse(
+            None, f"a request has at most {LINE_BYTES_MAX} bytes in its line; send content after it", EXIT_USAGE
+        )
         while True:
             try:
                 await self._reader.readuntil(b"\n")
-                return start
+                return
             except asyncio.LimitOverrunError as overrun:
                 await self._reader.readexactly(overrun.consumed)
 
@@ -219,11 +245,13 @@ class Connection:
         count = 0
         try:
             async for row in rows:
+                self._require_running()
                 self._send({"id": request_id, "more": True, "answer": row})
                 count += 1
                 if count % ROWS_BETWEEN_TURNS == 0:
                     await self._drain()
                     await asyncio.sleep(0)
+            self._require_running()
             self._send({"id": request_id})
         finally:
             await _close(rows)
@@ -242,7 +270,13 @@ class Connection:
     # --- answering ---
 
     def _answer(self, request_id: Id, answer: Facts | list[Facts]) -> None:
+        self._require_running()
         self._send({"id": request_id, "answer": answer})
+
+    def _require_running(self) -> None:
+        """An answer that was computed from the state of a halted core may be wrong, so it is never sent."""
+        if why := self._halted():
+            raise DoorError(why)
 
     def _refuse(self, request_id: Id, sentence: str, exit_code: int) -> None:
         self._send({"id": request_id, "error": sentence, "exit": exit_code})

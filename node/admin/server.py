@@ -41,7 +41,10 @@ class AdminServer:
         *,
         owner: int | None = None,
         user_of: Callable[[socket.socket], int] = peer_user,
+        halted: Callable[[], str] = str,
     ) -> None:
+        """`halted` returns why the agent's state cannot be trusted, or "". While it cannot, every request fails."""
+        self._halted = halted
         self._path, self._door, self._user_of = path, door, user_of
         self._owner = os.geteuid() if owner is None else owner
         self._listening: socket.socket | None = None
@@ -101,7 +104,7 @@ class AdminServer:
         if full:
             await _turn_away(writer)
         else:
-            await Connection(reader, writer, self._door, user=self._user(sock)).serve()
+            await Connection(reader, writer, self._door, user=self._user(sock), halted=self._halted).serve()
 
     def _user(self, sock: socket.socket) -> int:
         """Who connects; the agent's own user may do what root may."""

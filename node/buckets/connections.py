@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import os
 import socket
 import ssl
 import threading
@@ -99,6 +100,6 @@ class Connections:
     def _context(self) -> ssl.SSLContext:
         bundle = self._env.get("AWS_CA_BUNDLE") or self._env.get("SSL_CERT_FILE")
         try:
-            return ssl.create_default_context(cafile=bundle or None)
+            return ssl.create_default_context(cafile=os.path.expanduser(bundle) if bundle else None)
         except OSError as problem:
             raise Unusable(f"the certificates in {bundle} cannot be read: {problem.strerror}") from None

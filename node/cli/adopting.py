@@ -16,14 +16,14 @@ import click
 
 from node.cli.client import Client
 from node.cli.failures import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
-from node.cli.options import folder_option, json_option
+from node.cli.options import UserPath, folder_option, json_option
 from node.cli.output import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
 from node.cli.returning import is_copy, missed
 
 if TYPE_CHECKING:
     from node.cli.delivering import Delivery
 
-FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
+FOLDER = UserPath(exists=True, file_okay=False)
 
 
 def _folder_or_bucket(context: click.Context, argument: click.Parameter, text: str) -> object:

@@ -47,17 +47,16 @@ def started_here(directory: Path, process: int) -> bool:
 
 
 def _spawn(directory: Path) -> int:
+    import subprocess
+
     from node.mirrors.registry import python_running
 
     command = [*python_running("node.cli"), "agent", str(directory.absolute())]
-    files = [
-        (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-        (os.POSIX_SPAWN_OPEN, 1, str(directory / LOG), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600),
-        (os.POSIX_SPAWN_DUP2, 1, 2),
-    ]
-    process = os.posix_spawn(command[0], command, os.environ, file_actions=files, setsid=True)
-    (directory / PROCESS).write_text(f"{process}\n")
-    return process
+    with open(os.open(directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as log:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+    process.returncode = 0  # `_await` reaps it; `Popen` must neither do so nor warn that it still runs
+    (directory / PROCESS).write_text(f"{process.pid}\n")
+    return process.pid
 
 
 def _await(directory: Path, process: int | None, peers_seconds: float) -> None:

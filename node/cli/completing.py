@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -82,7 +82,7 @@ def _script(ctx: click.Context, shell: str) -> str:
 
 def _script_path(shell: str) -> Path:
     """fish loads it from there by itself. A file, so that starting a shell starts no Python."""
-    config = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+    config = Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"))
     return config / ("fish/completions/spore.fish" if shell == "fish" else f"spore/completion.{shell}")
 
 
@@ -154,6 +154,11 @@ class Known(click.types.StringParamType):
 
 class PathText(click.types.StringParamType):
     """A text that is mostly a path. A shell that has our script offers files only where we say so."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Expand `~` in an option, because shells leave it in `--option=~/x`."""
+        text = super().convert(value, param, ctx)
+        return os.path.expanduser(text) if isinstance(param, click.Option) else text
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem

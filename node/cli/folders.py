@@ -16,7 +16,7 @@ from node.admin.local_socket import LAPTOP_MARK
 from node.cli.client import Client
 from node.cli.completing import offer
 from node.cli.failures import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed, NoAgent
-from node.cli.options import SECONDS, chosen, default_folder, folder_argument, folder_option, json_option
+from node.cli.options import SECONDS, UserPath, chosen, default_folder, folder_argument, folder_option, json_option
 from node.cli.output import in_time, plain, print_json
 
 HOSTS_FILE = "distributed_hosts.yaml"
@@ -327,7 +327,7 @@ def agent(folder: Path | None, directory: Path) -> int:
 
 
 @click.command()
-@click.argument("path", metavar="[DIR|FILE]", required=False, type=click.Path(path_type=Path))
+@click.argument("path", metavar="[DIR|FILE]", required=False, type=UserPath())
 @folder_option
 @click.option("--convert", is_flag=True, help="Write the file of the system that spore replaces in our words.")
 @json_option

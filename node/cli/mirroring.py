@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from node.cli.options import SECONDS, folder_option, json_option
+from node.cli.options import SECONDS, UserPath, folder_option, json_option
 
-_FILE = click.Path(path_type=Path)
+_FILE = UserPath()
 dry_option = click.option("--dry-run", "dry", is_flag=True, help="Change nothing; list what would change.")
 ssh_option = click.option("--ssh", metavar="COMMAND", default="ssh", help="How SSH is run, as in 'ssh -p 2222'.")
 limit_option = click.option("--limit", metavar="RATE", help="Send at most this: 50 (MB/s), or '400 Mbit/s'.")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -15,6 +16,16 @@ SECONDS_MAX = 365 * 86_400.0  # a year: a longer limit is a slip of the keyboard
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 
+class UserPath(click.Path):
+    """A path with a leading `~` expanded. Shells leave it in `--option=~/x`, and unit files leave it in variables."""
+
+    def __init__(self, **checks: Any) -> None:
+        super().__init__(path_type=Path, **checks)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(os.path.expanduser(value), param, ctx)
+
+
 def default_folder() -> Path:
     return Path.home() / ".spore"
 
@@ -25,7 +36,7 @@ def folder_option(command: Command) -> Command:
         "--dir",
         "directory",
         metavar="DIR",
-        type=click.Path(path_type=Path),
+        type=UserPath(),
         envvar=FOLDER_VARIABLE,
         default=default_folder,
         help=f"The node's folder (else ${FOLDER_VARIABLE}, else ~/.spore).",
@@ -34,7 +45,7 @@ def folder_option(command: Command) -> Command:
 
 def folder_argument(command: Command) -> Command:
     """The folder as an argument, for commands that make or run a node; `chosen` decides between it and `--dir`."""
-    argument = click.argument("folder", metavar="[DIR]", required=False, type=click.Path(path_type=Path))
+    argument = click.argument("folder", metavar="[DIR]", required=False, type=UserPath())
     return argument(folder_option(command))
 
 

@@ -9,7 +9,7 @@ import click
 
 from node.cli.client import Client
 from node.cli.failures import EXIT_USAGE, CommandFailed
-from node.cli.options import folder_option, json_option
+from node.cli.options import UserPath, folder_option, json_option
 from node.cli.output import counted, in_time, plain, print_json, print_json_rows, print_table, yes
 
 
@@ -18,7 +18,7 @@ from node.cli.output import counted, in_time, plain, print_json, print_json_rows
 @click.option(
     "--hosts",
     "hosts_file",
-    type=click.Path(path_type=Path),
+    type=UserPath(),
     help="The fleet of this hosts file, every host there and with room, instead of the running one.",
 )
 @click.option("--origin", help="With --hosts: the node that writes it.")
@@ -93,7 +93,7 @@ def _pin(name: str, node: str, directory: Path, as_json: bool, pinned: bool) -> 
 
 @click.command()
 @click.argument("glob", required=False)
-@click.option("--plot", metavar="FILE", type=click.Path(path_type=Path), help="Draw the ages into this SVG file.")
+@click.option("--plot", metavar="FILE", type=UserPath(), help="Draw the ages into this SVG file.")
 @folder_option
 @json_option
 def age(glob: str | None, plot: Path | None, directory: Path, as_json: bool) -> None:

@@ -156,6 +156,8 @@ def _next_copy(place: dict[str, Any]) -> str:
 def _print_health(facts: dict[str, Any]) -> None:
     if facts.get("issuers"):
         print(f"issuers  {plain(facts['issuers'])}")
+    for sentence in facts.get("not_applied", ()):
+        print(f"config   {plain(sentence)}")
     if facts.get("draining"):
         print(f"drained  it takes no copies for others; {plain(facts.get('drain_why') or 'it may be stopped')}")
     if not facts.get("healthy", True):

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 import socket
 import struct
 import subprocess
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
 from node.admin.local_socket import user_name
-from node.cli.background import started_here
+from node.cli.background import LOOK_SECONDS, started_here
 from node.cli.client import Client
 from node.cli.failures import EXIT_USAGE, AgentStarts, CommandFailed, NoAgent
 from node.cli.options import FOLDER_VARIABLE
@@ -121,13 +121,16 @@ def _running_outside(unit: Unit, directory: Path) -> int:
 
 def _end(process: int) -> None:
     print(f"the agent that runs there, process {process}, makes way", flush=True)
-    with suppress(ProcessLookupError):
-        handle = os.pidfd_open(process)
-        try:
-            signal.pidfd_send_signal(handle, signal.SIGTERM)
-            select.select([handle], [], [], LAST_FLUSH_SECONDS)
-        finally:
-            os.close(handle)
+    until = time.monotonic() + LAST_FLUSH_SECONDS
+    with suppress(ProcessLookupError, FileNotFoundError):
+        os.kill(process, signal.SIGTERM)
+        while time.monotonic() < until and not _is_zombie(process):
+            time.sleep(LOOK_SECONDS)
+
+
+def _is_zombie(process: int) -> bool:
+    """Raises FileNotFoundError or ProcessLookupError once the process has been reaped. See proc_pid_stat(5)."""
+    return Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"Z"
 
 
 def _lasting(unit: Unit) -> str:

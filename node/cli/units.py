@@ -11,7 +11,7 @@ import math
 import os
 import pwd
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from node.cli.failures import EXIT_USAGE, CommandFailed
@@ -87,10 +87,14 @@ class Unit:
 
         try:
             identity, fleet = load_node(directory)
+            host = fleet.host(identity.node)
+            if self.system and host.root:  # `~` is the home directory of the unit's user, not of the installing one
+                host = replace(host, root=re.sub(r"^~(?=/|$)", f"~{_owner(directory)}", host.root))
+            root = root_of(host, directory)
         except (ConfigError, IdentityError, StartRefused) as problem:
             raise CommandFailed(str(problem), EXIT_USAGE) from problem
         node = identity.node
-        mounts = " ".join(_word(str(path)) for path in (directory, root_of(fleet.host(node), directory)))
+        mounts = " ".join(_word(str(path)) for path in (directory, root))
         start = " ".join(_word(word).replace("$", "$$") for word in [*command, "agent", str(directory)])
         lines = [
             f"{MARK}{directory}",
@@ -112,7 +116,7 @@ class Unit:
 
 
 def _config() -> Path:
-    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+    return Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"))
 
 
 def _owner(directory: Path) -> str:

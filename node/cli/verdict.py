@@ -86,6 +86,8 @@ def _faults(facts: Fields) -> Iterator[str]:
         yield f"the disk is too full for copies ({disk['used_percent']:g}% used); see `spore status`"
     if facts.get("wal", {}).get("waits_seconds"):
         yield "the log is full, and new files wait; `spore risk` says why"
+    if facts.get("not_applied"):
+        yield "some settings of the hosts file are not in effect; see `spore status`"
     if facts.get("not_running"):
         yield f"stopped unexpectedly: {', '.join(facts['not_running'])}; restart the agent"
     if facts.get("store", {}).get("contradictions"):

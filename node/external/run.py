@@ -65,7 +65,8 @@ class ExternalCopy:
 
     def __init__(self, reach: Reach, path: str, job: Job, rate_bytes_per_second: int | None) -> None:
         self._reach = reach
-        self._path = path
+        # SSH starts in the home directory, and quoting would keep the remote shell from expanding `~`.
+        self._path = f".{path[1:]}" if path.partition("/")[0] == "~" else path
         self._job = job
         self._rate = rate_bytes_per_second
 

@@ -34,7 +34,7 @@ def python_running(module: str, *options: str) -> list[str]:
 
 def folders_of(directory: Path) -> list[Path]:
     """Where this user's mirrors are; a new one goes into the first."""
-    state = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")) / "spore" / FOLDER
+    state = Path(os.path.expanduser(os.environ.get("XDG_STATE_HOME") or "~/.local/state")) / "spore" / FOLDER
     own = os.path.isdir(directory) and directory.stat().st_uid == os.geteuid()
     return [directory.absolute() / FOLDER, state] if own else [state]
 

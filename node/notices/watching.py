@@ -6,6 +6,7 @@ is handed over when it changes; trouble is reported once, and when it is over.
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -61,7 +62,7 @@ def sources_for(provider: str, environment: Mapping[str, str]) -> dict[str, Sour
         sources["azure"] = Azure(metadata)
     seconds = notice_seconds(environment)
     if path := environment.get(NOTICE_FILE, "").strip():
-        sources["file"] = FileHook(Path(path), seconds)
+        sources["file"] = FileHook(Path(os.path.expanduser(path)), seconds)
     if command := environment.get(NOTICE_COMMAND, "").strip():
         sources["command"] = CommandHook(command, seconds)
     return sources

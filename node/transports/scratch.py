@@ -24,6 +24,7 @@ from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_di
 from protocol.values import ChunkRange, Digest
 from storage.depot.partials import ChunkedPartial, Partial
 from storage.depot.staged_bytes import StagedBytes
+from storage.files import FileLayer
 from storage.refusals import StoreError, WrongBytes
 
 FILE = "content"
@@ -118,9 +119,14 @@ def _present(size: int, missing: tuple[ChunkRange, ...]) -> Iterator[tuple[int, 
 
 
 def _copy(source: StagedBytes, target: int, at: int, end: int) -> None:
+    files = FileLayer()
     while at < end:
         fd, there, left = source.locate(at)
-        count = os.copy_file_range(fd, target, min(end - at, left), there, at)
+        size = min(end - at, left)
+        try:
+            count = files.copy_file_range(fd, target, size, there, at)
+        except OSError:
+            count = files.pwrite(target, files.pread(fd, min(size, CHUNK_BYTES), there), at)
         if not count:
             raise ScratchRefused("staging ends early; it is fetched whole")
         at += count

@@ -263,8 +263,16 @@ class Queries:
 
     async def beginning(self, prefix: str) -> tuple[Record, ...]:
         """The newest live version of every name that begins so."""
-        rows = await self._rows(_LIST, (prefix, prefix + _LAST, "*", LIST_ROWS_MAX))
+        rows = await self._rows(_LIST, (prefix, prefix + _LAST, "*", -1))  # SQLite: a negative limit is none
         return tuple(record_of(row[:RECORD_WIDTH]) for row in rows)
+
+    async def deleted_not_dropped(self) -> tuple[Record, ...]:
+        """Live versions below a tombstone: they were deleted just now, and retention has yet to drop them."""
+        statement = (
+            f"SELECT DISTINCT {_RECORD} FROM records AS t CROSS JOIN records AS r "
+            "WHERE t.state <> 0 AND r.name = t.name AND r.hlc < t.hlc AND r.state = 0"
+        )
+        return tuple(map(record_of, await self._rows(statement)))
 
     async def held_for_others(self, node: NodeId) -> int:
         """Bytes in our own store of artifacts that none of ours shares; each digest once."""

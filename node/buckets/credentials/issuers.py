@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -84,7 +85,7 @@ def word(text: str) -> str:
 
 def text_of(path: str | Path) -> str:
     try:
-        return Path(path).read_text("utf-8-sig", "replace")
+        return Path(os.path.expanduser(path)).read_text("utf-8-sig", "replace")
     except OSError as problem:
         raise Unusable(f"{path} cannot be read: {problem.strerror}") from None
 

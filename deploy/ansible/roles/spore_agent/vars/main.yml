@@ -3,8 +3,10 @@ spore_agent_spot_environment: >-
   {{ spore_agent_environment
      | combine({'SPORE_DIR': spore_agent_dir, 'SPORE_PREFIX': spore_agent_prefix, 'SPORE_NODE': inventory_hostname}) }}
 
-# The hosts file may name it relative to the node's folder.
-spore_agent_root: "{{ [spore_agent_dir, spore_root or 'files'] | path_join }}"
+# The hosts file may name it relative to the node's folder, or below `~`. The role makes that folder its user's home.
+spore_agent_home: "{{ '/' ~ spore_agent_user if spore_agent_user == 'root' else spore_agent_dir }}"
+spore_agent_root: >-
+  {{ [spore_agent_dir, (spore_root or 'files') | regex_replace('^~(?=/|$)', spore_agent_home)] | path_join }}
 
 # Who has the authority's key, of the hosts of this run and of all issuers.
 spore_agent_holders: >-
