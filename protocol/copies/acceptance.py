@@ -12,6 +12,7 @@ from protocol.clock import COUNTER_BITS, HLC_MAX, age_ms, scanned, stamp_ms
 from protocol.context import Context
 from protocol.copies.debts import Debts, Wait
 from protocol.copies.removals import recorded_again, standing
+from protocol.copies.save_times import with_save_time
 from protocol.copies.siblings import apart_sentence, lacking, set_apart
 from protocol.effects import Answer, Entry, Inline, Referenced, Release
 from protocol.events import Await, Declare, Put, Remove, Withdrawn
@@ -192,6 +193,7 @@ class Acceptance:
         modified = ((MODIFIED, put.place.mtime_ns),) if put.place else ()
         meta = tuple(sorted((*put.meta, *self._waited_for(put), *modified)))
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
+        record = with_save_time(self.ctx, record)
         places = _places(put)
         replaced = self._replaced(put)
         held = () if self.ctx.states(put.digest) else self._holdings(put)

@@ -1,8 +1,9 @@
 """Series: what a program saves again and again under names that differ only in their last number.
 
 `checkpoint-500`, `checkpoint-1000`, … of one folder and one writer are successors, as the versions of one name are.
-They are ordered by stamp, so that a run begun anew at step 0 is newer than an old one at 10,000; by their numbers only
-where a first scan found them. A kind that has `keep: N` needs one copy elsewhere, not K, of what has N newer ones that
+They are ordered by save time (see save_times.py), so a run restarted at step 0 is newer than an old one at 10,000.
+A checkpoint that a first scan found may be a fresh copy of an old one, so it supersedes lower numbers only. A kind
+that has `keep: N` needs one copy elsewhere, not K, of what has N newer ones that
 are durable: `eviction` gives up the others, and nobody makes them again.
 
 The manifest has no index for this. Each sweep reads all records anyhow, and remembers the newest members of each
@@ -22,7 +23,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
-from protocol.clock import SCANNED_MAX, saved_stamp, stamp_ms
+from protocol.clock import SCANNED_MAX, modified_ns, saved_stamp, stamp_ms
 from protocol.context import Context
 from protocol.copies.debts import Debts
 from protocol.copies.declarations import Declarations
@@ -43,7 +44,7 @@ _SIDE_BY_SIDE = re.compile(
 _EPOCH = re.compile(r"epoch=[0-9]+(?=-step=$)")  # Lightning's default name counts twice: `epoch=3-step=100.ckpt`
 _PARTS_ENDING = ".distcp"  # torch.distributed.checkpoint: `__0_0.distcp`, `__0_1.distcp`, … are one checkpoint
 
-Order = tuple[bool, int, int]
+Order = tuple[int, int, int, int]  # save time, modification time, number, stamp
 SeriesKey = tuple[str, NodeId]
 
 
@@ -148,7 +149,8 @@ class Series:
 
     def _newer(self, record: Record, series: SeriesKey, order: Order) -> list[SeriesEntry]:
         members = self._newest.get(series, {}).values()
-        return [member for member in members if member.order > order and member.size * WHOLE_SHARE >= record.size]
+        later = (member for member in members if member.order > order and member.size * WHOLE_SHARE >= record.size)
+        return [member for member in later if member.key.hlc >= SCANNED_MAX or member.order[2] > order[2]]
 
     def _is_durable(self, member: SeriesEntry) -> bool:
         record = self.ctx.catalogue.record(member.key)
@@ -163,8 +165,8 @@ class Series:
             return None
         series, number = found
         saved = saved_stamp(record)
-        written = saved >= SCANNED_MAX
-        return (series, self.ctx.writer(record.origin)), (written, 0 if written else number, saved)
+        times = (saved, modified_ns(record)) if saved >= SCANNED_MAX else (0, 0)  # older releases stated none in a scan
+        return (series, self.ctx.writer(record.origin)), (*times, number, record.hlc)
 
     def _kept(self, record: Record) -> int:
         kind = self.ctx.kind(record.name)
