@@ -16,6 +16,7 @@ from protocol.values import OPEN_MARK, Place
 from storage.archive.headers import ZEROS
 from storage.archive.layout import Layout
 from storage.archive.tree import Tree
+from storage.depot.access import umask_meta
 from storage.depot.claims import Claims
 from storage.depot.depot import Depot
 from storage.depot.folders import open_below, place_of, stamp_of
@@ -70,7 +71,8 @@ def copied_so_far(depot: Depot, path: str) -> Accepted:
     finally:
         files.close(fd)
     state = stamp_of(status)._replace(size=accepted.size)  # with half a line more it is another: that is still to come
-    return replace(accepted, place=place_of(path, accepted.digest, state).left_alone())
+    meta = accepted.meta + umask_meta(depot.store.root, depot.store.root / path)
+    return replace(accepted, place=place_of(path, accepted.digest, state).left_alone(), meta=meta)
 
 
 def folder_so_far(depot: Depot, path: str, tree: Tree) -> Accepted:
@@ -81,7 +83,8 @@ def folder_so_far(depot: Depot, path: str, tree: Tree) -> Accepted:
     with sentences(f"copy {path}"):
         accepted = depot.accept_archive(_archive(depot.store.root, path, tree, layout))
     place = Place(path, accepted.digest, tree.device, tree.mark, accepted.size, tree.mtime_ns)
-    return replace(accepted, place=place.left_alone())
+    meta = accepted.meta + umask_meta(depot.store.root, depot.store.root / path, tree.listing)
+    return replace(accepted, place=place.left_alone(), meta=meta)
 
 
 def _archive(root: Path, path: str, tree: Tree, layout: Layout) -> Iterator[bytes]:

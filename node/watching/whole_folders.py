@@ -313,6 +313,8 @@ class WholeFolders:
             for inside in tree.left_out.keys() - OWN_LINKS:
                 watcher.unprotected.count.pass_link(f"{path}/{inside}")
         known = self._intake.depot.place_at(f"{path}/")
+        watched = watcher is not None and bool(watcher.units.found.get(path))
+        known = self._intake.depot.recognition.revalidate_folder(known, tree, watched)
         if (known is not None and known.inode == mark and not half) or self._is_kept_by_file(path, tree):
             return Look(tree, folders, known=True)
         if (rest_of := self._rest_of(tree, versions)) is not None:

@@ -19,6 +19,7 @@ from protocol.effects import PrivateCopy, Referenced, Source
 from protocol.names import held_path
 from storage.archive.layout import Layout, read_listing
 from storage.archive.tree import ArchiveFile, Tree, make_parents, make_tree, read_tree, sync_tree
+from storage.depot.access import umask_meta
 from storage.depot.claims import Claims
 from storage.depot.copies import Hashed, copy_hashed, create_draft, finish, try_reflink
 from storage.depot.folders import FILE_FLAGS, refuse_own
@@ -173,7 +174,7 @@ class FolderAcceptance:
         trees.files.fsync_dir(trees.folder)
         trees.places.drop(relpath)  # what we once published there is not what lies there now
         trees.seen(place, tree, layout)
-        meta = parts_meta(layout.large_files())
+        meta = parts_meta(layout.large_files()) + umask_meta(trees.store.root, folder, tree.listing)
         return Accepted(
             hashed.digest, hashed.blake3, hashed.size, tree.listing.mode, source, place, hashed.leaves, meta
         )
