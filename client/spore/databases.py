@@ -88,22 +88,25 @@ def problems(path: str, copy: str) -> list[str]:
     """What `PRAGMA integrity_check` finds in a copy: the database itself gets no lock for so long, and no sidecar."""
     import sqlite3
 
+    from spore.sqlite_checks import findings
+
     if not is_database(path):
         return ["it is no SQLite database"]
     try:
         snapshot(path, copy)
         with closing(_connect(Path(copy), "rw")) as database:
-            rows = database.execute(f"PRAGMA integrity_check({PROBLEMS_MAX})").fetchall()
+            return findings(database, "integrity_check", PROBLEMS_MAX)
     except sqlite3.DatabaseError as problem:
         if isinstance(problem, sqlite3.OperationalError):  # locked, or no room: that says nothing of the database
             raise
         return [str(problem)]
-    return [] if rows == [("ok",)] else [str(row[0]) for row in rows]
 
 
 def _copied(source: Path, copy: Path) -> str:
     """Nothing where it changed meanwhile."""
     import shutil
+
+    from spore.sqlite_checks import execute
 
     for suffix in ("", "-wal", "-shm"):
         Path(f"{copy}{suffix}").unlink(missing_ok=True)
@@ -113,7 +116,7 @@ def _copied(source: Path, copy: Path) -> str:
     if not logged:
         with closing(_connect(source, "ro")) as reader:
             reader.execute("BEGIN")
-            reader.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchall()  # takes the lock that keeps writers out
+            execute(reader, "SELECT 1 FROM sqlite_master LIMIT 1").fetchall()  # takes the lock that keeps writers out
             shutil.copyfile(source, copy)
         return "plain"
     if "-wal" in before and _is_locked_here(source):
@@ -128,7 +131,7 @@ def _copied(source: Path, copy: Path) -> str:
         if "-wal" not in before:
             return "plain"
     with closing(_connect(copy, "rw")) as writer:
-        writer.execute("PRAGMA journal_mode=DELETE").fetchall()
+        execute(writer, "PRAGMA journal_mode=DELETE").fetchall()
     return "snapshot"
 
 
@@ -165,4 +168,5 @@ def _main(function: str, *arguments: str) -> None:
 
 
 if __name__ == "__main__":
+    sys.path.append(os.path.dirname(os.path.dirname(__file__)))  # with -I -S, Python would not find this package
     _main(*sys.argv[1:])

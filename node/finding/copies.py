@@ -18,6 +18,7 @@ from typing import Literal, NamedTuple
 
 from node.watching.rows import quoted
 from node.watching.snapshot import connect_at_rest
+from node.watching.sqlite_checks import load_schema
 from node.watching.stability import DATABASE_MAGIC, has_log
 from protocol.values import Digest
 from storage.depot.blobs import Blob, FileBlob, InlineBlob, whole
@@ -150,6 +151,7 @@ class Copies:
 
 def _answer(connection: sqlite3.Connection, question: Question) -> Looked:
     table, column = question.table, question.column
+    custom = load_schema(connection)
     if connection.execute(_TABLE, (table,)).fetchone() is None:
         return Looked("skipped", why=f"it has no table {table}")
     if connection.execute(_COLUMN, (table, column)).fetchone() is None:
@@ -157,11 +159,18 @@ def _answer(connection: sqlite3.Connection, question: Question) -> Looked:
     if question.key is not None:
         forms = _forms(question.key)
         marks = ", ".join("?" * len(forms))
-        search = f"SELECT 1 FROM {quoted(table)} AS t WHERE t.{quoted(column)} IN ({marks}) LIMIT 1"  # noqa: S608
+        compared = f"t.{quoted(column)}" + " COLLATE BINARY" * _mentions(connection, table, custom)
+        search = f"SELECT 1 FROM {quoted(table)} AS t WHERE {compared} IN ({marks}) LIMIT 1"  # noqa: S608
         if connection.execute(search, forms).fetchone() is None:
             return Looked("done")
     (rows,) = connection.execute(f"SELECT count(*) FROM {quoted(table)}").fetchone()  # noqa: S608 - it is quoted
     return Looked("done", question.key is not None, rows)
+
+
+def _mentions(connection: sqlite3.Connection, table: str, collations: Sequence[str]) -> bool:
+    """Return whether a table's definition names one of these collations. Its keys can then only be matched exactly."""
+    named = "SELECT 1 FROM sqlite_schema WHERE name = ? COLLATE NOCASE AND instr(lower(sql), lower(?))"
+    return any(connection.execute(named, (table, collation)).fetchone() for collation in collations)
 
 
 def _forms(key: str) -> list[object]:

@@ -27,6 +27,7 @@ from node.watching.snapshot import (
     snapshot_database,
     state_of,
 )
+from node.watching.sqlite_checks import execute
 
 QUIET_SECONDS = 120.0  # NFS clients keep what they know of a file for at most a minute
 LOCAL_QUIET_SECONDS = 1.0  # well above the tick of the clock that stamps files
@@ -105,6 +106,6 @@ def _recover(source: Path, draft: Path) -> None:
     try:
         with closing(sqlite3.connect(draft)) as copy:
             copy.execute("PRAGMA locking_mode=EXCLUSIVE")
-            copy.execute("PRAGMA journal_mode=DELETE").fetchall()
+            execute(copy, "PRAGMA journal_mode=DELETE").fetchall()
     except sqlite3.Error as error:
         raise SourceDamagedError(f"{source} is damaged ({error}); restore it from an earlier version") from error

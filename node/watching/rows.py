@@ -19,6 +19,7 @@ from operator import itemgetter
 from pathlib import Path
 
 from node.watching.snapshot import connect_at_rest
+from node.watching.sqlite_checks import load_schema
 
 OPENING = 5  # rows that only count together
 SAMPLED = 16
@@ -167,6 +168,11 @@ def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Calla
 def _opened(database: Path, stop: Callable[[], bool]) -> sqlite3.Connection:
     connection = connect_at_rest(database, stop)
     connection.text_factory = bytes  # a text need not be one
+    try:
+        load_schema(connection)
+    except sqlite3.Error:
+        connection.close()
+        raise
     return connection
 
 

@@ -32,6 +32,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from node.watching.patterns import SIDECAR_SUFFIXES
+from node.watching.sqlite_checks import execute, findings
 from node.watching.stability import DATABASE_MAGIC, FileIdentity, log_identity
 
 PAGES_PER_STEP = 1024  # 4 MiB at the usual page size: some milliseconds of lock, and as often a look at `stop`
@@ -172,12 +173,12 @@ def quick_check(path: Path, *, stop: Callable[[], bool] = lambda: False) -> str 
         with closing(connect_at_rest(path, stop)) as connection:
             connection.text_factory = lambda text: text.decode(errors="replace")
             connection.execute("PRAGMA ignore_check_constraints=ON")
-            row = connection.execute("PRAGMA quick_check(1)").fetchone()
+            found = findings(connection, "quick_check", 1)
     except sqlite3.Error as error:
-        if error.sqlite_errorcode == sqlite3.SQLITE_INTERRUPT:
+        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
             raise SnapshotStoppedError(f"the check of {path} was stopped before its end") from error
         return str(error)
-    return None if row == ("ok",) else " ".join(str(row[0]).split())
+    return " ".join(found[0].split()) if found else None
 
 
 @dataclass(slots=True)
@@ -265,13 +266,13 @@ class _Copy:
             reader.backup(writer, pages=self.pages_per_step, progress=step, sleep=STEP_WAIT_SECONDS)
             if held and _log_inode(self.source) != log:
                 raise _LocksLostError(f"{self.source} was closed by its program while it was copied; try again later")
-            writer.execute("PRAGMA journal_mode=DELETE").fetchall()
+            execute(writer, "PRAGMA journal_mode=DELETE").fetchall()
 
     def _hold(self, reader: sqlite3.Connection) -> None:
         while True:
             try:
                 reader.execute("BEGIN")
-                reader.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()  # BEGIN alone takes no lock yet
+                execute(reader, "SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()  # BEGIN alone takes no lock yet
                 return
             except sqlite3.OperationalError as error:
                 if error.sqlite_errorcode & 0xFF not in _BUSY_CODES:

@@ -69,6 +69,7 @@ class Original:
                     continue
                 try:
                     with closing(sqlite3.connect(copy)) as database:
+                        database.execute("pragma writable_schema=on")  # the schema may need its program's functions
                         database.execute("select count(*) from sqlite_master").fetchall()
                 except sqlite3.Error as problem:
                     raise OSError(f"it is a database whose copy SQLite cannot read: {problem}") from None

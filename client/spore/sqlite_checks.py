@@ -1,0 +1,1 @@
+../../node/watching/sqlite_checks.py
