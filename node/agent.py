@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
-from node import upkeep
+from node import trash, upkeep
 from node.admin.local_socket import LAPTOP_MARK
 from node.buckets.transfer.summons import Summons
 from node.bulk.limits import Limits
@@ -306,6 +306,7 @@ class Agent(Core):
             refusals=self.refusals,
             pace=self.throttle.pace,
             rows=partial(answer, self.copies),
+            trash=partial(trash.answer, self),
         )
         self.joins = join_server_of(self, issuer)
         await self.web.start()

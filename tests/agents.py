@@ -101,10 +101,15 @@ def holds(fleet: LocalFleet, node: str, path: str, content: bytes) -> None:
 
 
 def copies_below(fleet: LocalFleet, node: str, *contents: bytes) -> list[Path]:
-    """The files below a node's root that have one of these contents, whatever comes and goes meanwhile."""
+    """The files below a node's root that have one of these contents, whatever comes and goes meanwhile.
+
+    The trash is left out: it keeps deleted data on purpose.
+    """
     sizes = {len(content) for content in contents}
 
     def is_copy(path: Path) -> bool:
+        if "/.spore/trash/" in str(path):
+            return False
         with suppress(FileNotFoundError):
             return path.is_file() and path.stat().st_size in sizes and path.read_bytes() in contents
         return False

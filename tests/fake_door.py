@@ -209,6 +209,18 @@ class FakeDoor:
         del self.held[name]
         return {"name": name, "state": "deleted"}
 
+    async def rm_listed(self, artifacts: list[Any]) -> Facts:
+        self._enter("rm_listed", artifacts)
+        for name, _, _ in artifacts:
+            del self.held[name]
+        return {"removed": len(artifacts), "refused": []}
+
+    async def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[Facts]:
+        self._enter("matching", (pattern, older_seconds))
+        for name in fnmatch.filter(sorted(self.held), pattern):
+            match = "name" if name == pattern else "glob"
+            yield {"name": name, "digest": "00", "size": len(self.held[name]), "folder": False, "match": match}
+
     async def status(self, cluster: bool) -> Facts:
         self._enter("status", cluster)
         size = sum(map(len, self.held.values()))

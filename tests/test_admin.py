@@ -211,6 +211,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
         "page": {},
         "expire": {"glob": "none/*", "older_seconds": 60},
         "limit": {"node": "node-b", "rate": "50"},
+        "rm_listed": {"artifacts": []},
         "rm": {"name": "model/a"},
     }
 
@@ -225,7 +226,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
             command for command in asked if command != "peers"
         ]
         elsewhere = {"put", "get", "ls", "contents", "events", "verify", "lend", "sync", "tunnel", "find", "counts"}
-        assert set(asked) | elsewhere | {"take", "latest", "transfer"} == set(COMMANDS)
+        assert set(asked) | elsewhere | {"take", "latest", "transfer", "matching", "trash", "undelete"} == set(COMMANDS)
 
     run(tmp_path, story)
 

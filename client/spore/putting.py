@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+from urllib.parse import quote
 
 from spore import databases
 from spore.archives import Archive, changed, exactly
@@ -22,6 +23,7 @@ from spore.safety import telling, waited
 from spore.values import Facts, Progress, Saved, Told, made
 
 INSIDE_MAX = 20  # files of a folder by which its kind is told; their paths must fit into one request
+STATED_PATH_MAX = 1_800  # characters; an agent refuses a put with more than 2,048 bytes of metadata
 # For agents that cannot be asked: the folders of the default kinds.
 USUAL_KINDS = {"games": "game", "models": "model", "training": "npz", "data": "npz", "checkpoints": "checkpoint"}
 
@@ -56,6 +58,8 @@ def put(
     below the node's root, or else the file's own name. A database in use is copied as of one moment. Raises TimedOut
     when the copies are not there after `timeout` seconds; it stays accepted.
 
+    Replacing a version that came from a different source path logs a warning and sets `Saved.replaced`.
+
     This node keeps its copy for good, unless it is `rotated`: then that goes, as those of other nodes do, once newer
     ones of its series are durable.
     """
@@ -80,9 +84,25 @@ def put(
         asked = {"kind": named["kind"], "name": named["name"], "wait_copies": wait, "domains": domains}
         with _opened(given) as content:
             meta = [("mtime", content.mtime_ns or time.time_ns())] + [("rotated", 1)] * rotated
-            return made(Saved, _send(agent, {**asked, "meta": json.dumps(meta)}, content, limit, progress))
+            stated = [*meta, ("source", _stated_path(given))] if isinstance(given, Path) else meta
+            return _saved(_send(agent, {**asked, "meta": json.dumps(stated)}, content, limit, progress))
 
     return call(directory, work, limit)
+
+
+def _stated_path(path: Path) -> str:
+    """The source path, percent-encoded, by which the agent tells two files of the same name apart."""
+    stated = quote(os.fsencode(path.parent.resolve() / path.name))
+    return stated if len(stated) <= STATED_PATH_MAX else f"...{stated[-STATED_PATH_MAX:]}"
+
+
+def _saved(answer: Facts) -> Saved:
+    replaced = answer.get("replaced")
+    if replaced:
+        import logging
+
+        logging.getLogger("spore").warning("spore: %s", replaced["message"])
+    return made(Saved, answer, replaced=replaced["digest"] if replaced else "")
 
 
 def _named(agent: Connection, path: Path, kind: str | None, name: str | None, limit: Limit) -> Facts:

@@ -57,6 +57,7 @@ class Saved:
     digest: str
     size: int
     copies: int
+    replaced: str = ""  # the digest of a version from a different source path that this put replaced
 
 
 @dataclass(frozen=True)

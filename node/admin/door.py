@@ -117,6 +117,22 @@ class Door(Protocol):
         begins with `version`."""
         ...
 
+    def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[Facts]:
+        """The artifacts that a name, glob or prefix selects; with `older_seconds`, those that `expire` would delete."""
+        ...
+
+    async def rm_listed(self, artifacts: list[Any]) -> Facts:
+        """Delete these artifacts (name, digest, folder), each only if the digest is still its newest version."""
+        ...
+
+    def trash(self, pattern: str) -> AsyncIterator[Facts]:
+        """The matching versions in the trash of all nodes, then one row with `"result": true`."""
+        ...
+
+    def undelete(self, pattern: str, version: str, replace: bool) -> AsyncIterator[Facts]:
+        """Restore from the trash: one row for each name, then one row with `"result": true`."""
+        ...
+
     async def status(self, cluster: bool, brief: bool = False) -> Facts:
         """`brief`: without what takes a look at every row (`set_apart`, `behind`, whose bytes are on the disk)."""
         ...

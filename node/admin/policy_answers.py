@@ -16,20 +16,19 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.clock import age_ms
 from protocol.copies.declarations import pin_name
-from protocol.fleet import RESERVED_KIND, Kind
+from protocol.fleet import Kind
 from protocol.names import NameRefused, check_name, check_node, kind_in
 from protocol.placement.explanation import Candidate, Plan, plan
 from protocol.placement.ranking import eligible
 from protocol.upkeep.advice import Advice, Newest, members_summary, recommend
 from protocol.values import Member, NodeId, Record, State, StoreId, stores_of
 from storage.depot.room import RoomState
-from storage.manifest.queries import QueryRefused, check_glob
+from storage.manifest.queries import check_glob
 
 if TYPE_CHECKING:
     from node.agent import Agent
 
 RECOMMENDED_REPAIRS = 20  # the most endangered; how many wait stands in the status
-EXPIRED_ROWS_MAX = 1_000  # refusals listed; one reason usually holds for all
 RISK_ROWS_MAX = 10_000  # of what waits for repair; the sums tell the rest
 
 
@@ -213,28 +212,6 @@ class PolicyAnswers:
             }
             for each in (*missing, *advice)
         ]
-
-    async def expire(self, glob: str, older_seconds: float) -> Facts:
-        """Delete every name that matches and whose newest version is older; one that is written meanwhile stays."""
-        before_ms = self.agent.now_ms() - int(older_seconds * 1000)
-        removed, refused = 0, []
-        for name in await self._older(glob, before_ms):
-            try:
-                await self.asked(partial(e.Remove, name=name, before_ms=before_ms))
-                removed += 1
-            except DoorError as problem:
-                refused.append({"name": name, "why": problem.sentence})
-        return {"removed": removed, "refused": refused[:EXPIRED_ROWS_MAX]}
-
-    async def _older(self, glob: str, before_ms: int) -> list[str]:
-        names: list[str] = []
-        try:
-            async for page in self.agent.manifest.queries.all_artifacts(glob):
-                old = [each.record for each in page if age_ms(each.record.hlc, before_ms) >= 0]
-                names += [record.name for record in old if record.kind != RESERVED_KIND]
-        except QueryRefused as refused:
-            raise DoorError(str(refused), EXIT_USAGE) from refused
-        return names
 
     def waiting_for_repair(self) -> list[Facts]:
         """What was accepted here, was durable, and lost copies since: at risk until its turn comes."""

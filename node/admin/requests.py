@@ -78,6 +78,10 @@ COMMANDS: Mapping[str, Mapping[str, Argument]] = {
     "find": {"key": _TEXT, **_DATABASES},
     "counts": _DATABASES,
     "rm": {"name": _TEXT, "version": _WORD},
+    "matching": {"pattern": _TEXT, "older_seconds": Argument(float, None, SECONDS_MAX)},
+    "rm_listed": {"artifacts": Argument(list)},
+    "trash": {"pattern": _WORD},
+    "undelete": {"pattern": _TEXT, "version": _WORD, "replace": _FLAG},
     "status": {"cluster": _FLAG},
     "peers": {},
     "risk": {"cluster": _FLAG},
@@ -120,7 +124,7 @@ COMMANDS: Mapping[str, Mapping[str, Argument]] = {
     "limit": {"node": Argument(str, ""), "rate": Argument(str, "")},
 }
 # These, and `verify` with `rebuild`, destroy, or let machines in.
-OWNERS_ONLY = frozenset({"rm", "expire", "revoke", "remove", "drain", "token"})
+OWNERS_ONLY = frozenset({"rm", "rm_listed", "expire", "undelete", "revoke", "remove", "drain", "token"})
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import sqlite3
 import sys
@@ -19,15 +20,17 @@ from node.admin.broadcast_answers import BroadcastAnswers
 from node.admin.door import EXIT_USAGE, DoorError, Facts, PutRequest
 from node.admin.find_answers import FindAnswers
 from node.admin.folder_answers import pieces
-from node.admin.folder_names import record_names
 from node.admin.listing import listed_after
 from node.admin.node_answers import NodeAnswers
 from node.admin.program_answers import ProgramAnswers, row_of
 from node.admin.readers import require_readable
+from node.admin.removal_answers import RemovalAnswers
+from node.admin.replacement import came_from_watched_file, notice, replaces_other_source, source_meta, stated_source
 from node.admin.safety_answers import SafetyAnswers
 from node.admin.spot_answers import SpotAnswers
 from node.admin.sync_answers import SyncAnswers
 from node.admin.transport_answers import TransportAnswers
+from node.admin.trash_answers import TrashAnswers
 from node.admin.version_answers import stated_meta
 from node.agent import Agent
 from node.bulk.progress import Progress
@@ -43,6 +46,7 @@ from protocol.names import NameRefused, folder_name, is_folder, is_held, name_of
 from protocol.swim.claims import Standing
 from protocol.values import COPIES_ASKED, SNAPSHOT_MARK, Digest, Record
 from storage.depot.safekeeping import INLINE_BYTES_MAX, Accepted
+from storage.depot.trash import Reason
 from storage.manifest.queries import QueryRefused
 from storage.refusals import StoreError
 
@@ -61,6 +65,8 @@ class Service(
     BroadcastAnswers,
     FindAnswers,
     ProgramAnswers,
+    RemovalAnswers,
+    TrashAnswers,
 ):
     """Implements `node.admin.door.Door` for one running agent."""
 
@@ -112,6 +118,9 @@ class Service(
         asked, in_vain = self.copies_beyond_policy(kind, request)
         meta += ((COPIES_ASKED, asked),) if asked else ()
         meta += stated_meta(request) + accepted.meta
+        source = stated_source(request)
+        meta += source_meta(source)
+        replaced = await self._replaced(request, name, accepted.digest, source)
         event = partial(
             e.Put,
             name=name,
@@ -127,19 +136,42 @@ class Service(
         )
         try:
             answer = await self.asked(event)
+        except DoorError as problem:
+            raise self._with_notice(problem, name, accepted.digest, replaced) from None
         finally:
             if isinstance(accepted.source, f.PrivateCopy):
                 self.agent.depot.unpin(accepted.source.place)
         record = _record_of(answer)
         if in_vain:
-            raise DoorError(f"{record.name} is accepted here; {in_vain}")
+            too_few = DoorError(f"{record.name} is accepted here; {in_vain}")
+            raise self._with_notice(too_few, name, accepted.digest, replaced)
         return {
             "name": record.name,
             "digest": record.digest.hex(),
             "size": record.size,
             "kind": record.kind,
             "copies": answer.copies + (not self.agent.replica.ctx.excluded),
+            **({"replaced": replaced} if replaced else {}),
         }
+
+    async def _replaced(self, request: PutRequest, name: str, digest: Digest, source: Path | None) -> Facts | None:
+        """The notice for a put that is about to replace a version from another source."""
+        previous = self.agent.replica.ctx.current(name)
+        if previous is None or not replaces_other_source(previous, digest, source):
+            return None
+        root = await asyncio.to_thread(os.path.realpath, self.agent.store.root)
+        if came_from_watched_file(previous, source, Path(root, request.name)):
+            return None
+        await self.trash_logged([previous], Reason.SUPERSEDED)
+        return notice(previous)
+
+    def _with_notice(self, problem: DoorError, name: str, digest: Digest, replaced: Facts | None) -> DoorError:
+        """Add the notice to the error of a put that was accepted but did not get its copies."""
+        current = self.agent.replica.ctx.current(name)
+        if not replaced or current is None or current.digest != digest:
+            return problem
+        # The notice goes first: released clients recognize a timeout by the end of the message.
+        return DoorError(f"{replaced['message']}; {problem.sentence}", problem.exit_code)
 
     async def _look_up_together(self, name: str, digest: Digest) -> None:
         """The core asks the manifest twice about each put. Of those that were read together, it is asked at once."""
@@ -406,15 +438,6 @@ class Service(
         }
 
     # --- doing ---
-
-    async def rm(self, name: str, version: str) -> Facts:
-        names = record_names(self.agent.manifest, name)
-        if version:
-            return await self.rm_version(names[0], version)
-        for each in reversed(names):  # the older first: it must not be what is left of a name that was removed
-            await self.asked(partial(e.Remove, name=each))
-        set_apart = [sibling for each in names for sibling in await self.siblings(each)]
-        return {"name": names[0], "state": "deleted", "set_apart": set_apart}
 
     async def verify(self, rebuild: bool) -> AsyncIterator[Facts]:
         """Hash again what is held here. Damage is set aside, withdrawn, and fetched again where copies are too few."""

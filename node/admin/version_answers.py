@@ -6,6 +6,7 @@ import json
 
 from node.admin.door import EXIT_USAGE, DoorError, Facts, PutRequest
 from node.admin.sibling_answers import SiblingAnswers
+from node.watching.wall_clock import save_time_meta
 from protocol import events as e
 from protocol.clock import modified_ns
 from protocol.copies.removals import standing
@@ -80,4 +81,5 @@ def stated_meta(request: PutRequest) -> tuple[tuple[str, str | int], ...]:
     except (ValueError, RecursionError) as problem:
         raise DoorError(f"put: 'meta' is no list of fields: {problem}", EXIT_USAGE) from problem
     modified = number_in(stated, MODIFIED)
-    return (() if modified is None else ((MODIFIED, modified),)) + (ROTATED_MARK,) * (ROTATED_MARK in stated)
+    times = () if modified is None else ((MODIFIED, modified), *save_time_meta(modified, modified))
+    return times + (ROTATED_MARK,) * (ROTATED_MARK in stated)

@@ -26,13 +26,15 @@ from node.cli.options import FOLDER_VARIABLE, default_folder, wide_option
 from node.cli.planning import age, pin, plan, recommend, unpin
 from node.cli.putting import put
 from node.cli.rehearsing import demo, simulate
+from node.cli.removing import rm
 from node.cli.rotating import issuer, renew, rotate
 from node.cli.safety import safe
 from node.cli.service import service
 from node.cli.status import peers, status
 from node.cli.transferring import transfer
 from node.cli.ui import ui
-from node.cli.waiting import flush, rm, verify, wait
+from node.cli.undeleting import undelete
+from node.cli.waiting import flush, verify, wait
 
 GROUPS = {
     "Every day": (status, ui, put, get, ls, where, versions, find, wait, risk, safe, rm),
@@ -41,11 +43,11 @@ GROUPS = {
         init, token, join, agent, service, completion, check, peers, drain, remove, revoke, issuer, renew, rotate,
         simulate, demo,
     ),
-    "Repair": (recommend, events, flush, verify, adopt),
+    "Repair": (recommend, events, undelete, flush, verify, adopt),
 }  # fmt: skip
 WITH_TABLES = (
     status, put, ls, where, versions, find, risk, safe, rm, sync, mirrors, broadcast, plan, age, limit, peers, simulate,
-    recommend, flush, verify, adopt, transfer,
+    recommend, flush, verify, adopt, transfer, undelete,
 )  # fmt: skip
 # What Tab offers: for the arguments of any command by their names, and for single options.
 COMPLETED = {

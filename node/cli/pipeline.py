@@ -154,7 +154,8 @@ class _Run:
             self._asked.waiting[index] = source
         self._tally.total_bytes += found.size
         header = {"kind": source.kind, "name": source.name, "size": found.size, "mode": found.mode}
-        header["meta"] = f'[["mtime",{found.mtime_ns}]]'  # an older agent passes it over; an argument it would refuse
+        # An older agent ignores unknown meta fields, but it would refuse an unknown argument.
+        header["meta"] = f'[["mtime",{found.mtime_ns}],["source","{source.stated_path}"]]'
         if found.snapshot:
             header["snapshot"] = True
         if not isinstance(found, Opened):

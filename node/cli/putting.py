@@ -14,7 +14,7 @@ import click
 from node.cli.client import Client
 from node.cli.failures import EXIT_USAGE, AgentRefused, CommandFailed
 from node.cli.options import SECONDS, folder_option, json_option
-from node.cli.output import LISTED_MAX, counted, in_bytes, in_time, print_json, print_table, short
+from node.cli.output import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table, short
 from node.cli.progress import Position, ProgressLine, watching
 
 if TYPE_CHECKING:  # `spore --help` reads this module, and needs none of these
@@ -66,6 +66,7 @@ def put(
         print_json(answers if len(sources) > 1 else answers[0]) if answers or len(sources) > 1 else None
     else:
         _print(answers, time.monotonic() - started)
+    _print_replaced([answer["replaced"] for answer in answers if answer.get("replaced")])
     _fail([(s, o) for s, o in zip(sources, _in_order(pipeline), strict=True) if isinstance(o, CommandFailed)])
 
 
@@ -137,6 +138,14 @@ def _print(answers: list[dict[str, Any]], seconds: float) -> None:
         size = sum(answer["size"] for answer in answers)
         rate = len(answers) / seconds if seconds > 0 else 0
         print(f"{counted(len(answers), 'file')}, {in_bytes(size)}, in {in_time(seconds)} ({rate:,.0f} files/s)")
+
+
+def _print_replaced(replaced: list[dict[str, Any]]) -> None:
+    for each in replaced[:LISTED_MAX]:
+        click.echo(f"spore: {plain(each['message'])}", err=True)
+    if len(replaced) > LISTED_MAX:
+        more = counted(len(replaced) - LISTED_MAX, "more file")
+        click.echo(f"spore: {more} replaced a version from another source path; --json lists all", err=True)
 
 
 def _fail(failed: list[tuple[Source, CommandFailed]]) -> None:

@@ -12,13 +12,16 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
+from urllib.parse import quote
 
 from node.admin.local_socket import BLOCK_BYTES, INLINE_BYTES_MAX
 from node.cli.failures import EXIT_USAGE, CommandFailed
 
 READS_MAX = 3  # of a small file that changes meanwhile; a file that changes all the time is none to put
+STATED_PATH_MAX = 1_800  # characters; an agent refuses a put with more than 2,048 bytes of metadata
 DEFAULT_MODE = 0o644  # of what came through a pipe
 DATABASE_MAGIC = b"SQLite format 3\0"  # as `node.watching.stability` has it, which takes longer to import
 
@@ -37,8 +40,22 @@ class Source:
         """Whether it is one artifact of many files. A link to a folder is not followed."""
         return self.folder if self.path is None else self.path.is_dir() and not self.path.is_symlink()
 
+    @property
+    def stated_path(self) -> str:
+        """The absolute path, percent-encoded, for the meta field `source`; "" for standard input."""
+        if self.path is None:
+            return ""
+        path = self.path.absolute()
+        stated = quote(os.fsencode(_real_directory(path.parent) / path.name))
+        return stated if len(stated) <= STATED_PATH_MAX else f"...{stated[-STATED_PATH_MAX:]}"
+
     def __str__(self) -> str:
         return "standard input" if self.path is None else str(self.path)
+
+
+@lru_cache(maxsize=64)  # one command may put ten thousand files of one directory
+def _real_directory(directory: Path) -> Path:
+    return Path(os.path.realpath(directory))
 
 
 class SourceFailed(CommandFailed):

@@ -1,4 +1,4 @@
-"""Commands that take their time: wait, flush, verify; and rm."""
+"""Commands that take their time: wait, flush, verify."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import click
 
 from node.cli.client import Client
 from node.cli.failures import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
-from node.cli.looking import print_set_apart
 from node.cli.options import SECONDS, folder_option, json_option
 from node.cli.output import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table, short
 from node.cli.progress import Position, ProgressLine, watching
@@ -199,55 +198,3 @@ def _agent_stopped(directory: Path) -> Iterator[None]:
                 EXIT_USAGE,
             ) from None
         yield
-
-
-@click.command()
-@click.argument("name")
-@click.option(
-    "--expire", metavar="AGE", type=SECONDS, default=None, help="Delete all that match NAME and are older than AGE."
-)
-@click.option("--version", metavar="V", default="", help="Only this version, as `spore versions NAME` names it.")
-@folder_option
-@json_option
-def rm(name: str, expire: float | None, version: str, directory: Path, as_json: bool) -> None:
-    """Delete an artifact, on every node.
-
-    With --expire NAME is a pattern (quote it: 'game/play-*'), and what has a version newer than AGE stays.
-    """
-    if version:
-        if expire is not None:
-            raise CommandFailed("--expire deletes whole names; leave it out, or --version", EXIT_USAGE)
-        _remove_version(name, version, directory, as_json)
-        return
-    if expire is not None:
-        _expire(name, expire, directory, as_json)
-        return
-    with Client(directory) as client:
-        facts = client.ask("rm", name=name)
-    if as_json:
-        print_json(facts)
-    else:
-        print(f"{plain(facts['name'])} is deleted; every node drops its bytes as it hears of it")
-        print_set_apart(facts.get("set_apart", ()))
-
-
-def _remove_version(name: str, version: str, directory: Path, as_json: bool) -> None:
-    with Client(directory) as client:
-        facts = client.ask("rm", name=name, version=version)
-    if as_json:
-        print_json(facts)
-    else:
-        print(f"version {short(facts['digest'])} of {plain(name)} is removed; the newest is {short(facts['newest'])}")
-
-
-def _expire(glob: str, older_seconds: float, directory: Path, as_json: bool) -> None:
-    with Client(directory) as client:
-        facts = client.ask("expire", glob=glob, older_seconds=older_seconds)
-    if as_json:
-        print_json(facts)
-    else:
-        print(f"{counted(facts['removed'], 'artifact')} older than {in_time(older_seconds)} deleted, on every node")
-        if facts["refused"]:
-            print_table(["kept", "why"], [(kept["name"], kept["why"]) for kept in facts["refused"][:LISTED_MAX]])
-    if facts["refused"]:
-        raise CommandFailed(f"{counted(len(facts['refused']), 'artifact')} could not be deleted")

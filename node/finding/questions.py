@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
 
 from node.finding.copies import KEY_CHARACTERS_MAX, Copies, Looked, Question
 from node.network.dialling import explain_dial_error
@@ -24,6 +25,7 @@ SECONDS_MAX = 3600.0  # for one question; nobody reads on for a client that has 
 DIAL_SECONDS = 5.0  # a node that hangs must leave time to ask another
 LATE_SECONDS = 2.0  # for an answer that was given in time to arrive
 ANSWER_BYTES_MAX = 1 << 20  # 64 sentences, of which each may name a path
+PIECE_BYTES = 1 << 20  # of a response body, read at once
 WHY_CHARACTERS_MAX = 300
 
 
@@ -64,36 +66,59 @@ async def ask(
 ) -> list[Looked]:
     """The asker's end: an answer for each digest. Raises NotAsked."""
     seconds = min(seconds, SECONDS_MAX)
+    until = asyncio.get_running_loop().time() + seconds + LATE_SECONDS
     fields = {"table": question.table, "column": question.column, "key": question.key, "seconds": seconds}
     body = json.dumps({**fields, "digests": [digest.hex() for digest in digests]}).encode()
+    answered = bytearray()
+    async with request(contexts, node, address, "POST /v1/rows", body, seconds + LATE_SECONDS) as response:
+        if response.status == b"404":
+            raise NotAsked("it runs an older release, which looks into no database")
+        async with asyncio.timeout_at(until):
+            while len(answered) <= ANSWER_BYTES_MAX and (piece := await response.read()):
+                answered += piece
+    return _read(bytes(answered), len(digests))
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """The status of an HTTP response, and its body."""
+
+    status: bytes
+    reader: asyncio.StreamReader
+    stall_seconds: float
+
+    async def read(self) -> bytes:
+        """The next piece of the body; b"" at its end."""
+        async with asyncio.timeout(self.stall_seconds):
+            return await self.reader.read(PIECE_BYTES)
+
+
+@asynccontextmanager
+async def request(
+    contexts: IdentityContexts, node: NodeId, address: str, line: str, body: bytes, seconds: float
+) -> AsyncIterator[Response]:
+    """Send one request, such as "GET /path", after checking that the peer is `node`. Raises NotAsked.
+
+    The request is HTTP/1.0, so the response ends with the connection. `seconds` limits each wait for data.
+    """
     try:
-        status, answered = await _post(contexts, node, address, body, seconds + LATE_SECONDS)
+        async with asyncio.timeout(min(DIAL_SECONDS, seconds)):
+            host, port = split_address(address)
+            reader, writer = await asyncio.open_connection(host, port, ssl=contexts.client(WEB_ALPN), limit=PIECE_BYTES)
+        with closing(writer):
+            contexts.check(shown_certificate(writer), expected_node=node)
+            writer.write(b"%b HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (line.encode(), len(body), body))
+            async with asyncio.timeout(seconds):
+                head = await reader.readuntil(b"\r\n\r\n")
+            yield Response(head.partition(b" ")[2][:3], reader, seconds)
+    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        raise NotAsked("it hung up") from None
     except TimeoutError:
         raise NotAsked("it did not answer in time") from None
     except PeerRefused as refusal:
         raise NotAsked(refusal.message) from refusal
     except OSError as problem:
         raise NotAsked(f"{address}: {explain_dial_error(problem).sentence}") from problem
-    if status == b"404":
-        raise NotAsked("it runs an older release, which looks into no database")
-    return _read(answered, len(digests))
-
-
-async def _post(
-    contexts: IdentityContexts, node: NodeId, address: str, body: bytes, seconds: float
-) -> tuple[bytes, bytes]:
-    """Status and body. In HTTP/1.0, whose answer ends with the connection; only this very node is sent anything."""
-    async with asyncio.timeout(min(DIAL_SECONDS, seconds)):
-        reader, writer = await asyncio.open_connection(*split_address(address), ssl=contexts.client(WEB_ALPN))
-    with closing(writer):
-        contexts.check(shown_certificate(writer), expected_node=node)
-        writer.write(b"POST /v1/rows HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
-        received = bytearray()
-        async with asyncio.timeout(seconds):
-            while len(received) <= ANSWER_BYTES_MAX and (piece := await reader.read(ANSWER_BYTES_MAX)):
-                received += piece
-    head, _, answered = bytes(received).partition(b"\r\n\r\n")
-    return head.partition(b" ")[2][:3], answered
 
 
 def _read(answered: bytes, count: int) -> list[Looked]:

@@ -8,6 +8,7 @@
 | `POST /v1/renew` | on issuers: a new certificate for the node that asks, against a signing request |
 | `POST /v1/authority` | takes the key of the cluster's authority from an issuer |
 | `POST /v1/rows` | whether databases that lie here have a key, and how many rows: see `node.finding` |
+| `POST /v1/trash`, `GET /v1/trash/{digest}` | a page of this node's trash; the bytes of an entry: see `node.trash` |
 | `GET /v1/healthz`, `GET /metrics` | a line of JSON; Prometheus text |
 
 Every request's certificate is checked again, so that revocation reaches connections that stand. A file that changes
@@ -66,6 +67,8 @@ class BlobStore(Protocol):
 
     def open_blob(self, digest: Digest) -> Blob | None: ...
 
+    def open_trashed(self, digest: Digest) -> Blob | None: ...
+
     def leaves(self, digest: Digest) -> tuple[Digest, ...] | None: ...
 
 
@@ -96,6 +99,7 @@ class Web(AppServer):
         refusals: RefusalLog,
         pace: Pace | None = None,
         rows: Callable[[bytes], Awaitable[object]] | None = None,
+        trash: Callable[[bytes], Awaitable[object]] | None = None,
     ) -> None:
         self._contexts = contexts
         self._store = store
@@ -116,7 +120,10 @@ class Web(AppServer):
         app.router.add_post("/v1/renew", self._answer_renewal)
         app.router.add_post("/v1/authority", self._take_key)
         if rows is not None:
-            app.router.add_post("/v1/rows", functools.partial(_answer_rows, rows))
+            app.router.add_post("/v1/rows", functools.partial(_answer_json, "rows", rows))
+        if trash is not None:
+            app.router.add_post("/v1/trash", functools.partial(_answer_json, "the trash", trash))
+            app.router.add_get("/v1/trash/{digest}", self._trashed)
         super().__init__(app, keepalive_timeout=IDLE_SECONDS, shutdown_timeout=STOP_SECONDS, tcp_keepalive=True)
 
     async def stop(self) -> None:
@@ -205,6 +212,16 @@ class Web(AppServer):
         finally:
             await self._blocking(blob.close)
 
+    async def _trashed(self, request: web.Request) -> web.StreamResponse:
+        digest = _digest(request)
+        blob = await self._blocking(self._store.open_trashed, digest)
+        if blob is None:
+            return _sentence(410, "its trash no longer has this version")
+        try:
+            return await self._answer_blob(request, digest, blob)
+        finally:
+            await self._blocking(blob.close)
+
     async def _answer_blob(self, request: web.Request, digest: Digest, blob: Blob) -> web.StreamResponse:
         headers = {"ETag": _etag(digest), "Accept-Ranges": "bytes", "Content-Type": "application/octet-stream"}
         size = blob.size
@@ -273,11 +290,13 @@ class Web(AppServer):
         return await asyncio.get_running_loop().run_in_executor(self._threads, functools.partial(function, *arguments))
 
 
-async def _answer_rows(rows: Callable[[bytes], Awaitable[object]], request: web.Request) -> web.Response:
+async def _answer_json(
+    subject: str, answer: Callable[[bytes], Awaitable[object]], request: web.Request
+) -> web.Response:
     try:
-        return web.json_response(await rows(await request.read()))
+        return web.json_response(await answer(await request.read()))
     except (ValueError, RecursionError) as problem:
-        return _sentence(400, f"this is no question about rows: {problem}")
+        return _sentence(400, f"this is no question about {subject}: {problem}")
 
 
 def _sentence(status: int, sentence: str, headers: dict[str, str] | None = None) -> web.Response:

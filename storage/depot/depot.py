@@ -269,7 +269,11 @@ class Depot:
         if not self.store.present(self._files):
             return []
         gone = [place for place in places if self._is_gone(place)]
-        return gone if gone and self.store.present(self._files) else []
+        if not gone or not self.store.present(self._files):
+            return []
+        for place in gone:
+            self.recognition.rescue(place)
+        return gone
 
     def followed(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
         """Entries of the WAL as their bytes lie now: a file accepted by reference may have made room for a newer
