@@ -351,7 +351,7 @@ class Agent(Core):
         self.threads.shutdown(wait=True, cancel_futures=True)
         self.writer.shutdown(wait=True)
         if hasattr(self, "depot"):
-            self.depot.close()
+            await asyncio.to_thread(self.depot.close)
         if hasattr(self, "wal"):
             self.wal.close()
         if hasattr(self, "manifest"):
@@ -388,7 +388,14 @@ class Agent(Core):
         self.limits.apply()
         self.deliveries.follow_fleet()
         self.external.buckets.follow_fleet()
-        self.spawn(self.persist(self.intake.watch))
+        self.spawn(self.persist(self._watch_again))
+
+    async def _watch_again(self) -> None:
+        """Restart the watcher once the root responds: a new watcher resolves the root's path on the event loop."""
+        await self.store_monitor.probe(HANG_SECONDS)
+        while self.store_monitor.hangs():  # noqa: ASYNC110 - a hang lasts for minutes
+            await asyncio.sleep(PROBE_SECONDS)
+        await self.intake.watch()
 
     def not_applied(self) -> list[str]:
         """One sentence for each setting of the hosts file that is not in effect, with the remedy."""

@@ -258,6 +258,10 @@ class Core:
     async def in_thread(self, function: Callable[..., T], *arguments: object) -> T:
         return await self.loop.run_in_executor(self.threads, lambda: function(*arguments))
 
+    def close_later(self, close: Callable[[], None]) -> None:
+        """Close a file below the root on a thread: on a stalled mount even close(2) blocks."""
+        self.spawn(asyncio.to_thread(close))
+
     async def persist(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
         """Do a work, anew whenever the disk has failed it. A fault of ours ends it."""
         while True:

@@ -113,12 +113,9 @@ class Puller:
             self.cut(task.effect.number)
         if target is not None:
             self._tell_end(target)
-            partial = target.partial
-            if partial is not None and partial.complete and partial.layout is not None:
-                # The archive of a published folder has no name any more: whoever closes it waits until it is freed.
+            if target.partial is not None:
+                # The event loop calls this. Closing blocks on a stalled mount, and while a large archive is freed.
                 threading.Thread(target=self._close_unused, args=(target,), name="discard", daemon=True).start()
-            else:
-                self._close_unused(target)
 
     def _tell_end(self, target: _Target) -> None:
         """How it went: to whom it concerns, and in the log when it was large and is whole."""
