@@ -83,12 +83,14 @@ class Shifts:
 
     async def _one_life(self, place: str, order: Order) -> bool:
         """Whether it has ended by itself. When the hosts file changes its rights, it begins anew with those."""
-        core, given = self._core, self._given(place, order)
+        core, given = self._core, await asyncio.to_thread(self._given, place, order)
         command, fleet = [*python_running("node.buckets.transfer.worker"), given], core.fleet
         with subprocess.Popen(command, stdin=subprocess.PIPE, env=core.env) as worker:  # noqa: ASYNC220
             try:
-                while worker.poll() is None and (core.fleet is fleet or given == self._given(place, order)):
-                    fleet = core.fleet
+                while worker.poll() is None:
+                    before, fleet = fleet, core.fleet
+                    if before is not fleet and given != await asyncio.to_thread(self._given, place, order):
+                        break
                     await asyncio.sleep(LOOK_SECONDS)
             finally:
                 worker.kill()
