@@ -167,6 +167,7 @@ class Kind:
     usual_keep: int = 0  # the same where no hosts file states the kind; no policy, as `usual`; 0: all of them
     send_to: tuple[str, ...] = ()  # targets that get each artifact of it
     rows: str | None = None  # `table.column` by which single rows of its databases are found
+    expire_newest: bool = False  # whether expiry also deletes the newest checkpoint of a series
 
     @property
     def newest_kept(self) -> int:

@@ -17,6 +17,7 @@ _LATER_OF_KINDS: Mapping[str, object] = {
     "keep": None,
     "send_to": (),
     "rows": None,
+    "expire_newest": False,
 }
 _LATER_OF_ROUTING: Mapping[str, object] = {
     "snapshot_host": None,

@@ -22,6 +22,7 @@ from protocol.copies.deletion import Deletions
 from protocol.copies.policy import Policy
 from protocol.copies.repair import Repair
 from protocol.copies.retention import Retention
+from protocol.copies.rotation import Rotation
 from protocol.departure.drain import NodeDrain
 from protocol.departure.evacuation import PLAN, Evacuation
 from protocol.departure.shutdown import Shutdown
@@ -85,10 +86,13 @@ class Replica:
         self.inbound = Inbound(ctx, self.members, self.policy, self.publications, random)
         self.swarms = self.inbound.swarms
         self.swarms.tell_pieces = self.outbound.on_pieces
-        name_held = self.publications.name_held
-        self.retention = Retention(ctx, self.members, self.debts, self.deletions, self._tell, self._owe_anew, name_held)
+        name_held, series = self.publications.name_held, self.policy.series
+        self.retention = Retention(
+            ctx, self.members, self.debts, series, self.deletions, self._tell, self._owe_anew, name_held
+        )
         self.news = News(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
-        self.acceptance = Acceptance(ctx, self.debts, self._tell, self._owe_anew)
+        self.acceptance = Acceptance(ctx, self.debts, series, self._tell, self._owe_anew)
+        self.rotation = Rotation(ctx, self.members, self.debts, series, self.acceptance, self.outbound.plan)
         self.adoption = Adoption(ctx, self.members, self.debts, self.acceptance, self.publications, self._owe_anew)
         self.shutdown = Shutdown(ctx, self.members, self.debts, self.evacuation, self._hold_nothing_more)
         self.sync_requests = SyncRequests(ctx, self.members, self.debts, self.outbound, self.inbound)
@@ -274,6 +278,7 @@ class Replica:
         self.swarms.tick()
         self.retention.tick()
         self.deletions.tick()
+        self.rotation.tick()
         self.anti_entropy.tick()
         self._state_debt()
         self.repair.pump()

@@ -244,7 +244,10 @@ class KindSettings(Section):
     min_copies: Annotated[int | None, _count(1, 16)] = _setting("count", "as in `sync_routing`, for this kind")
     copy_max: Annotated[int | None, _bytes(0)] = _setting("size", "as in `sync_routing`, for this kind")
     expire_after: Annotated[float | None, _seconds(60, 100 * 365 * DAY_SECONDS)] = _setting(
-        "seconds", "versions older than this go everywhere, the newest too; never what is at risk"
+        "seconds", "older versions are deleted everywhere, except those at risk and the newest checkpoint of a series"
+    )
+    expire_newest: Flag = _setting(
+        "true, false", "let `expire_after` and `spore rm --expire` delete the newest checkpoint of a series too"
     )
     delete: Annotated[str | None, _choice("ignore", "propagate")] = _setting(
         "ignore, propagate", "what it means that a user deletes a watched file: nothing, or as `spore rm`"

@@ -16,12 +16,11 @@ from pathlib import Path
 
 from node.watching.rows import Sample, continues, sample
 from protocol.clock import SCANNED_MAX, stamp_ms
+from protocol.copies.lineage import KNOWN_HEX, NOTE, compared_with
 from protocol.names import name_apart
 from protocol.values import Digest, Record, State
 
-NOTE = "rows"  # in a record's meta: the sample, "/", and the versions known by then, by how their digests begin
-KNOWN_MAX = 16  # of them; a kind that keeps more versions has the older ones looked at again
-KNOWN_HEX = 12
+KNOWN_MAX = 16  # versions in a record's note; a kind that keeps more versions has the older ones looked at again
 APART_MAX = 3  # names made within an hour without one version that goes on: the rows themselves are being rewritten
 APART_SECONDS = 3600.0
 
@@ -102,8 +101,7 @@ def _note(rows: Sample | None, versions: Sequence[Record]) -> tuple[tuple[str, s
 def _read(version: Record) -> tuple[Sample | None, list[str]]:
     """The note in a record. Empty for a version of an older release, or of a database without rows."""
     note = next((value for key, value in version.meta if key == NOTE and isinstance(value, str)), "")
-    rows, _, known = note.partition("/")
-    return Sample.read(rows), known.split(",")
+    return Sample.read(note.partition("/")[0]), compared_with(version)
 
 
 def _has_note(version: Record) -> bool:

@@ -11,13 +11,15 @@ from collections.abc import Callable, Iterable
 from protocol.clock import COUNTER_BITS, HLC_MAX, age_ms, scanned, stamp_ms
 from protocol.context import Context
 from protocol.copies.debts import Debts, Wait
+from protocol.copies.lineage import Lineages, lineage_fields
 from protocol.copies.removals import recorded_again, standing
 from protocol.copies.save_times import with_save_time
+from protocol.copies.series import Series
 from protocol.copies.siblings import apart_sentence, lacking, set_apart
 from protocol.effects import Answer, Entry, Inline, Referenced, Release
 from protocol.events import Await, Declare, Put, Remove, Withdrawn
 from protocol.fleet import RESERVED_KIND
-from protocol.names import NameRefused, check_name, check_publishable, name_apart, publication_path, publishable
+from protocol.names import NameRefused, called, check_name, check_publishable, name_apart, publication_path, publishable
 from protocol.values import (
     COPIES_ASKED,
     DELETED_BYTES,
@@ -42,16 +44,23 @@ class Acceptance:
     """Turns puts into records, and records into debts."""
 
     def __init__(
-        self, ctx: Context, debts: Debts, tell: Callable[[Rows], None], owe: Callable[[Record, bool], None]
+        self,
+        ctx: Context,
+        debts: Debts,
+        series: Series,
+        tell: Callable[[Rows], None],
+        owe: Callable[[Record, bool], None],
     ) -> None:
         self.ctx = ctx
         self.debts = debts
+        self.series = series
         self.tell = tell
         self.owe = owe
         self.room = True  # the local disk has room to accept
         self.healthy = True  # the last group commit reached the disk
         self.stopping = False
         self.spare: Callable[[Digest], None] = lambda digest: None  # told of private copies that were made in vain
+        self._lineages = Lineages(ctx)
         self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
 
     # --- puts ---
@@ -193,7 +202,7 @@ class Acceptance:
         modified = ((MODIFIED, put.place.mtime_ns),) if put.place else ()
         meta = tuple(sorted((*put.meta, *self._waited_for(put), *modified)))
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
-        record = with_save_time(self.ctx, record)
+        record = self._lineages.marked(with_save_time(self.ctx, record), versions)
         places = _places(put)
         replaced = self._replaced(put)
         held = () if self.ctx.states(put.digest) else self._holdings(put)
@@ -317,6 +326,10 @@ class Acceptance:
         if event.before_ms and age_ms(current.hlc, event.before_ms) < 0:
             self._refuse(event.request, f"{event.name} has a newer version by now; it stays")
             return
+        if event.before_ms and self.series.outlives_expiry(current):
+            why = "is the newest checkpoint of its series; to delete it, run `spore rm` without --expire"
+            self._refuse(event.request, f"{called(event.name)} {why}")
+            return
         if not self._may_delete(current):
             self._refuse(
                 event.request,
@@ -329,15 +342,16 @@ class Acceptance:
         if event.version:
             self._remove_version(event)
             return
+        self.delete(event.request, current)
+
+    def delete(self, request: int, current: Record, *marks: tuple[str, int]) -> None:
+        """Commit a tombstone for the newest version of a name, with these additional meta fields."""
         hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc)
-        meta = (
-            (DELETED_BYTES, current.digest.hex()),
-            (DELETED_ORIGIN, current.origin),
-            (DELETED_STAMP, current.hlc),
-        )
-        tombstone = Record(event.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
-        siblings = lacking(self.ctx, self.ctx.versions(event.name))  # what others wrote was not meant
-        self._commit_bare(event.request, tombstone, siblings)
+        meant = ((DELETED_BYTES, current.digest.hex()), (DELETED_ORIGIN, current.origin), (DELETED_STAMP, current.hlc))
+        meta = tuple(sorted((*meant, *lineage_fields(current), *marks)))
+        tombstone = Record(current.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
+        siblings = lacking(self.ctx, self.ctx.versions(current.name))  # what others wrote was not meant
+        self._commit_bare(request, tombstone, siblings)
 
     def _remove_version(self, event: Remove) -> None:
         """One version goes: the others are recorded again, above it."""

@@ -63,7 +63,7 @@ class Policy:
             return "it was deleted"
         if not publishable(record.name, record.origin, kind.namespace == "node"):
             return f"the name {record.name} does not belong to {record.origin}"
-        expired = self.ctx.expired(record) and self.members.policies_agree() and not self.ctx.holds(record.digest)
+        expired = self.series.expired(record) and self.members.policies_agree() and not self.ctx.holds(record.digest)
         return f"it is older than expire_after of the kind {record.kind} on {node}" if expired else ""
 
     def wants(self, record: Record) -> bool:

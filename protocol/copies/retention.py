@@ -2,10 +2,10 @@
 
 By rule, without tombstones: a version is dropped once at least `versions` newer ones of its name exist and the newest
 of all is durable, if its own writer has a newer one or it has a name of its own (see siblings.py); once it is older
-than `expire_after`, however few there are; and when a user removes it (see removals.py). A tombstone drops every
-version below it, and goes itself after 120 days: by then whoever has not heard of it has lost its certificate, and
-joins anew without its rows. Each node applies the rule to what it has committed, so that all end with the same rows.
-`deletion` removes the rows and the bytes.
+than `expire_after`, unless it is the newest checkpoint of its series; and when a user removes it (see removals.py). A
+tombstone drops every version below it, and goes itself after 120 days: by then whoever has not heard of it has lost its
+certificate, and joins anew without its rows. Each node applies the rule to what it has committed, so that all end with
+the same rows. `deletion` removes the rows and the bytes.
 
 A file whose version has been dropped looks like a user's new one. So nothing is dropped while its bytes take their
 name, nor after a start before the root was read: a crash may have come between a rename and its commit.
@@ -21,6 +21,7 @@ from protocol.context import Context
 from protocol.copies.debts import Debts
 from protocol.copies.deletion import Deletions
 from protocol.copies.removals import removed_of
+from protocol.copies.series import Series
 from protocol.copies.siblings import Siblings, are_kept, continues, is_void, outranked, sibling_of
 from protocol.copies.withdrawals import Withdrawals
 from protocol.effects import Release
@@ -41,6 +42,7 @@ class Retention:
         ctx: Context,
         members: Membership,
         debts: Debts,
+        series: Series,
         deletions: Deletions,
         tell: Callable[[Rows], None],
         owe: Callable[[Record, bool], None],
@@ -50,6 +52,7 @@ class Retention:
         self.ctx = ctx
         self.members = members
         self.debts = debts
+        self.series = series
         self.deletions = deletions
         self.owe = owe
         self._name_held = name_held
@@ -142,7 +145,7 @@ class Retention:
     def _is_aged(self, version: Record) -> bool:
         """Whether it goes for its age: not while the nodes go by different hosts files, nor while it is at risk here,
         for what was accepted and is nowhere else yet is dropped by nobody but its user."""
-        if version.state is not State.LIVE or not self.ctx.expired(version) or not self.members.policies_agree():
+        if version.state is not State.LIVE or not self.series.expired(version) or not self.members.policies_agree():
             return False
         return not any(debt.own for debt in self.debts.of(version.digest))
 

@@ -6,7 +6,8 @@ the new one. Where nobody could do so, since two wrote in a partition or one of 
 outranked writer does it once it hears of the other, else whoever holds the bytes, after a while, and anybody where all
 who hold them are away; until then `retention` drops no such version. Whoever makes such a record makes the same one.
 
-A writer is a node, or all that share a store (see writers.py). A sibling has no path and is never broadcast; for
+A writer is a node, or all that share a store (see writers.py). A machine that took over a node's name without its files
+is another writer (see lineage.py). A sibling has no path and is never broadcast; for
 retention, repair and deletes it is a name like any other, which is why released agents keep it too.
 """
 
@@ -17,6 +18,7 @@ from dataclasses import replace
 
 from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.context import Context
+from protocol.copies.lineage import descends
 from protocol.copies.removals import removed_of
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
@@ -24,7 +26,7 @@ from protocol.names import name_apart
 from protocol.values import SIBLING_OF, Batch, Record, RecordKey, Rows, State
 
 WRITER_MS = 10_000  # a writer that has heard of the newer version has named its own by then
-LABELS_MAX = 9  # names that a writer's versions of one name may have side by side
+LABELS_MAX = 9  # numbered names for a writer's versions of one name; further ones are named by their stamps
 LACKING_MAX = 100_000  # versions without a name of their own that are timed; the rest waits for its turn
 
 
@@ -50,6 +52,8 @@ def continues(ctx: Context, newer: Record, version: Record) -> bool:
     """Whether `newer` is a later version of the same writer. What a scan found without history ranks below all that was
     written, however young its file is: only what was written after that file continues it."""
     if newer.order <= version.order or ctx.writer(newer.origin) != ctx.writer(version.origin):
+        return False
+    if not descends(newer, version):
         return False
     if version.hlc >= SCANNED_MAX or newer.hlc < SCANNED_MAX:
         return True
@@ -86,7 +90,7 @@ def _means(ctx: Context, grave: Record, versions: Sequence[Record], version: Rec
     if grave.deleted_version is None:  # then it means all, unless what it names is known, and is another
         return not any(grave.deletes(known.digest) for known in versions)
     stamp, origin = grave.deleted_version
-    return version.hlc <= stamp and ctx.writer(version.origin) == ctx.writer(origin)
+    return version.hlc <= stamp and ctx.writer(version.origin) == ctx.writer(origin) and descends(grave, version)
 
 
 def lacking(ctx: Context, versions: Sequence[Record]) -> list[Record]:
@@ -103,8 +107,8 @@ def _label(ctx: Context, version: Record) -> tuple[str, Record | None]:
     """Under which label a version gets a name of its own, and what stands for it there already: that of its writer, or
     a numbered one, if a delete of another version has that name, a user's own artifact, or what neither continues."""
     writer = ctx.writer(version.origin)
-    label = writer
-    for number in range(2, LABELS_MAX + 2):
+    numbered = (f"{writer}~{number}" for number in range(2, LABELS_MAX + 1))
+    for label in (writer, *numbered, f"{writer}~{version.hlc}"):
         there = ctx.current(name_apart(version.name, label))
         if there is None:
             return label, None
@@ -118,7 +122,6 @@ def _label(ctx: Context, version: Record) -> tuple[str, Record | None]:
                 return label, there
             if continues(ctx, version, there):
                 return label, None
-        label = f"{writer}~{number}"
     return label, None
 
 

@@ -116,7 +116,7 @@ class Adoption:
             return f"the hosts file of this node has no kind {version.kind}"
         if any(v.state is State.DELETED for v in newer) or is_void(self.ctx, version):
             return f"{version.name} was deleted since"
-        if self.ctx.expired(version):
+        if self.acceptance.series.expired(version):
             return f"{version.name} is older than expire_after of its kind"
         if len(newer) >= kind.versions and self._is_there(newer[0]):
             return f"{version.name} has newer versions"
