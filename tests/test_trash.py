@@ -1,4 +1,4 @@
-"""The trash of a store: what it keeps, its limits, and that it never causes a refusal."""
+"""The trash keeps dropped versions within its limits, and never causes a refusal."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ def _outcome(row: Fields) -> str:
         return f"could not restore {what}: {row['error']}"
     if row["restored_as"] != row["name"]:
         return f"restored {what} as {row['restored_as']}; the newer version is unchanged (see --replace)"
-    return f"restored {what}" + "; this is older than the version that was deleted" * row["older"]
+    return f"restored {what}" + ("; this is older than the version that was deleted" if row["older"] else "")
 
 
 def _print_not_asked(nodes: Iterable[Fields]) -> None:

@@ -1,4 +1,4 @@
-"""What is removed: a file or folder of ours, durably, and only if it is still what its place says.
+"""Durably removes a file or directory of the store, but only if it still matches its recorded place.
 
 The bytes of a dropped version are moved to the trash instead of being deleted.
 """
