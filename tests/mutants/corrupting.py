@@ -40,7 +40,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "takes a superseded file for a new version at the next scan",
-        "protocol/copies/retention.py",
+        "protocol/copies/deletion.py",
         "        forget = (*(place.path for place in removable if place.private), *news)",
         "        forget = tuple(place.path for place in gone)",
         "tests/test_replica_kills.py seeds crash",

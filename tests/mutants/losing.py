@@ -131,9 +131,9 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "removes bytes that another name still needs",
-        "protocol/copies/retention.py",
-        "            if not kept:\n",
-        "            if True:\n",
+        "protocol/copies/deletion.py",
+        "if not self._is_shared(digest, dropped)]",
+        "if digest]",
         "tests/test_replica_retention.py",
     ),
     Breakage(
@@ -278,7 +278,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "gives up a copy by what rows say, without asking its holders",
         "protocol/upkeep/eviction.py",
         "        for node in sorted(questions):\n            self.ctx.send(node, Confirm(tuple(questions[node])))\n",
-        "        for candidate in chosen:\n            self._drop(candidate.record)\n",
+        "        for candidate in chosen:\n            self._drop(Asking(candidate.record, 0, {}, False, {b'': None}))\n",
         "tests/test_replica_shedding.py",
     ),
     Breakage(
@@ -300,15 +300,15 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "gives up what it has promised to keep",
-        "protocol/upkeep/eviction.py",
-        "        if digest in self._asking or digest in self._promised or self.debts.of(digest):",
-        "        if digest in self._asking or self.debts.of(digest):",
+        "protocol/copies/deletion.py",
+        "if digest in self.promised or self.debts.of(digest)",
+        "if self.debts.of(digest)",
         "tests/test_replica_shedding.py",
     ),
     Breakage(
         LOSING,
         "gives up a file that a user put there",
-        "protocol/upkeep/eviction.py",
+        "protocol/copies/deletion.py",
         "    return place.private or place.published or",
         "    return True or",
         "tests/test_replica_shedding.py",
@@ -340,8 +340,8 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "gives up a user's own file with the copies of a rotated put",
-        "protocol/upkeep/eviction.py",
-        "ours == [self.ctx.node] and all(map(_made_for_others, self.ctx.places(digest)))",
+        "protocol/copies/deletion.py",
+        "ours == [self.ctx.node] and all(map(is_ours, self.ctx.places(digest)))",
         "ours == [self.ctx.node]",
         "seeds checkpoints",
     ),
