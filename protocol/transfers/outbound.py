@@ -100,6 +100,7 @@ class Outbound:
         self.held = False  # True while evacuation.py decides what is offered: then nothing is queued here
         self._transfer = 0
         self._unplanned: dict[RecordKey, None] = {}
+        self._abandoned: deque[tuple[NodeId, int]] = deque(maxlen=GIVEN_UP_MAX)  # offers, during an evacuation
         self._given_up: dict[int, list[Record]] = {}  # the latest offers without a receipt: it may yet come
         self._fruitful = False  # the last replan found a target for at least one debt
         self._doubted: dict[Digest, int] = {}  # when our files of a digest were last read for a receiver's complaint
@@ -211,6 +212,8 @@ class Outbound:
         offer = self._close(peer, transfer)
         if offer is None:
             return
+        if self.held:
+            self._abandoned.append((peer, transfer))
         if offer.uploading:
             self.ctx.emit(Abandon(transfer, why or "it is planned anew"))
         for record in () if offer.asked else offer.records:
@@ -456,8 +459,18 @@ class Outbound:
             late = [t for t, offer in self.lanes[peer].offers.items() if now >= offer.deadline_ms]
             for transfer in late:
                 self._fail(peer, transfer, "no answer in time")
+        self._retract_abandoned()
         self.inquiries.tick()
         self.replan()
+
+    def _retract_abandoned(self) -> None:
+        """After a withdrawn notice, tell the peers that the uploads abandoned during it will not come.
+
+        A peer that still expects an upload refuses the same bytes from every node until its deadline.
+        """
+        while self._abandoned and not self.held:
+            peer, transfer = self._abandoned.popleft()
+            self.ctx.send(peer, Unreachable(transfer))
 
     def busy(self) -> bool:
         return any(lane.offers or lane.small or lane.large for lane in self.lanes.values())
