@@ -59,6 +59,8 @@ class Clients:
         self.savers.schedule()
 
     def _operate(self) -> None:
+        if all(node.gone for node in self.nodes.values()):
+            return
         self.last_ms = self.around.schedule.now_ms
         operations = (
             (self._put, 30),

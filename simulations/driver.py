@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -31,15 +32,17 @@ from protocol.gossip.news import pages
 from protocol.messages import Hello, Lacking, Message, RowsMessage
 from protocol.replica import Replica
 from protocol.swim.view import NOTHING, Base
-from protocol.values import Batch, Digest, NodeId, Parcel, Place, RecordKey
+from protocol.values import STORE_BYTES, Batch, Digest, NodeId, Parcel, Place, RecordKey
+from simulations.buckets import Uploader
 from simulations.chance import between
 from simulations.commits import SimCommitter
 from simulations.depot import Publishing, SimDepot
 from simulations.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
 from simulations.guessing import Desk, Guessing
-from simulations.memory import Tables
+from simulations.memory import MemoryCatalogue, Tables
 from simulations.schedule import Act
 from simulations.surroundings import Surroundings
+from simulations.tables import SimTables
 from simulations.watching import Watching
 
 HEARTBEAT_MS = 8_000  # a process that stands still for longer loses its sessions
@@ -84,17 +87,13 @@ class SimNode:
         self.disk = disk
         self.random = random
         self.version = version
-        self.depot = version.depot(name, store, disk, around.fleet.routing_for(name), random)
-        self.depot.on_trouble = self.bite
-        self.depot.on_full = lambda: around.shortcuts.short_of_room(self)
-        self.depot.seconds = lambda: self.clock_ms() / 1000
+        self.depot = self._new_depot()
         self.watching = version.watching(self)
+        self.uploader = Uploader(self)
         self.is_recent = version is TODAY  # it knows guesses and differences
-        if version is TODAY:
-            self.depot.on_replace = lambda path, there, record: around.oracle.replacing(name, path, there, record)
-        self.depot.recorded = lambda path, inode: (path, inode) in self.watching.claims.recorded
         self.replica: Replica | Any
         self.committer: SimCommitter
+        self.tables = SimTables(self)
         self.guessing: Guessing
         self.desk: Desk
         self.up = False
@@ -119,6 +118,17 @@ class SimNode:
         self._told_room_ms = 0
         self._perform: dict[type, Callable[[Any], None]] = self._table()
 
+    def _new_depot(self) -> SimDepot:
+        around, name = self.around, self.name
+        depot = self.version.depot(name, self.store, self.disk, around.fleet.routing_for(name), self.random)
+        depot.on_trouble = self.bite
+        depot.on_full = lambda: around.shortcuts.short_of_room(self)
+        depot.seconds = lambda: self.clock_ms() / 1000
+        if self.version is TODAY:
+            depot.on_replace = lambda path, there, record: around.oracle.replacing(name, path, there, record)
+        depot.recorded = lambda path, inode: (path, inode) in self.watching.claims.recorded
+        return depot
+
     # --- life ---
 
     def start(self, base: Base = NOTHING) -> None:
@@ -138,12 +148,15 @@ class SimNode:
         self.around.oracle.booted(self.name, pending)
         seed = self.seed or self.random.getrandbits(32)
         self.seed = 0
-        self.replica = self.version.core(
+        core = partial(Replica, many_rows=self.around.many_rows) if self._serves_tables() else self.version.core
+        self.replica = core(
             self.name, self.store.store, self.around.fleet, self.disk.catalogue, Random(seed), self.disk.boots, base
         )
+        self.tables.boot()
         self.committer = SimCommitter(self, self.disk, self.random, self.around.oracle)
         self.guessing, self.desk = Guessing(self), Desk(self)
-        self.handle(Boot(pending, self.disk.catalogue.last_hlc()))
+        backups = self.uploader.boot([entry.record for entry in pending])
+        self.handle(Boot(pending, self.disk.catalogue.last_hlc(), backups))
         self._look_at_room()
         self.watching.start()
 
@@ -180,6 +193,18 @@ class SimNode:
         self.store.gone = not self.store.shared  # a shared root lies on a server that outlives its clients
         self.around.oracle.vanished(self.name)
         self.bite("vanished")
+
+    def replace_machine(self) -> None:
+        """A new machine with an empty root and an empty manifest takes over the name of one that is gone."""
+        store = self.random.randbytes(STORE_BYTES)
+        self.store = StoreDisk(store, False, self.store.capacity_bytes, ephemeral=self.store.ephemeral)
+        self.disk = LocalDisk(MemoryCatalogue(self.around.fleet.cluster, self.name))
+        self.depot = self._new_depot()
+        self.uploader = Uploader(self)
+        self.gone, self.away, self._image = False, False, None
+        self.around.oracle.replaced(self.name, self.store, self.disk)
+        self.bite("machine_replaced")
+        self.start()
 
     def stall(self, duration_ms: int, clock_too: bool) -> None:
         """Stand still: swapped out or stopped; with `clock_too` the machine was suspended, and its clock with it."""
@@ -256,7 +281,11 @@ class SimNode:
     # --- the core ---
 
     def hello(self) -> Hello:
-        return self.replica.hello()
+        hello: Hello = self.replica.hello()
+        return replace(hello, tables=True) if self._serves_tables() else hello
+
+    def _serves_tables(self) -> bool:
+        return self.is_recent and bool(self.around.many_rows)
 
     def handle(self, event: Event) -> None:
         """Let the core decide and perform what it says, unless the process dies between two effects."""
@@ -270,6 +299,7 @@ class SimNode:
             return
         now_ms = self.around.schedule.now_ms
         self.around.trace.note(now_ms, self.name, type(event).__name__)
+        self.around.events[type(event)] = None
         self._performing = True
         try:
             for effect in self.replica.handle(event, EPOCH_MS + now_ms + self._anchor_ms):
@@ -286,13 +316,15 @@ class SimNode:
             f.Log: self._durable,
             f.Commit: self._durable,
             f.Release: self._release,
-            f.Send: self._send,
+            f.Send: self.send,
             f.Dial: lambda effect: self.around.network.dial(self.name, effect.peer),
             f.Hangup: lambda effect: self.around.network.hangup(self.name, effect.peer, effect.why),
             f.Admit: self._admit,
             f.StreamRows: self._stream_rows,
             f.StreamPrints: self._stream_prints,
             f.ComparePrints: self._compare_prints,
+            f.ServeTable: self.tables.serve,
+            f.TakeRows: self.tables.take,
             f.Upload: lambda effect: self.around.streams.upload(self, effect),
             f.Abandon: lambda effect: self.around.streams.abandon(self, effect),
             f.Fetch: lambda effect: self.around.streams.fetch(self, effect),
@@ -320,6 +352,7 @@ class SimNode:
     def _durable(self, effect: f.Log | f.Commit) -> None:
         if isinstance(effect, f.Log):
             self.around.oracle.logging(self.name, effect.entry.record)
+            self.uploader.accepted(effect.entry.record)
         self.committer.add(effect)
 
     def _release(self, effect: f.Release) -> None:
@@ -327,7 +360,7 @@ class SimNode:
             self.around.oracle.released(self.name, record)
         self.committer.release(effect.records)
 
-    def _send(self, effect: f.Send) -> None:
+    def send(self, effect: f.Send) -> None:
         message = effect.message
         self.around.oracle.sending(self.name, effect.peer, message)
         frame = self.around.network.send(self.name, effect.peer, message)
@@ -351,15 +384,15 @@ class SimNode:
     def _compare_prints(self, effect: f.ComparePrints) -> None:
         rows, lacking = self.disk.catalogue.compare(effect.prints)
         if lacking:  # at once: what is asked for later may have come meanwhile
-            self._send(f.Send(effect.peer, Lacking(lacking, backlog=True)))
+            self.send(f.Send(effect.peer, Lacking(lacking, backlog=True)))
         self._send_slowly(effect.peer, [RowsMessage(page, backlog=True) for page in pages(rows)] if rows else [])
 
     def _send_slowly(self, peer: NodeId, messages: Sequence[Message]) -> None:
         for index, message in enumerate(messages):
-            self.later(index * 3, self._send, f.Send(peer, message))
+            self.later(index * 3, self.send, f.Send(peer, message))
 
     def _reserve(self, effect: f.Reserve) -> None:
-        self.around.oracle.reserving(self.name, effect.peer, self._told_room)
+        self.around.oracle.reserving(self.name, effect.peer, self._told_room, [p.record.digest for p in effect.parcels])
         delay = between(self.random, 0, RESERVE_MS)
         self.later(delay, self._reserved, effect.peer, effect.transfer, effect.parcels)
 

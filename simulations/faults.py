@@ -124,6 +124,16 @@ class Faults:
         if ephemeral and self.random.random() < 0.5:
             self.random.choice(ephemeral).vanish()
 
+    def _replace(self, node: SimNode) -> None:
+        """Destroy a machine with its disk; a new one joins under the same name, maybe before anybody misses it."""
+        if not (node.store.shared or node.gone or node.away):
+            node.vanish()
+            node.away = True
+            self._later(AWAY_MS, node.replace_machine)
+
+    def _lose_backup(self, node: SimNode) -> None:
+        node.uploader.lose(everything=self.random.random() < 0.2)
+
     def _clock(self, node: SimNode) -> None:
         """The wall clock jumps; the agent sees it at its next start, which follows."""
         node.clock_offset_ms = self.random.randint(-self.options.clock_ms_max, self.options.clock_ms_max)

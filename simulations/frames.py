@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
-from protocol.messages import Hello, Message, RowsMessage
+from protocol.messages import Hello, Message, RowsMessage, TablePage
 from protocol.values import Holding, Member, Record
 from protocol.wire import codec as wire
 from protocol.wire.fields import UnknownMessage
@@ -50,7 +50,8 @@ class Frames:
     def _from_later(self, message: Message) -> tuple[bytes, Message]:
         """A later version adds fields to every message and row, and sends messages of kinds that nobody knows yet."""
         version, number, *fields = cast("list[object]", wire.unpack_value(wire.encode(message)))
-        said = [version, number, *(_with_more(field) for field in fields), LATER_FIELD]
+        by_column = isinstance(message, TablePage)  # its lists are columns: a later field is one more column
+        said = [version, number, *(fields if by_column else map(_with_more, fields)), LATER_FIELD]
         frame = wire.pack_value(said)
         try:
             wire.decode(wire.pack_value([version, LATER_MESSAGE, LATER_FIELD]))

@@ -107,8 +107,8 @@ class Inspection:
         """Its own never falls in one life; of others it believes nothing that they have not said."""
         ours = node.replica.members.swim.incarnation
         life, before = self._highest.get(node.name, (node.life, 0))
-        set_back = self.around.oracle.were_set_back  # of such a machine the others may remember more than it does
-        if ours < before and life == node.life and node.name not in set_back:
+        has_forgotten = self.around.oracle.has_forgotten  # then the others may remember more of it than it does
+        if ours < before and life == node.life and not has_forgotten(node.name):
             self._violation(f"the incarnation of {node.name} fell from {before} to {ours}")
         self._highest[node.name] = (node.life, max(ours, before))
         for peer in node.replica.members.sessions:
@@ -116,7 +116,7 @@ class Inspection:
             if entry is None or other is None or not other.up:
                 continue
             said = max(self._highest.get(peer, (0, 0))[1], other.replica.members.swim.incarnation)
-            if entry.incarnation > said and peer not in set_back:
+            if entry.incarnation > said and not has_forgotten(peer):
                 self._violation(f"{node.name} believes an incarnation of {peer} that {peer} never raised itself to")
 
     # --- what is said and committed ---
@@ -142,7 +142,7 @@ class Inspection:
 
     def _stamped(self, node: NodeId, stamp: int, row: object) -> None:
         """By keys, for what expires keeps its stamp. Who was set back has forgotten what it stamped."""
-        if self._said.setdefault((node, stamp), row) != row and node not in self.around.oracle.were_set_back:
+        if self._said.setdefault((node, stamp), row) != row and not self.around.oracle.has_forgotten(node):
             self._violation(f"{node} used its stamp {stamp} for two things")
 
     def sending(self, node: NodeId, peer: NodeId, message: m.Message) -> None:

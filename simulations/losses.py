@@ -82,7 +82,8 @@ def _all_ephemeral(oracle: Oracle, nodes: list[NodeId]) -> bool:
 def _holders(oracle: Oracle, record: Record) -> list[NodeId]:
     """One node for each store that had these bytes and is gone (an excluded origin hands them on, and stays)."""
     stores = [store for store in oracle.distinct_stores() if store.gone and record.digest in store.held_since]
-    return [next(node for node in sorted(oracle.stores) if oracle.stores[node] is store) for store in stores]
+    had = [(node, store) for node in sorted(oracle.stores) for store in oracle.stores_of(node)]
+    return [next(node for node, its in had if its is store) for store in stores]
 
 
 def at_risk(oracle: Oracle) -> int:

@@ -22,6 +22,9 @@ class Options:
     busy_ms: int = 30_000  # the safety phase: users work and faults strike
     heal_ms_max: int = 400_000  # the liveness phase: everything must have settled by then
     operations: int = 40  # of users, spread over the safety phase
+    commands: int = 0  # of operators, spread over the safety phase (see operators.py)
+    bucket: bool = False  # every node uploads what it accepts to one bucket
+    many_rows: int = 0  # a node that lacks this many rows reads a peer's tables; 0: nobody serves tables
     trainers: int = 0  # who save whole checkpoint folders, beside these
     hooks: int = 0  # trainers whose checkpoints are put, as rotated ones
     savers: int = 0  # programs that save weights for seconds, again and again
@@ -220,6 +223,9 @@ SWARM_WEIGHTS = (
 )
 
 
+STORE_FAULTS = ("replace", "lose_backup")  # they destroy persistent copies; only `safety` draws them
+
+
 def swarm(random: Random, nodes: int | None) -> Options:
     """Anything: the fleet, the faults that exist at all in this run, and how often they strike, all from the seed."""
     weights = tuple((kind, weight) for kind, weight in SWARM_WEIGHTS if random.random() < 0.5)
@@ -259,6 +265,27 @@ def half_upgraded(random: Random, nodes: int | None) -> Options:
 def checkpoints(random: Random, nodes: int | None) -> Options:
     """Anything, as in `swarm`, while trainers save whole checkpoint folders, and hooks put rotated ones."""
     return replace(swarm(random, nodes), trainers=3, hooks=2)
+
+
+def safety(random: Random, nodes: int | None) -> Options:
+    """As `swarm`, while operators run every other command and machines are replaced under their names.
+
+    Some fleets have one or two nodes, and some have a bucket. A single node always has one.
+    """
+    options = swarm(random, nodes or random.choice((1, 2, None, None, None, None, None, None)))
+    bucket = options.nodes == 1 or random.random() < 0.3
+    faults = [kind for kind in STORE_FAULTS if random.random() < 0.5]
+    return replace(
+        options,
+        commands=random.randint(15, 30),
+        many_rows=random.choice((0, 20)),
+        trainers=random.choice((0, 0, 1)),
+        hooks=random.choice((0, 0, 1)),
+        savers=0,
+        weights=(*options.weights, *((kind, 1) for kind in faults)),
+        bucket=bucket,
+        faults_per_second=options.faults_per_second or 0.1,
+    )
 
 
 def weights(random: Random, nodes: int | None) -> Options:
@@ -313,4 +340,4 @@ RATES = {  # faults that are a chance of every message, step or try
     "skew": "skew_ms_max",
     "clone": "cloned_disks",
 }
-FAULT_NAMES = (*(kind for kind, _ in SWARM_WEIGHTS), "firewall", *RATES)
+FAULT_NAMES = (*(kind for kind, _ in SWARM_WEIGHTS), "firewall", *STORE_FAULTS, *RATES)

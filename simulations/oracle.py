@@ -29,12 +29,14 @@ from protocol.values import (
     Record,
     RecordKey,
     Rows,
+    State,
     StoreId,
 )
 from simulations import succession
 from simulations.disks import LocalDisk, SimFile, StoreDisk, is_users
 from simulations.schedule import Schedule
 
+DECIDED_MS = 13_000  # from the decision to delete until the unlink: a commit, during which the process may stall
 VIOLATIONS_MAX = 50  # more say nothing new about a seed
 
 
@@ -58,6 +60,7 @@ class Request:
     digest: Digest | None
     copies: int = 0
     deadline_ms: int = 0
+    then: Callable[[Answer], None] | None = None  # checks the answer, and may go on with the next request
 
 
 class Oracle:
@@ -92,6 +95,14 @@ class Oracle:
         self.on_sending: Callable[[NodeId, NodeId, Message], None] = lambda node, peer, message: None
         self.old_nodes: dict[NodeId, None] = {}  # that run the released core
         self.brought: dict[tuple[NodeId, Digest], None] = {}  # by origin: what came back after months with no history
+        self.closed: dict[NodeId, dict[str, None]] = {}  # why a running node must accept no copies for others
+        self.salvage: list[
+            list[Record]
+        ] = []  # the artifacts on each disk whose machine is gone, until they are adopted
+        self.former: dict[NodeId, list[StoreDisk]] = {}  # the stores that a node had before it was replaced
+        self.bucket: dict[RecordKey, Record] = {}  # the versions that the fleet's bucket has now
+        self.lost_backups: dict[Digest, int] = {}  # when somebody last deleted these bytes from the bucket
+        self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
         self._request = 0
         self._promised: dict[Digest, list[tuple[str, Digest]]] = {}  # the keys of `promises`, by digest
         self._distinct: list[StoreDisk] = []
@@ -112,14 +123,19 @@ class Oracle:
     # --- what is accepted ---
 
     def ask(self, request: Request) -> int:
+        number = self.next_request()
+        self.requests[number] = request
+        return number
+
+    def next_request(self) -> int:
         self._request += 1
-        self.requests[self._request] = request
         return self._request
 
     def logging(self, node: NodeId, record: Record) -> None:
         """A version written with knowledge ranks above all that its node knows: no clock may put it below."""
         versions = self.disks[node].catalogue.versions(record.name)
-        if record.hlc >= SCANNED_MAX and versions and versions[0].order > record.order:
+        adopted = (record.hlc, record.origin) in self._salvaged  # it keeps its stamp
+        if not adopted and record.hlc >= SCANNED_MAX and versions and versions[0].order > record.order:
             self.violation(f"{node} stamped a new version of {record.name} below the one it replaces")
 
     def published_file_found(self, node: NodeId, name: str, digest: Digest) -> None:
@@ -242,6 +258,8 @@ class Oracle:
             return
         outcome = f"{request.what}:{'error' if answer.error else 'ok'}"
         self.answers[outcome] = self.answers.get(outcome, 0) + 1
+        if request.then is not None:
+            request.then(answer)
         if answer.error or answer.record is None:
             return
         if request.what == "put":
@@ -279,6 +297,48 @@ class Oracle:
         stores = self.distinct_stores()
         return sum(record.digest in store.held_since for store in stores if store.store != own)
 
+    def in_bucket(self, digest: Digest) -> bool:
+        return any(record.digest == digest for record in self.bucket.values())
+
+    def rests_in_bucket(self, digest: Digest) -> bool:
+        """Whether a node without peers may delete these bytes: the bucket has them, or had them a moment ago."""
+        just_lost = self.schedule.now_ms - self.lost_backups.get(digest, -DECIDED_MS) < DECIDED_MS
+        return len(self.stores) == 1 and (self.in_bucket(digest) or just_lost)
+
+    def lose_backup(self, key: RecordKey) -> Record:
+        """Somebody deletes a version from the bucket. Nobody answers for it if no disk has it any more."""
+        record = self.bucket.pop(key)
+        self.lost_backups[record.digest] = self.schedule.now_ms
+        self._excuse_lost_backup(record.digest)
+        return record
+
+    def _excuse_lost_backup(self, digest: Digest, but: StoreDisk | None = None) -> None:
+        for promise in () if self.elsewhere(digest, but) else self.promised(digest):
+            promise.guarantors.clear()
+            promise.outlives = False
+
+    def has_forgotten(self, node: NodeId) -> bool:
+        """Whether this node was restored from an old image or replaced, and so lacks part of its own history."""
+        return node in self.were_set_back or node in self.former
+
+    def stores_of(self, node: NodeId) -> list[StoreDisk]:
+        """The store of this node, and those that it had before it was replaced."""
+        return [self.stores[node], *self.former.get(node, ())]
+
+    def ever_held(self, node: NodeId, digest: Digest) -> bool:
+        """Whether a store that this node has or had, or one with the same UUID, ever had these bytes."""
+        uuids = [store.store for store in self.stores_of(node)]
+        return any(store.store in uuids and digest in store.held_since for store in self._distinct)
+
+    def was_destroyed(self, digest: Digest) -> bool:
+        """Whether a user or a fault has destroyed a copy of these bytes, which the other nodes may not know yet."""
+        restored = any(digest in self.stores[node].held_since for node in self.were_set_back)
+        return (
+            restored
+            or digest in self.lost_backups
+            or any(digest in s.by_user or (s.gone and digest in s.held_since) for s in self._distinct)
+        )
+
     def names_with(self, digest: Digest) -> list[str]:
         """Every name under which these bytes were ever accepted."""
         return [name for name, _ in self._promised.get(digest, ())]
@@ -292,6 +352,8 @@ class Oracle:
     def released(self, node: NodeId, record: Record) -> None:
         """A WAL entry may go only when the artifact is durable, superseded, or lost through its user."""
         if record.key not in self.disks[node].wal or record.key in self.disks[node].released:
+            return
+        if self.rests_in_bucket(record.digest):
             return
         broken = record.digest in self.stores[node].by_user
         if self.kept(record) < self.needed(record) and not self.superseded(record) and not broken:
@@ -331,6 +393,9 @@ class Oracle:
             here = any(path != place.path for path in store.paths_of(place.digest))
             if not here:
                 self._excuse_forgotten(place.digest, store)
+            if not here and self.rests_in_bucket(place.digest):
+                self._excuse_lost_backup(place.digest, store)
+                continue
             last = not here and not self.elsewhere(place.digest, store) and self.required(place.digest)
             if last and not succession.just_taken(self, place.digest):
                 self.violation(f"{node} removed the last copy of {_short(place.digest)} ({place.path})")
@@ -376,7 +441,9 @@ class Oracle:
         return max(same, key=lambda record: record.order, default=promise.record)
 
     def elsewhere(self, digest: Digest, but: StoreDisk | None = None) -> bool:
-        """Whether any disk that still exists has the bytes, where its node can find them."""
+        """Whether the bucket has the bytes, or any disk that still exists, where its node can find them."""
+        if self.in_bucket(digest):
+            return True
         if any(self._has(node, digest) for node, store in sorted(self.stores.items()) if store is not but):
             return True
         return any(node not in self.gone and self.has_inline(self.disks[node], digest) for node in sorted(self.disks))
@@ -388,10 +455,13 @@ class Oracle:
     def has_inline(self, disk: LocalDisk, digest: Digest) -> bool:
         return any(entry.record.digest == digest and isinstance(entry.source, Inline) for entry in disk.pending())
 
-    def reserving(self, node: NodeId, peer: NodeId, room: tuple[bool, bool] | None) -> None:
+    def reserving(self, node: NodeId, peer: NodeId, room: tuple[bool, bool] | None, digests: list[Digest]) -> None:
         if peer != node and not (room and room[0]):
             self.violation(f"{node} takes bytes of {peer} although its disk was said to be at its cap")
-        if peer != node and self.fleet.host(node).excluded:
+        for reason in self.closed.get(node, ()) if peer != node else ():
+            self.violation(f"{node} {reason} and takes bytes of {peer}")
+        fetching = [r.digest for r in self.requests.values() if r.node == node and r.what == "get"]
+        if peer != node and self.fleet.host(node).excluded and any(digest not in fetching for digest in digests):
             self.violation(f"{node} is excluded from sync and takes bytes of {peer}")
 
     def reserved(self, node: NodeId, used_bytes: int, cap_bytes: int, refused: tuple[str, ...]) -> None:
@@ -415,6 +485,21 @@ class Oracle:
         """A machine is gone for good: what others held at that moment must stay, the rest died with it."""
         self.gone[node] = self.schedule.now_ms
         self._outlive()
+        disk, store = self.disks[node], self.stores[node]
+        listed = [record for _, record in sorted(disk.catalogue.tables.records.items()) if record.state is State.LIVE]
+        records = dict.fromkeys([*(entry.record for entry in disk.pending()), *listed])
+        self.salvage.append([r for r in records if store.paths_of(r.digest) or self.has_inline(disk, r.digest)])
+        self._salvaged |= dict.fromkeys((record.hlc, record.origin) for record in self.salvage[-1])
+
+    def replaced(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
+        """A new machine takes the name of one that is gone. It has made none of that machine's promises."""
+        self.former.setdefault(node, []).append(self.stores[node])
+        self.join(node, store, disk)
+        del self.gone[node]
+        for promise in self.promises.values():
+            if (accepted := promise.guarantors.pop(node, None)) is not None:
+                self._unlearn(accepted)
+                self.excuse(promise)
 
     def _outlive(self) -> None:
         for promise in self.promises.values():
@@ -489,6 +574,7 @@ class Oracle:
 
     def down(self, node: NodeId) -> None:
         """Its clients lost their connections; what they were not told was not promised."""
+        self.closed.pop(node, None)
         for number in [number for number, request in self.requests.items() if request.node == node]:
             del self.requests[number]
 

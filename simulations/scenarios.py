@@ -37,6 +37,7 @@ SCENARIOS: dict[str, str] = {
     "checkpoints": "as swarm, while trainers save whole checkpoint folders and keep the last one only",
     "weights": "slow saves of weights travel ahead or as differences, while nodes die and disks fill",
     "half-upgraded": "as swarm, and every second node still runs the released version; needs the repository's history",
+    "safety": "as swarm, with every operator command; nodes are destroyed right after `spore safe` answers yes",
     "broadcast": "100 GB from one node to all, over uplinks that differ, while some die on the way",
     "rehearsal": "a fleet at work, and exactly what --kill, --partition and --fill say",
 }
@@ -55,6 +56,7 @@ _OPTIONS: dict[str, Callable[[Random, int | None], Options]] = {
     "checkpoints": o.checkpoints,
     "weights": o.weights,
     "half-upgraded": o.half_upgraded,
+    "safety": o.safety,
     "broadcast": o.broadcast,
     "rehearsal": o.rehearsal,
 }

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from protocol.clock import SCANNED_MAX
+from protocol.clock import SCANNED_MAX, modified_ns, saved_stamp
 from protocol.copies.series import WHOLE_SHARE, series_of
 from protocol.upkeep.eviction import ASK_MS
 from protocol.values import Digest, NodeId, Record, State
@@ -71,14 +71,17 @@ def _outgrows(oracle: Oracle, newer: Record, record: Record) -> bool:
         return False
     if oracle.stores[newer.origin].store != oracle.stores[record.origin].store:
         return False
+    if newer.hlc < SCANNED_MAX and _rank(newer)[2] <= _rank(record)[2]:  # it may be a fresh copy of an old checkpoint
+        return False
     return _rank(newer) > _rank(record) and oracle.copies(newer) >= oracle.needed(newer)
 
 
-def _rank(record: Record) -> tuple[bool, int, int]:
-    """By stamp; of files that a first scan found, by number."""
+def _rank(record: Record) -> tuple[int, int, int, int]:
+    """By save time, then by number. Older releases state no save time for files that a first scan found."""
     _, number = series_of(record.name) or ("", 0)
-    written = record.hlc >= SCANNED_MAX
-    return written, 0 if written else number, record.hlc
+    saved = saved_stamp(record)
+    times = (saved, modified_ns(record)) if saved >= SCANNED_MAX else (0, 0)
+    return (*times, number, record.hlc)
 
 
 def just_taken(oracle: Oracle, digest: Digest) -> bool:

@@ -32,4 +32,7 @@ class Surroundings:
     shortcuts: Shortcuts = field(init=False)
     chunks: dict[Digest, Chunks] = field(default_factory=dict)  # of the contents that have any
     folders: bool = False  # somebody saves some, so nodes say at each start that they know them
+    has_bucket: bool = False
+    many_rows: int = 0  # a node that lacks this many rows reads a peer's tables; 0: nobody serves tables
+    events: dict[type, None] = field(default_factory=dict)  # the types of all events that any core has handled
     left: Copies | None = None  # when the last machines were taken, if any were

@@ -8,7 +8,7 @@ from protocol.names import publication_path, publishable
 from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, NodeId, Record, RecordKey, State, StoreId
 from simulations.driver import SimNode
 from simulations.oracle import Promise
-from simulations.succession import copies_kept, is_outgrown
+from simulations.succession import is_outgrown
 from simulations.surroundings import Surroundings
 
 
@@ -36,7 +36,14 @@ class Verdict:
         if len(folds) > 1 and not (self.oracle.old_nodes and len({self._prints(node) for node in living}) == 1):
             return [f"{' and '.join(sorted(folds.values()))} do not have the same rows"]
         matters = [matter for node in living for matter in self._open_in(node)]
-        return matters or (self._few_copies() if living else [])
+        return matters or (self._few_copies() + self._undeleted(living[0]) if living else [])
+
+    def _undeleted(self, node: SimNode) -> list[str]:
+        """After a restart, only the next sweep finds the deletes that a crash interrupted."""
+        catalogue = node.disk.catalogue
+        named = [list(catalogue.versions(name)) for name, keys in catalogue.tables.names.items() if len(keys) > 1]
+        risen = [version for versions in named for version in versions if self._is_risen(version, versions)]
+        return [f"on {node.name} a deleted version of {version.name} is still listed" for version in risen]
 
     def _prints(self, node: SimNode) -> frozenset[int]:
         rows = node.disk.catalogue.tables.prints.items()
@@ -64,10 +71,15 @@ class Verdict:
 
     def _hopeless(self, record: Record) -> bool:
         """Fewer stores or domains have room for it than it needs receipts from: it stays at risk, and says so."""
-        taking, eligible, needed = self._taking(record), self._eligible(record), self.oracle.needed(record)
+        taking, eligible, needed = self._taking(record), self._eligible(record), self._needed(record)
         domains = {node.store.store: self.around.fleet.domain(node.name) for node in self.living()}
         domains_needed = min(needed, len({domains[store] for store in taking}))
         return len(eligible) < needed or len({domains[store] for store in eligible}) < domains_needed
+
+    def _needed(self, record: Record) -> int:
+        """The copies that the latest hosts file asks for. Promises go by the first one, which asks for no more."""
+        kind = self.oracle.kind(record.name)
+        return max(self.oracle.needed(record), self.around.fleet.min_copies(kind, record.origin) if kind else 0)
 
     def _eligible(self, record: Record) -> list[StoreId]:
         return [store for store, room in self._taking(record).items() if room]
@@ -82,7 +94,7 @@ class Verdict:
             room = node.store.holds(record.digest) or node.depot.has_room(record.size)
             if not host.excluded and node.depot.accepting and node.store.store != own:
                 (ephemeral if host.ephemeral else persistent)[node.store.store] = room
-        return persistent if len(persistent) >= self.oracle.needed(record) else persistent | ephemeral
+        return persistent if len(persistent) >= self._needed(record) else persistent | ephemeral
 
     def _few_copies(self) -> list[str]:
         """Every live version has its receipts, on disks and not only in rows."""
@@ -90,7 +102,8 @@ class Verdict:
         for record in self._live_records():
             own = self.oracle.stores[record.origin].store
             holders = [s for s in self.oracle.distinct_stores() if s.store != own and s.holds(record.digest)]
-            needed = min(copies_kept(self.oracle, record), len(self._eligible(record)))
+            kept = 1 if is_outgrown(self.oracle, record) else self._needed(record)
+            needed = min(kept, len(self._eligible(record)))
             if len(holders) < needed and self._can_be_found(record.digest):
                 matters.append(f"{record.name} of {record.origin} has {len(holders)} copies elsewhere, not {needed}")
         return matters

@@ -24,6 +24,7 @@ from simulations.links import Links
 from simulations.losses import judge_storm
 from simulations.memory import MemoryCatalogue
 from simulations.network import Network
+from simulations.operators import Operators
 from simulations.options import Options
 from simulations.oracle import Oracle
 from simulations.schedule import Schedule, Trace
@@ -69,6 +70,7 @@ class World:
         self.around = Surroundings(fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites)
         self.nodes: dict[NodeId, SimNode] = {}
         self.around.folders = bool(options.trainers)
+        self.around.many_rows, self.around.has_bucket = options.many_rows, options.bucket
         self.around.shortcuts = Shortcuts(self.oracle)
         self.around.streams = Streams(network, Random(f"{seed}/streams"), self.nodes)
         if options.budgets:
@@ -77,6 +79,7 @@ class World:
         users = Broadcast if options.broadcast_bytes else Workers if options.rehearsal else Clients
         self.clients: Clients | Workers | Broadcast = users(self.around, self.nodes, options, seed)
         self.faults = Faults(self.around, self.nodes, options, seed)
+        self.operators = Operators(self.around, self.nodes, options, seed)
         self.script = Script(self.around, self.nodes, options.script)
         self.verdict = Verdict(self.around, self.nodes)
         self.inspection = Inspection(self.around, self.nodes)
@@ -146,6 +149,7 @@ class World:
         self.inspection.start()
         self.clients.schedule()
         self.faults.schedule()
+        self.operators.schedule()
         self.script.schedule()
         self.schedule.run_until(self.options.busy_ms)
         self.faults.heal()

@@ -19,7 +19,7 @@ from simulations.disks import StoreDisk
 from simulations.fleets import ROUTING, Shape, invent_fleet
 from simulations.frames import Frames
 from simulations.links import Cut, Links, Weather
-from simulations.options import FAULT_NAMES, RATES, SWARM_WEIGHTS, Options, only, swarm
+from simulations.options import FAULT_NAMES, RATES, STORE_FAULTS, SWARM_WEIGHTS, Options, only, swarm
 from simulations.oracle import Request
 from simulations.script import Action
 from simulations.world import World
@@ -48,6 +48,7 @@ def finished(options: Options, seed: int = 1) -> World:
         ("freeze", "clock_frozen"),
         ("set_back", "set_back"),
         ("move", "disk_moved"),
+        ("replace", "machine_replaced"),
         ("clog", "link_clogged"),
         ("one_way", "one_way_cut"),
         ("firewall", "port_closed"),
@@ -86,7 +87,7 @@ def test_a_rate_that_is_set_strikes(field: str, value: float, knob: str) -> None
 
 
 def test_every_fault_that_can_be_drawn_or_set_is_known_by_name() -> None:
-    assert set(FAULT_NAMES) == {kind for kind, _ in SWARM_WEIGHTS} | {"firewall"} | set(RATES)
+    assert set(FAULT_NAMES) == {kind for kind, _ in SWARM_WEIGHTS} | {"firewall", *STORE_FAULTS} | set(RATES)
     options = swarm(Random(3), None)
     assert only(options, ()).weights == ()
     assert [getattr(only(options, ()), field) for field in RATES.values()] == [0] * len(RATES)

@@ -77,7 +77,7 @@ def simulate(
     With --kill, --partition or --fill the scenario is rehearsal.
 
     Scenarios: first-light (the default), convergence, crash, disk-full, partition, spot-storm, nfs-fleet,
-    deletes, rolling-restart, flaky-wan, swarm, checkpoints, weights, half-upgraded, broadcast, rehearsal.
+    deletes, rolling-restart, flaky-wan, swarm, checkpoints, weights, half-upgraded, safety, broadcast, rehearsal.
     """
     from simulations import Case, Request
 
