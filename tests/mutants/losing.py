@@ -278,7 +278,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "gives up a copy by what rows say, without asking its holders",
         "protocol/upkeep/eviction.py",
         "        for node in sorted(questions):\n            self.ctx.send(node, Confirm(tuple(questions[node])))\n",
-        "        for candidate in chosen:\n            self._drop(Asking(candidate.record, 0, {}, False, {b'': None}))\n",
+        "        for each in chosen:\n            self._drop(Asking(each.record, 0, {}, False, {b'': None}))\n",
         "tests/test_replica_shedding.py",
     ),
     Breakage(
