@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+import spore
 from node.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holds, plain, running, started, written
+from tests.folders import read_folder, write_folder
 
 pytestmark = pytest.mark.processes
 
@@ -52,6 +54,49 @@ def test_a_replica_that_rotted_is_set_aside_reported_and_fetched_again(fleet: Lo
     assert fleet.spore("b", "verify").returncode == 0
     for node in ("a", "c"):
         holds(fleet, node, "models/rots.pth", content)
+
+
+@pytest.mark.parametrize("size", [5_000, 3 << 20])
+def test_get_takes_from_other_holders_what_is_damaged_here(fleet: LocalFleet, tmp_path: Path, size: int) -> None:
+    content, path = os.urandom(size), f"models/get-{size}.pth"
+    written(fleet, "a", path, content)
+    durable(fleet, "a", f"model/{path}")
+    for node in ("b", "c"):
+        holds(fleet, node, path, content)
+        flip(fleet.nodes[node].root / path, size - 1)
+    fleet.spore("b", "get", f"model/{path}", "-o", str(tmp_path / "got"))
+    assert (tmp_path / "got").read_bytes() == content
+    assert spore.read(f"model/{path}", directory=fleet.nodes["c"].folder) == content
+    for node in ("b", "c"):  # the damaged copies are repaired too
+        holds(fleet, node, path, content)
+
+
+def test_get_of_a_damaged_directory_or_of_one_file_in_it_uses_other_holders(fleet: LocalFleet, tmp_path: Path) -> None:
+    files = {"config": b"small", "weights": os.urandom(3 << 20)}
+    given = write_folder(tmp_path / "given", files)
+    fleet.spore("a", "put", str(given), "--kind", "checkpoint", "--name", "rotting", "--wait", "2")
+    for node in ("b", "c"):
+        holds(fleet, node, "rotting/weights", files["weights"])
+        flip(fleet.nodes[node].root / "rotting/weights", 1_500_000)
+    fleet.spore("b", "get", "checkpoint/rotting", "-o", str(tmp_path / "got"))
+    assert read_folder(tmp_path / "got") == files
+    assert spore.read("checkpoint/rotting/weights", directory=fleet.nodes["c"].folder) == files["weights"]
+    for node in ("b", "c"):
+        holds(fleet, node, "rotting/weights", files["weights"])
+
+
+def test_get_fails_and_writes_nothing_when_every_copy_is_damaged(fleet: LocalFleet, tmp_path: Path) -> None:
+    content = os.urandom(200_000)
+    written(fleet, "a", "models/all.pth", content)
+    durable(fleet, "a", "model/models/all.pth")
+    for node in HOSTS:
+        holds(fleet, node, "models/all.pth", content)
+    for node in HOSTS:
+        flip(fleet.nodes[node].root / "models/all.pth", 100)
+    with pytest.raises(spore.Damaged, match="no other holder sent them"):
+        spore.get("model/models/all.pth", tmp_path / "got", directory=fleet.nodes["b"].folder)
+    assert not list(tmp_path.iterdir())
+    fleet.spore("a", "rm", "model/models/all.pth")
 
 
 def test_the_original_that_rotted_is_mended_from_a_replica(fleet: LocalFleet) -> None:

@@ -41,6 +41,7 @@ def get(
             else:
                 with created(draft, facts["mode"]) as file:
                     file.writelines(incoming.blocks())
+                _require_free(target, folder)  # a program may have opened the old database during the download
         return Fetched(facts["name"], target, facts["digest"], facts["size"], folder, incoming.verified)
 
     return call(directory, work, Limit(None))

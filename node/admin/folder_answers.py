@@ -15,6 +15,7 @@ from blake3 import blake3
 
 from node.admin.door import EXIT_USAGE, DoorError, Facts
 from node.admin.folder_names import record_name
+from node.admin.verified_chunks import VerifiedChunks
 from node.admin.version_answers import VersionAnswers
 from node.bulk.elsewhere import Elsewhere
 from node.bulk.range_reader import SourceFailed
@@ -26,7 +27,8 @@ from protocol.names import called, folder_name, is_folder, is_incomplete
 from protocol.values import Record, State
 from storage.archive.headers import Entry
 from storage.archive.layout import Layout, read_listing
-from storage.depot.blobs import Blob
+from storage.depot.blobs import Blob, FileBlob
+from storage.depot.folder_blob import FolderBlob
 from storage.manifest.queries import QueryRefused
 from storage.refusals import BlobChanged, StoreError
 
@@ -69,13 +71,17 @@ class FolderAnswers(VersionAnswers):
         small, or those nodes cannot be dialled: then all of it is fetched."""
         if record.size <= CHUNK_BYTES or self.agent.replica.ctx.holds(record.digest):
             return None
-        holders = {held.node for held in self.agent.manifest.holdings(record.digest) if held.present}
-        sources = sorted(filter(self.agent.replica.members.is_alive, holders))
-        elsewhere = self.agent.transfers.elsewhere(record, sources)
+        elsewhere = self.other_holders(record)
         try:
             return await asyncio.to_thread(lambda: Layout(read_listing(record.size, elsewhere.read))), elsewhere
         except (SourceFailed, StoreError):
             return None
+
+    def other_holders(self, record: Record) -> Elsewhere:
+        """Return a reader of verified ranges of an artifact from the other live nodes that hold it."""
+        holders = {held.node for held in self.agent.manifest.holdings(record.digest) if held.present}
+        sources = sorted(filter(self.agent.replica.members.is_alive, holders - {self.agent.node}))
+        return self.agent.transfers.elsewhere(record, sources)
 
     def _bring(self, elsewhere: Elsewhere, size: int, offset: int) -> Brought:
         """In a thread: one file of a folder, into one that has no name here. Raises DoorError."""
@@ -188,40 +194,73 @@ class FolderAnswers(VersionAnswers):
         return facts, pieces(source, entry.size, offset)
 
 
-@dataclass(slots=True)
 class Copy:
-    """Our bytes of an artifact, for one answer. Where they go or change meanwhile, another copy takes their place; else
-    reading ends with an error, never with wrong bytes."""
+    """This node's bytes of an artifact, for one answer. Reading never returns wrong bytes.
 
-    answers: FolderAnswers
-    record: Record
-    blob: Blob
-    staged: bool
-    others: int = OTHER_COPIES_MAX
+    If the copy is deleted or changed meanwhile, another takes its place. Chunks that are damaged or unreadable come
+    from other holders, and the depot then checks the copy, which withdraws it and starts a repair.
+    """
+
+    def __init__(self, answers: FolderAnswers, record: Record, blob: Blob, staged: bool) -> None:
+        self._answers, self._record = answers, record
+        self._use(blob, staged)
+        self._others = OTHER_COPIES_MAX
+        self._elsewhere: Elsewhere | None = None
+        self._last: tuple[int, bytes | bytearray] = (-1, b"")  # files in a directory do not start at chunk borders
+
+    def _use(self, blob: Blob, staged: bool) -> None:
+        self.blob, self._staged, self._is_suspect = blob, staged, False
+        self._chunks = VerifiedChunks(self._answers.agent.depot, self._record, blob, staged)
 
     async def read_into(self, view: memoryview, offset: int) -> int:
+        """Fill the view, up to the end of the artifact, and return the byte count. Raises DoorError."""
+        wanted, done = min(len(view), self._record.size - offset), 0
+        while done < wanted:
+            index, start = divmod(offset + done, CHUNK_BYTES)
+            if self._last[0] != index:
+                self._last = index, await self._chunk(index)
+            piece = memoryview(self._last[1])[start : start + wanted - done]
+            view[done : done + len(piece)] = piece
+            done += len(piece)
+        return done
+
+    async def _chunk(self, index: int) -> bytes | bytearray:
         while True:
             try:
-                return await asyncio.to_thread(self._read, view, offset)
+                return await asyncio.to_thread(self._chunks.read, index)
             except BlobChanged as problem:
-                if not self.others:
-                    raise DoorError(str(problem)) from problem
+                await self._replace(str(problem))
             except StoreError as problem:
-                raise DoorError(str(problem)) from problem
-            another = await self.answers.blob_of(self.record)
-            self.close()
-            self.blob, self.staged = another
-            self.others -= 1
+                self._is_suspect = True
+                self._elsewhere = self._elsewhere or self._answers.other_holders(self._record)
+                with suppress(SourceFailed, StoreError):
+                    return await asyncio.to_thread(self._elsewhere.read, CHUNK_BYTES, index * CHUNK_BYTES)
+                await self._verify(self.blob)  # once it is withdrawn, holders that cannot be dialled upload theirs
+                name = called(self._record.name)
+                why = f"the bytes of {name} came wrong ({problem}), and no other holder sent them; see `spore where`"
+                try:
+                    await self._replace(why)
+                except DoorError as failure:
+                    raise DoorError(why) from failure
 
-    def _read(self, view: memoryview, offset: int) -> int:
-        count = self.blob.read_into(view, offset)
-        self.blob.check()
-        if count == 0:
-            raise BlobChanged("the file ended early; it is being checked, try once more")
-        return count
+    async def _replace(self, why: str) -> None:
+        """Continue with another copy, fetched if necessary. Raises DoorError, with `why` after too many attempts."""
+        if not self._others:
+            raise DoorError(why)
+        another = await self._answers.blob_of(self._record)
+        self._answers.let_go(self._record, self.blob, self._staged)
+        self._use(*another)
+        self._others -= 1
+
+    async def _verify(self, blob: Blob) -> None:
+        self._is_suspect = False
+        if isinstance(blob, FileBlob | FolderBlob) and not self._staged:
+            await asyncio.to_thread(self._answers.agent.depot.verify, blob.place)
 
     def close(self) -> None:
-        self.answers.let_go(self.record, self.blob, self.staged)
+        if self._is_suspect:
+            self._answers.agent.spawn(self._verify(self.blob))
+        self._answers.let_go(self._record, self.blob, self._staged)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from node.trust.secret_files import fsync_folder
 
 MISSED_SECONDS = 60.0  # the fleet agrees that a machine is dead within a part of this
 AGAIN_SECONDS = 1.0
+SQLITE_HEADER = b"SQLite format 3\0"
 
 
 def fetch(asked: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
@@ -35,7 +36,7 @@ def fetch(asked: dict[str, Any], output: str | None, directory: Path) -> tuple[d
             facts["files"] = unpack(incoming, target)
         else:
             with _beside(target) as file:
-                receive(incoming, file)
+                receive(incoming, file, target)
     return facts, target
 
 
@@ -63,11 +64,35 @@ def fetch_below(name: str, output: str | None, directory: Path) -> tuple[dict[st
         return {"name": name, **get_folder(client, name, target, receive)}, target
 
 
-def receive(incoming: Incoming, file: BinaryIO) -> None:
-    """Write the bytes as they come. Raises CommandFailed; the file is then worth nothing."""
-    for block in incoming.blocks():
+def receive(incoming: Incoming, file: BinaryIO, target: Path | None = None) -> None:
+    """Write the bytes as they come. Raises CommandFailed; the file is then worth nothing.
+
+    `target` is the path that the file will get, if that is in an existing directory.
+    """
+    database = None
+    for number, block in enumerate(incoming.blocks()):
+        if number == 0 and block.startswith(SQLITE_HEADER):
+            database = target
+            _refuse_leftover_log(database)
         _write(file, block, hole=block == bytes(len(block)))
+    _refuse_leftover_log(database)  # a program may have opened the old database during the download
     os.fchmod(file.fileno(), mode_of(incoming.facts["mode"]))
+
+
+def _refuse_leftover_log(database: Path | None) -> None:
+    """Raise CommandFailed if SQLite would apply another database's log or journal to a new file at this path."""
+    if database is None:
+        return
+    wal, journal = f"{database}-wal", f"{database}-journal"
+    leftover = wal if os.path.lexists(wal) else ""  # even an empty one may belong to a running program
+    with suppress(OSError):
+        leftover = leftover or (journal if os.path.getsize(journal) else "")
+    if leftover:
+        raise CommandFailed(
+            f"{database} was not written: SQLite would apply {leftover} to it, which belongs to another database; "
+            f"name a new file with -o, or stop its program and move {database.name} and {database.name}-* away",
+            EXIT_USAGE,
+        )
 
 
 def _write(file: BinaryIO, block: bytes, *, hole: bool = False) -> None:

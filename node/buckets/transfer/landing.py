@@ -18,6 +18,7 @@ from node.buckets.transfer.files import PARTIAL, is_database_in_use
 from node.buckets.transfer.orders import Refusal
 from node.buckets.values import Info
 from node.mirrors.ends.access import WRITE, Access, is_ours
+from node.mirrors.ends.disk import SQLITE_LOGS
 
 FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 NAME_BYTES_MAX = 255
@@ -104,6 +105,8 @@ class Spot:
 
     def publish(self, descriptor: int, folder: int, draft: str, info: Info, overwrite: bool) -> str:
         """Give a whole file its name. Returns the path at which what had that name is kept, if anything is."""
+        if is_database_in_use(descriptor, self.path) and not self._logs_are_downloads():
+            raise Refusal(f"{self.path} is a database in use, whose log would damage the one that replaces it")
         os.utime(descriptor, ns=(time.time_ns(), stamp_ns(info)))
         os.fsync(descriptor)
         source = draft or f"/proc/self/fd/{descriptor}"
@@ -120,6 +123,15 @@ class Spot:
             os.link(source, draft := _unused(), src_dir_fd=folder, dst_dir_fd=folder)
         os.rename(draft, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)
         return kept
+
+    def _logs_are_downloads(self) -> bool:
+        """Return whether the SQLite logs beside the file came from the bucket too, judging by `stamp_ns`."""
+        for ending in SQLITE_LOGS:
+            with suppress(OSError):
+                log = os.lstat(self.name + ending, dir_fd=self.folder)
+                if log.st_size and (log.st_mtime_ns % 1000 or not log.st_mtime_ns % 10**9):
+                    return False
+        return True
 
     def _may_go(self, new: int, overwrite: bool) -> bool:
         """Whether what has the name need not be kept. Bytes decide: not every file system keeps our mtime."""

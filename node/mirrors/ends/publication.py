@@ -12,7 +12,7 @@ from itertools import accumulate, count
 from typing import Callable
 
 from node.mirrors.ends.channel import reason
-from node.mirrors.ends.disk import digest_of, has_writer
+from node.mirrors.ends.disk import SQLITE_HEADER, SQLITE_LOGS, digest_of, has_writer
 from node.mirrors.ends.folder import Folder, descend, is_gits, joined
 from node.mirrors.ends.ledger import Row
 from node.mirrors.ends.place import A_FOLDER, Place, shortened
@@ -54,6 +54,8 @@ class Publication:
     def _put(self, path: str) -> None:
         entry, digest, staged = self._staging.ready[path]
         status = self._folder.status(path)
+        if entry.kind == FILE and self._would_meet_log(path, staged):
+            raise OSError(DATABASE_IN_USE)
         change = self._make_way(path, status, digest) if status else NEW
         above, name = self._folder.at(path)
         if entry.kind == FOLDER:
@@ -67,6 +69,16 @@ class Publication:
         untouched = entry.kind != FILE or (status.st_size, status.st_mtime_ns) == entry[2:4]
         self._rows[path] = Row(self._place.writer, digest, *entry[2:], self._place.stamp(status) * untouched)
         self._outcome.changes[path] = change, entry.size
+
+    def _would_meet_log(self, path: str, staged: str) -> bool:
+        """Return whether a staged file is a database to which SQLite would apply a log that is left at its path."""
+        above, name = self._folder.at(path)
+        for ending in SQLITE_LOGS:
+            with suppress(OSError):
+                if path + ending not in self._staging.ready and os.lstat(name + ending, dir_fd=above).st_size:
+                    with open(os.open(staged, os.O_RDONLY, dir_fd=self._staging.descriptor), "rb") as file:
+                        return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
+        return False
 
     def _make_way(self, path: str, status: os.stat_result, coming: str) -> str:
         """See to it that a rename to this path destroys nothing; what kind of change that is."""
