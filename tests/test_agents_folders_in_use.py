@@ -62,13 +62,15 @@ def test_work_inside_a_folder_that_was_put_elsewhere_is_named(fleet: LocalFleet,
     shutil.rmtree(fleet.nodes["b"].root / name)
 
 
-def test_a_link_that_a_checkpoint_is_kept_without_is_named(fleet: LocalFleet, tmp_path: Path) -> None:
-    (tmp_path / "base.dat").write_text("weights")
+def test_a_checkpoint_is_not_safe_without_the_target_of_its_link(fleet: LocalFleet, tmp_path: Path) -> None:
     link = saved(fleet, "link", 1) / "base.dat"
     link.symlink_to(tmp_path / "base.dat")
     assert not_safe(fleet) == not_safe(fleet) == ["checkpoints/link/checkpoint-1"]
-    link.unlink()
+    (tmp_path / "base.dat").write_text("weights")
     assert not_safe(fleet) == []
+    fleet.spore("b", "get", "checkpoint/checkpoints/link/checkpoint-1", "-o", str(tmp_path / "back"))
+    assert read_folder(tmp_path / "back")["base.dat"] == b"weights"
+    assert link.is_symlink()
 
 
 def test_an_open_log_keeps_no_complete_checkpoint_at_home(fleet: LocalFleet, tmp_path: Path) -> None:

@@ -130,7 +130,7 @@ def test_the_program_that_writes_games_puts_their_database(fleet: LocalFleet, wa
 def test_what_cannot_be_done_says_why(fleet: LocalFleet) -> None:
     Path("notes.txt").write_text("x")
     os.mkfifo("pipe")
-    write_folder(Path("linked"), {"a": b"a"}).joinpath("out").symlink_to("../notes.txt")
+    write_folder(Path("linked"), {"a": b"a"}).joinpath("out").symlink_to("..")
     write_folder(Path("busy"), {"a.db": b"a", "a.db-wal": b"b"})
     for call, error, words in [
         (lambda: spore.put("notes.txt"), spore.Refused, r"say which with kind= \(game, model"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import sqlite3
 import time
@@ -249,13 +250,10 @@ def test_a_change_inside_makes_a_new_version_of_the_whole(node: Node) -> None:
 
 
 def test_what_a_folder_is_kept_without_is_said(node: Node) -> None:
-    write_folder(node.root / STEP, FILES).joinpath("base.safetensors").symlink_to("../../base.safetensors")
+    os.mkfifo(write_folder(node.root / STEP, FILES) / "control")
     node.live(NAME)
     said = [report.message for report in node.reports if report.event == "left_out"]
-    assert said == [
-        f"{STEP} is kept without 'base.safetensors', which is a link out of the folder; "
-        "copy into the folder what belongs to it"
-    ]
+    assert said == [f"{STEP} is kept without 'control', which is no file; copy into the folder what belongs to it"]
 
 
 def test_a_run_that_logs_into_its_folder_has_copies_until_it_ends(node: Node) -> None:

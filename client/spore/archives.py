@@ -15,6 +15,7 @@ from typing import IO, cast
 
 from spore.errors import Damaged, Refused
 from spore.headers import BLOCK, ZEROS, Entry, comment, header, padding
+from spore.link_targets import DANGLING, WEIGHTS, LinkError, LinkTarget, resolve
 from spore.local_socket import BLOCK_BYTES
 
 CHUNK_BYTES = 1 << 20
@@ -29,7 +30,8 @@ class Archive:
     """Of a folder as it is now. Raises Refused for what cannot be one artifact, and OSError."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._stamps = folder, _read(folder)
+        self._folder = folder
+        self._stamps, self._linked = _read(folder)
         self._entries = sorted(self._stamps, key=lambda entry: os.fsencode(entry.path))
         self.mode = folder.stat().st_mode & 0o777
         self.mtime_ns = max((mtime_ns for _, mtime_ns in self._stamps.values()), default=0)
@@ -47,7 +49,7 @@ class Archive:
                     yield bytes(gathered)
                     gathered.clear()
                 gathered += piece
-            stood_still = _read(self._folder) == self._stamps
+            stood_still = _read(self._folder)[0] == self._stamps
         except FileNotFoundError:
             stood_still = False
         if not stood_still:
@@ -69,7 +71,8 @@ class Archive:
         for entry, before in self._laid_out():
             yield before
             if entry.size:
-                with open(f"{self._folder}/{entry.path}", "rb", buffering=0) as file:
+                target = self._linked.get(entry.path)
+                with open(target.open() if target else f"{self._folder}/{entry.path}", "rb", buffering=0) as file:
                     yield from exactly(file, entry.size, self._folder)
                 yield ZEROS[: -entry.size % BLOCK]
 
@@ -88,8 +91,10 @@ def changed(path: Path) -> Damaged:
     return Damaged(f"{path} changed while it was read; put it once its writer is done")
 
 
-def _read(folder: Path) -> Stamps:
+def _read(folder: Path) -> tuple[Stamps, dict[str, LinkTarget]]:
+    """Return the entries, and by path the files that links out of the folder lead to."""
     found: Stamps = {}
+    linked: dict[str, LinkTarget] = {}
     waiting = [""]
     while waiting:
         above = waiting.pop()
@@ -102,14 +107,25 @@ def _read(folder: Path) -> Stamps:
                 waiting.append(f"{path}/")
             elif stat.S_ISREG(status.st_mode):
                 found[Entry(path, status.st_mode & 0o777, status.st_size)] = (status.st_ino, status.st_mtime_ns)
-            elif stat.S_ISLNK(status.st_mode) and _stays_inside(path, target := os.readlink(f"{folder}/{path}")):
+            elif not stat.S_ISLNK(status.st_mode):
+                raise _not_whole(folder, path, "is no file")
+            elif _stays_inside(path, target := os.readlink(f"{folder}/{path}")):
+                if path.endswith(WEIGHTS) and not os.path.exists(f"{folder}/{path}"):
+                    raise _not_whole(folder, path, DANGLING)
                 found[Entry(path, 0o777, 0, "link", target)] = (0, 0)
             else:
-                what = "a link out of the folder" if stat.S_ISLNK(status.st_mode) else "no file"
-                raise Refused(f"{path!r} in {folder} is {what}; a folder is put whole, so move it out")
+                try:
+                    linked[path] = _, status, mode, linked_ns = resolve(f"{folder}/{path}")
+                except LinkError as error:
+                    raise _not_whole(folder, path, str(error)) from None
+                found[Entry(path, mode, status.st_size)] = (status.st_ino, max(status.st_mtime_ns, linked_ns))
         if len(found) > ENTRIES_MAX:
             raise Refused(f"{folder} has more than {ENTRIES_MAX:,} entries; divide it")
-    return found
+    return found, linked
+
+
+def _not_whole(folder: Path, path: str, why: str) -> Refused:
+    return Refused(f"{path!r} in {folder} {why}; a folder is put whole, so move it out")
 
 
 def _stays_inside(path: str, target: str) -> bool:

@@ -17,7 +17,7 @@ from node.cli.sources import Source, SourceChanged, SourceFailed
 from protocol.names import SQLITE_SIDECARS
 from protocol.values import Place
 from storage.archive.layout import Layout
-from storage.archive.tree import Tree, read_tree
+from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.depot.folder_blob import FolderBlob
 from storage.refusals import LEFT_BEHIND, BlobChanged, StoreError
 
@@ -35,7 +35,7 @@ class OpenedFolder:
         self._blob = FolderBlob(nowhere, source.path, tree, Layout(tree.listing), lambda place, why: None)
         self.size = self._blob.size
         self.mode = tree.listing.mode
-        self.mtime_ns = tree.mtime_ns or time.time_ns()
+        self.mtime_ns = max([tree.mtime_ns, *(each.linked_ns for each in tree.linked.values())]) or time.time_ns()
 
     def whole(self) -> bytes:
         return b"".join(map(bytes, self.blocks()))
@@ -95,6 +95,6 @@ def _unpacked(source: Source) -> Iterator[OpenedFolder]:
 def _read(source: Source) -> Tree:
     assert source.path is not None, "a folder has one"
     try:
-        return read_tree(source.path)
+        return with_link_targets(source.path, read_tree(source.path))
     except OSError as problem:
         raise SourceFailed(f"{problem.filename} cannot be read ({problem.strerror})", EXIT_USAGE) from problem

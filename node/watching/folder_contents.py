@@ -12,13 +12,13 @@ from node.watching.growing import stays_open
 from protocol.clock import modified_ns, saved_stamp
 from protocol.names import SQLITE_SIDECARS
 from protocol.values import SAVED, Record, State
-from storage.archive.tree import Tree
+from storage.archive.link_targets import WEIGHTS
+from storage.archive.tree import NO_FILE, Tree
 from storage.depot.leases import OpenState
 from storage.depot.leases import writer_of as open_by
 from storage.refusals import LEFT_BEHIND
 
 RECENT_SECONDS = 60.0  # a file that was not written for so long has no writer worth asking for
-WEIGHTS = (".safetensors", ".pt", ".pth", ".ckpt", ".bin", ".distcp")
 
 
 def _is_log(path: str) -> bool:
@@ -53,7 +53,16 @@ def save_time_ns(tree: Tree) -> int:
         return 0
     largest = max(entry.size for entry, _ in files)
     weights = (mtime_ns for entry, mtime_ns in files if entry.size == largest or entry.path.endswith(WEIGHTS))
-    return max(median_high(mtime_ns for _, mtime_ns in files), *weights)
+    links = (target.linked_ns for target in tree.linked.values())
+    return max(median_high(mtime_ns for _, mtime_ns in files), *weights, *links)
+
+
+def broken_link(tree: Tree, is_checkpoint: bool) -> str:
+    """Describe the first link without which a directory is incomplete: any in a checkpoint, else one to weights."""
+    for path, why in tree.left_out.items():
+        if why != NO_FILE and (is_checkpoint or path.endswith(WEIGHTS)):
+            return f"{path[:80]!r} {why}; copy its target into the folder, or remove it"
+    return ""
 
 
 def left_out_of(left_out: dict[str, str]) -> str:
@@ -68,7 +77,7 @@ def open_file(folder: Path, tree: Tree, logs: bool) -> str:
     recent_ns = time.time_ns() - int(RECENT_SECONDS * 1e9)
     for index, entry in enumerate(tree.listing.entries):
         recent = entry.type == "file" and tree.mtimes_ns[index] >= recent_ns
-        if recent and _is_log(entry.path) == logs and _is_open(folder / entry.path):
+        if recent and _is_log(entry.path) == logs and _is_open(tree.file_path(folder, entry.path)):
             return f"a program is writing {entry.path}"
     return ""
 

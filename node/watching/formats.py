@@ -59,9 +59,12 @@ def read_whole(path: Path, bytes_max: int = PARSED_BYTES_MAX) -> bytes:
     return content
 
 
-def damage_of(path: Path, size: int) -> str:
-    """What is wrong with a file that had this size a moment ago: "" when it is whole, or of a format not known here."""
-    check = _CHECKS.get(path.suffix)
+def damage_of(path: Path, size: int, suffix: str = "") -> str:
+    """What is wrong with a file that had this size a moment ago: "" when it is whole, or of a format not known here.
+
+    `suffix` names the format where the path does not, as in the Hugging Face cache.
+    """
+    check = _CHECKS.get(suffix or path.suffix)
     if check is None:
         return ""
     try:

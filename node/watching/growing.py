@@ -15,6 +15,7 @@ from pathlib import Path
 from protocol.values import OPEN_MARK, Place
 from storage.archive.headers import ZEROS
 from storage.archive.layout import Layout
+from storage.archive.link_targets import LinkTarget
 from storage.archive.tree import Tree
 from storage.depot.access import umask_meta
 from storage.depot.claims import Claims
@@ -75,11 +76,13 @@ def copied_so_far(depot: Depot, path: str) -> Accepted:
     return replace(accepted, place=place_of(path, accepted.digest, state).left_alone(), meta=meta)
 
 
-def folder_so_far(depot: Depot, path: str, tree: Tree) -> Accepted:
-    """In a thread: what a folder has whose program goes on with it, as `tree` lists it. Raises FileChanging when a file
-    in it that is no log was written meanwhile."""
+def folder_so_far(depot: Depot, path: str, tree: Tree, take_over: bool = False) -> Accepted:
+    """In a thread: copy a folder as `tree` lists it, because its program still writes it or its files are links.
+
+    Raises FileChanging when a file in it that is no log was written meanwhile.
+    """
     layout = Layout(tree.listing)
-    Claims(depot.store, FileLayer()).claim(path, layout.size, tree.mtime_ns)
+    Claims(depot.store, FileLayer()).claim(path, layout.size, tree.mtime_ns, take_over)
     with sentences(f"copy {path}"):
         accepted = depot.accept_archive(_archive(depot.store.root, path, tree, layout))
     place = Place(path, accepted.digest, tree.device, tree.mark, accepted.size, tree.mtime_ns)
@@ -91,17 +94,17 @@ def _archive(root: Path, path: str, tree: Tree, layout: Layout) -> Iterator[byte
     for index, entry in enumerate(tree.listing.entries):
         yield layout.before(index)
         if entry.type == "file":
-            yield from _listed(root, f"{path}{entry.path}", tree.stamp(index))
+            yield from _listed(root, f"{path}{entry.path}", tree.stamp(index), tree.linked.get(entry.path))
             yield ZEROS[: -entry.size % len(ZEROS)]
     yield layout.end
 
 
-def _listed(root: Path, path: str, stamp: tuple[int, int, int]) -> Iterator[bytes]:
+def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarget | None) -> Iterator[bytes]:
     """A file as it was listed: inode, size, time. Of a log, what it had then."""
     files = FileLayer()
     try:
-        fd, _ = open_below(files, root, path)
-    except FileGone as gone:
+        fd = target.open() if target else open_below(files, root, path)[0]
+    except (FileGone, FileNotFoundError) as gone:
         raise FileChanging(str(gone)) from gone
     try:
         yield from _blocks(fd, stamp[1])

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from node.watching.folder_contents import (
+    broken_link,
     database_in,
     left_out_of,
     mark_without_logs,
@@ -40,8 +41,8 @@ from protocol.clock import modified_ns
 from protocol.effects import Report
 from protocol.events import Withdrawn
 from protocol.names import INCOMPLETE, NameRefused, folder_name, name_apart, name_of
-from protocol.values import NO_DIGEST, OPEN_MARK, Digest, Record, State
-from storage.archive.tree import Tree, read_tree
+from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, ROTATED_MARK, Digest, Record, State
+from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.depot.claims import UNHEARD_SECONDS
 from storage.refusals import ClaimedElsewhere, FileChanging, FileGone, StoreError
 
@@ -67,6 +68,7 @@ class Waiting:
     why: str = ""  # what it lacks
     copied: float = 0.0  # when it was, as far as its program had written it; until somebody asks, the next has time
     taken: tuple[int, float] = (0, 0.0)  # `Look.without_logs` of the last copy, and when its logs are due again
+    had_writer: bool = False  # `Look.has_writer` of the last look
     asked: bool = False  # somebody waits to hear whether that is still so
     claimed: bool = False  # by another member of the sharing group
     orphaned: bool = False  # and that one did not accept it, although it had time
@@ -80,6 +82,7 @@ class Look:
     folders: tuple[str, ...]  # in it, to be watched
     known: bool = False
     lacks: str = ""  # what its writer, or a program that has a file open, is still to do
+    has_writer: bool = False  # a program has a file in it open for writing
     marked: bool = False  # its writer left the mark that it leaves last
     goes_on: bool = False  # its program does, and what it has so far is of use
     without_logs: int = 0  # of a complete folder with an open log: a mark of its other files
@@ -151,6 +154,9 @@ class WholeFolders:
         waiting = self._waiting.setdefault(found.path, Waiting(found))
         waiting.found = replace(found, live=found.live or waiting.found.live)
         if waiting.copied > self._asked:
+            if found.live:  # its program may have ended; a look copies nothing before that or the next interval
+                waiting.due = min(waiting.due, waiting.copied + max(LOOK_SECONDS_MIN, self._settle_seconds))
+                self._wake.set()
             return
         waiting.due = min(waiting.due, time.monotonic())
         self._intake.writing.set()
@@ -303,7 +309,7 @@ class WholeFolders:
         folder = self._intake.root / path
         try:
             with self._reading:
-                tree = read_tree(folder)
+                tree, broken = _read(folder)
                 mark = tree.mark  # of thousands of files, and the loop asks for it, too
         except (FileNotFoundError, NotADirectoryError):
             return None
@@ -315,7 +321,8 @@ class WholeFolders:
         known = self._intake.depot.place_at(f"{path}/")
         watched = watcher is not None and bool(watcher.units.found.get(path))
         known = self._intake.depot.recognition.revalidate_folder(known, tree, watched)
-        if (known is not None and known.inode == mark and not half) or self._is_kept_by_file(path, tree):
+        is_same = known is not None and known.inode == mark
+        if (is_same and not (half or broken)) or self._is_kept_by_file(path, tree):
             return Look(tree, folders, known=True)
         if (rest_of := self._rest_of(tree, versions)) is not None:
             return Look(tree, folders, lacks="files were removed from it", rest_of=rest_of)
@@ -323,15 +330,16 @@ class WholeFolders:
         writer, draft = writer_of(folder.name, names), will_be_renamed(folder.name, names)
         if writer is None and not draft and self._groups_others(path, names):
             return Look(tree, folders, grouping=True)
-        lacks = "its name is a temporary one" if draft else ""
-        lacks = lacks or open_file(folder, tree, logs=False) or database_in(paths)
+        lacks = "its name is a temporary one" if draft else broken
+        writing = open_file(folder, tree, logs=False)
+        lacks = lacks or writing or database_in(paths)
         marker = self._marker(path)
         lacks = lacks or (f"{marker} is missing" if marker and marker not in names else "")
         log, marked = open_file(folder, tree, logs=True), False
         if writer is not None:
             checkpoint = Checkpoint(folder, tree)
             lacks, marked = lacks or writer.lacks(checkpoint), writer.has_ended(checkpoint)
-        look = Look(tree, folders, lacks=lacks or log, marked=marked)
+        look = Look(tree, folders, lacks=lacks or log, has_writer=bool(writing or log), marked=marked)
         if writer is not None and writer.goes_on:
             return replace(look, goes_on=bool(look.lacks))
         if log and not lacks and (writer or marker) and (rest := mark_without_logs(tree, self._settle_seconds)):
@@ -399,15 +407,22 @@ class WholeFolders:
         path = waiting.found.path
         interval = self._intake.fleet().routing_for(self._intake.node).auto_sync_interval_seconds
         pause, taken = max(interval, look.tree.size_bytes / BYTES_PER_SECOND), waiting.taken
+        if self._intake.watcher is not None:
+            self._intake.watcher.watch_below(path, look.folders)
         is_due = look.without_logs != taken[0] or began >= taken[1] or waiting.copied <= self._asked
-        if is_due and not self._is_taken(path, look):
+        was_closed = waiting.had_writer and not look.has_writer
+        if (is_due or was_closed) and not self._is_taken(path, look):
             await self._accept(waiting.found, look, take_over=False)
             taken = look.without_logs, began + pause
+        elif not is_due:
+            pause = max(LOOK_SECONDS_MIN, taken[1] - time.monotonic())
         self._known(path)
         if look.without_logs:  # new weights do not wait for the pace of its log
             pause = max(LOOK_SECONDS_MIN, self._settle_seconds)
+        if path in self._waiting:  # something happened during this look
+            pause = min(pause, max(LOOK_SECONDS_MIN, self._settle_seconds))
         due = time.monotonic() + (pause if began > self._asked else 0.0)
-        self._waiting[path] = Waiting(waiting.found, due, copied=began, taken=taken)
+        self._waiting[path] = Waiting(waiting.found, due, copied=began, taken=taken, had_writer=look.has_writer)
 
     def _name(self, found: FolderFound) -> str:
         """Of its record; empty for one that no kind takes."""
@@ -423,8 +438,8 @@ class WholeFolders:
             return
         seen = found_at(path, found.kind, os.stat(intake.root / path))  # afterwards its trainer may have deleted it
         accept = partial(intake.depot.accept_folder, take_over=take_over)
-        if look.goes_on:
-            accept = partial(folder_so_far, intake.depot)
+        if look.goes_on or look.tree.linked:
+            accept = partial(folder_so_far, intake.depot, take_over=take_over)
         accepted = await self._in_thread(accept, path, look.tree)
         if look.tree.left_out:
             intake.say_once(
@@ -437,9 +452,26 @@ class WholeFolders:
         await intake.wait_for_room()  # its files have names of ours by now
         known = found.live or intake.is_new(name, seen, accepted)
         meta = ((OPEN_MARK,) if look.lacks else ()) + saved_before(look.tree, intake.manifest.versions(name))
+        if look.tree.linked:  # the user's folder stays as it is, and our copy may be evicted as replicas are
+            meta += (LINK_MARK, ROTATED_MARK)
         saved_ns = 0 if look.lacks else save_time_ns(look.tree)
         intake.put(name, Taken(accepted, meta=meta, saved_ns=saved_ns), known)
         self._known(found.path)
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*arguments))
+
+
+def _read(folder: Path) -> tuple[Tree, str]:
+    """Return a folder's tree with the files that its links lead to, and the link that makes it incomplete, if any.
+
+    A run's links are not followed: wandb links the checkpoints into it, which would be copied with each new log line.
+    """
+    tree, by_name = read_tree(folder), writer_of(folder.name, ())
+    if by_name is not None and by_name.goes_on:
+        return tree, ""
+    tree = with_link_targets(folder, tree)
+    if not tree.left_out:
+        return tree, ""
+    names = {path.partition("/")[0] for path in (*tree.left_out, *(entry.path for entry in tree.listing.entries))}
+    return tree, broken_link(tree, is_checkpoint=writer_of(folder.name, names) is not None)

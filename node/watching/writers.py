@@ -78,6 +78,10 @@ class Checkpoint:
         parent, _, name = path.rpartition("/")
         return name in self.folders.get(parent, {})
 
+    def file(self, path: str) -> Path:
+        """Return where to read a file of the checkpoint, which may be the target of a link."""
+        return self.tree.file_path(self.path, path)
+
     def size_of(self, path: str) -> int:
         """Raises Incomplete when it is not there."""
         parent, _, name = path.rpartition("/")
@@ -94,7 +98,7 @@ class Checkpoint:
         """A small file. Raises Incomplete when it is not there, or not readable."""
         self.size_of(path)
         with named(path):
-            content = read_whole(self.path / path)
+            content = read_whole(self.file(path))
         return content
 
     def json(self, path: str) -> dict[str, Any]:
@@ -166,7 +170,7 @@ def whole(checkpoint: Checkpoint) -> None:
         _check_partitions(checkpoint, above, files)
     for entry in checkpoint.tree.listing.entries:
         if entry.type == "file" and entry.path.endswith(CHECKED):
-            damage = damage_of(checkpoint.path / entry.path, entry.size)
+            damage = damage_of(checkpoint.file(entry.path), entry.size, Path(entry.path).suffix)
             if damage:
                 raise Incomplete(f"{entry.path} {damage}")
 
@@ -221,7 +225,7 @@ def _check_shards(checkpoint: Checkpoint, above: str, files: Files) -> None:
     for index in indexes:
         if checkpoint.size_of(above + index) <= SHARDS_READ_MAX:
             with named(above + index):
-                ends = read_shards(checkpoint.path / above / index)
+                ends = read_shards(checkpoint.file(above + index))
             for name, end in ends.items():
                 if checkpoint.size_of(above + name) < end:
                     raise Incomplete(f"{above + name} is cut off")
@@ -235,7 +239,7 @@ def _check_shards(checkpoint: Checkpoint, above: str, files: Files) -> None:
 def _check_partitions(checkpoint: Checkpoint, above: str, files: Files) -> None:
     """DeepSpeed: each rank writes its parts of the model and of the optimizer, which say how many there are."""
     models = {match[1]: name for name in sorted(files) if (match := _MODEL.fullmatch(name))}
-    if models and len(models) < (ranks := read_ranks(checkpoint.path / above / min(models.values()))[1]):
+    if models and len(models) < (ranks := read_ranks(checkpoint.file(above + min(models.values())))[1]):
         raise Incomplete(f"only {len(models)} of {ranks} files {above}mp_rank_*_model_states.pt are there")
     there: dict[str, list[str]] = defaultdict(list)
     for name in files:
@@ -243,7 +247,7 @@ def _check_partitions(checkpoint: Checkpoint, above: str, files: Files) -> None:
             there[match[1] + "*" + match[2]].append(name)
     if not there:
         return
-    total = read_ranks(checkpoint.path / above / min(min(parts) for parts in there.values()))[0]
+    total = read_ranks(checkpoint.file(above + min(min(parts) for parts in there.values())))[0]
     for name, parts in sorted(there.items()):
         if len(parts) < total:
             raise Incomplete(f"only {len(parts)} of {total} files {above}{name} are there")

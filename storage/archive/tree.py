@@ -1,6 +1,6 @@
 """A folder on the disk: what lies in it now, and one made from its archive.
 
-Nothing is followed: a link is an entry of its own, and what it leads to is not read.
+`read_tree` follows nothing: a link is an entry of its own. `with_link_targets` adds the files that links lead to.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import stat
 from array import array
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from threading import Lock
@@ -21,6 +21,7 @@ from blake3 import blake3
 
 from storage.archive.headers import ZEROS, Entry
 from storage.archive.layout import Layout, Listing, stays_inside
+from storage.archive.link_targets import DANGLING, LINK_OUT, WEIGHTS, LinkError, LinkTarget, resolve
 from storage.files import FileLayer
 from storage.refusals import WrongBytes
 
@@ -29,6 +30,7 @@ WRITABLE = 0o700  # of our folders while they are filled
 COPIED_BYTES = 1 << 20  # of a file of this size: the kernel copies, and shares extents where it can
 READ_BYTES = 1 << 20  # of an archive at once
 LEFT_OUT_MAX = 1_000  # named; beyond, they are only counted
+NO_FILE = "is no file"
 
 _AS_IS = ("utf-8", "surrogateescape")
 
@@ -56,10 +58,15 @@ class Tree:
     mtimes_ns: array[int]
     device: int
     left_out: dict[str, str]  # path → why it cannot be carried
+    linked: dict[str, LinkTarget] = field(default_factory=dict)  # files that are links in the folder, by path
 
     def stamp(self, index: int) -> tuple[int, int, int]:
         """One state of one file: inode, size, time."""
         return self.inodes[index], self.listing.entries[index].size, self.mtimes_ns[index]
+
+    def file_path(self, folder: Path, path: str) -> Path:
+        """Return the path at which a file of the tree can be opened without following a link."""
+        return Path(self.linked[path].path) if path in self.linked else folder / path
 
     @property
     def size_bytes(self) -> int:
@@ -100,11 +107,39 @@ def read_tree(folder: str | Path) -> Tree:
         except FileNotFoundError:
             if not above:
                 raise
+    return _tree(found, status.st_mode & MODE_MASK, status.st_dev, left_out, {})
+
+
+def with_link_targets(folder: str | Path, tree: Tree) -> Tree:
+    """Return the tree with each link out of the folder replaced by the file that it leads to.
+
+    `left_out` then names the links that cannot be followed, and dangling links to weights within the folder.
+    """
+    top, left_out, linked = os.fspath(folder).rstrip("/"), dict(tree.left_out), {}
+    for path in [path for path, why in left_out.items() if why == LINK_OUT and len(left_out) < LEFT_OUT_MAX]:
+        try:
+            linked[path] = resolve(f"{top}/{path}")
+            del left_out[path]
+        except LinkError as error:
+            left_out[path] = str(error)
+    for entry in tree.listing.entries:
+        if entry.type == "link" and entry.path.endswith(WEIGHTS) and not os.path.exists(f"{top}/{entry.path}"):
+            left_out[entry.path] = DANGLING
+    if left_out == tree.left_out:
+        return tree
+    found = list(zip(tree.listing.entries, tree.inodes, tree.mtimes_ns, strict=True))
+    for path, (_, status, mode, _) in linked.items():
+        found.append((Entry(path, mode, status.st_size), status.st_ino, status.st_mtime_ns))
+    return _tree(found, tree.listing.mode, tree.device, left_out, linked)
+
+
+def _tree(
+    found: list[tuple[Entry, int, int]], mode: int, device: int, left_out: dict[str, str], linked: dict[str, LinkTarget]
+) -> Tree:
     ascii_only = all(each[0].path.isascii() for each in found)
     found.sort(key=_by_text if ascii_only else _by_bytes)
-    listing = Listing(tuple(each[0] for each in found), status.st_mode & MODE_MASK)
     stamps = array("Q", (each[1] for each in found)), array("q", (each[2] for each in found))
-    return Tree(listing, *stamps, status.st_dev, left_out)
+    return Tree(Listing(tuple(each[0] for each in found), mode), *stamps, device, left_out, linked)
 
 
 def _by_text(found: tuple[Entry, int, int]) -> str:
@@ -135,7 +170,7 @@ def _read_folder(
                     found.append((Entry(path, MODE_MASK, 0, "link", target), 0, 0))
                 elif len(left_out) < LEFT_OUT_MAX:
                     out = stat.S_ISLNK(status.st_mode)
-                    left_out[path] = "is a link out of the folder" if out else "is no file"
+                    left_out[path] = LINK_OUT if out else NO_FILE
             except FileNotFoundError:
                 continue
     return count

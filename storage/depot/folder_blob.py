@@ -89,7 +89,8 @@ class FolderBlob(ArchiveBlob):
     def read_file(self, view: memoryview, index: int, offset: int) -> None:
         path = self.layout.listing.entries[index].path
         try:
-            fd = os.open(f"{self._folder}/{path}", FILE_FLAGS)
+            target = self._tree.linked.get(path)
+            fd = target.open() if target else os.open(f"{self._folder}/{path}", FILE_FLAGS)
             try:
                 if self.from_disk and not offset:
                     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)

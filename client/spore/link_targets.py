@@ -1,0 +1,1 @@
+../../storage/archive/link_targets.py
