@@ -142,7 +142,7 @@ class FolderAnswers(VersionAnswers):
 
     def let_go(self, record: Record, blob: Blob, staged: bool) -> None:
         """What `blob_of` gave is read, or an answer was broken off, which can wait for nothing."""
-        blob.close()
+        self.agent.close_later(blob.close)
         if staged:
             self.agent.spawn(self._forget_staged(record))
 

@@ -436,7 +436,8 @@ class WholeFolders:
         if not name:  # it was put, and published here: what its user makes of it is no artifact
             self._take_apart(found.path, f"{path} was changed")
             return
-        seen = found_at(path, found.kind, os.stat(intake.root / path))  # afterwards its trainer may have deleted it
+        status = await self._in_thread(os.stat, intake.root / path)  # afterwards its trainer may have deleted it
+        seen = found_at(path, found.kind, status)
         accept = partial(intake.depot.accept_folder, take_over=take_over)
         if look.goes_on or look.tree.linked:
             accept = partial(folder_so_far, intake.depot, take_over=take_over)
