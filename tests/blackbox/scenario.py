@@ -84,11 +84,8 @@ def run(seed: int, plan: Sequence[Round]) -> Outcome:
     ephemeral = SLOTS[len(SLOTS) - random.randint(0, 2) :]
     differences: list[Violation] = []
     with _history(directory), provisioned(directory, oracle, _settings(random), ephemeral) as cluster:
-        with ExitStack() as cleanup:
-            try:
-                differences = _Scenario(cluster, seed, counts, cleanup).play(plan)
-            except StuckError as error:
-                oracle.report(Rule.STUCK, str(error))
+        with ExitStack() as cleanup, _reporting_stuck(oracle):
+            differences = _Scenario(cluster, seed, counts, cleanup).play(plan)
         audit.check_logs(cluster)
     outcome = Outcome([*oracle.violations(), *differences], counts + oracle.acknowledgements, directory)
     if not outcome.violations:
@@ -111,7 +108,8 @@ class _Scenario:
             self._play_round(planned)
         log.info("final check")
         for user in self._users.values():
-            self._wait_until_safe(user)
+            with _reporting_stuck(self._cluster.oracle):
+                self._wait_until_safe(user)
         differences = audit.converge(self._cluster, self._random)
         for user in self._users.values():
             user.check_files()
@@ -178,6 +176,14 @@ def _settings(random: Random) -> dict[str, Any]:
         "gossip_interval_seconds": random.choice([2, 30]),
         "copy_max": random.choice(["512 KiB", "64 MiB"]),  # larger files are hard-linked instead of copied
     }
+
+
+@contextmanager
+def _reporting_stuck(oracle: Oracle) -> Iterator[None]:
+    try:
+        yield
+    except StuckError as error:
+        oracle.report(Rule.STUCK, str(error))
 
 
 @contextmanager
