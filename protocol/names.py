@@ -80,7 +80,7 @@ def held_facts(path: str) -> tuple[bytes, str, int]:
 
 def path_key(path: str) -> str:
     """Return a file name of fixed length that identifies a path below the root."""
-    return blake2b(path.encode(), digest_size=16).hexdigest()
+    return blake2b(path.encode(errors="surrogatepass"), digest_size=16).hexdigest()
 
 
 def rescued_path(digest: bytes, path: str) -> str:

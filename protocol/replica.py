@@ -82,7 +82,7 @@ class Replica:
         self.anti_entropy = AntiEntropy(ctx, self.members, random, many_rows)
         self.declarations = Declarations(ctx)
         self.policy = Policy(ctx, self.members, self.debts, self.declarations)
-        self.publications = Publications(ctx, self.policy, self._tell)
+        self.publications = Publications(ctx, self.policy, self.deletions, self._tell)
         self.inbound = Inbound(ctx, self.members, self.policy, self.publications, random)
         self.swarms = self.inbound.swarms
         self.swarms.tell_pieces = self.outbound.on_pieces
@@ -96,7 +96,7 @@ class Replica:
         self.adoption = Adoption(ctx, self.members, self.debts, self.acceptance, self.publications, self._owe_anew)
         self.shutdown = Shutdown(ctx, self.members, self.debts, self.evacuation, self._hold_nothing_more)
         self.sync_requests = SyncRequests(ctx, self.members, self.debts, self.outbound, self.inbound)
-        self.releases = Releases(ctx, self.debts, self.publications)
+        self.releases = Releases(ctx, self.debts, self.publications, self.deletions)
         self.acceptance.spare = self.releases.on_spare
         self.removed_nodes = RemovedNodes(ctx, self.members)
         self.abilities = Abilities(ctx, self.members)
@@ -345,7 +345,7 @@ class Replica:
         if event.damaged:
             for record in self.ctx.catalogue.sharers(event.place.digest):
                 if record.state is State.LIVE:
-                    self.inbound.fetch_again(record)
+                    self.inbound.fetch_again(record, damaged=True)
 
     def _on_backup_verified(self, event: e.BackupVerified) -> None:
         """Only a node without peers deletes data on the strength of a backup."""

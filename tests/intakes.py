@@ -38,6 +38,17 @@ class Memory:
     places: dict[str, Place] = field(default_factory=dict)
     records: dict[str, list[Record]] = field(default_factory=dict)  # by name, the newest first
     queries: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(places=_no_places))
+    boot: int = 2
+
+    @property
+    def shelf(self) -> Memory:
+        return self
+
+    def sketch(self) -> SimpleNamespace:
+        return SimpleNamespace(fold=lambda: (sum(map(len, self.records.values())), 0))
+
+    def below(self, prefix: str, limit: int) -> list[Record]:
+        return [records[0] for name, records in list(self.records.items()) if name.startswith(f"{prefix}/")][:limit]
 
     def scanned(self) -> bool:
         return self.facts.get("scanned") == "1"

@@ -38,7 +38,8 @@ def test_a_published_file_has_its_bytes_its_mode_and_a_place_that_says_so(tmp_pa
         done=((record, Place(PATH, record.digest, status.st_dev, status.st_ino, len(NEW), status.st_mtime_ns, False)),)
     )
     assert stat.S_IMODE(status.st_mode) == 0o750
-    assert status.st_nlink == 1
+    assert status.st_nlink == 2
+    assert bench.depot.recognition.links.link_of(PATH).samefile(bench.root / PATH)
     assert (bench.root / PATH).read_bytes() == NEW
     assert bench.staged() == []
     assert bench.manifest.leaves[record.digest] == bench.depot.leaves(record.digest)

@@ -109,6 +109,7 @@ def test_bytes_whose_log_entry_is_damaged_are_served_from_their_file(tmp_path: P
     assert whole(blob) == NEW
     blob.close()
     (bench.root / PATH).unlink()
+    depot.recognition.links.release(PATH)
     with pytest.raises(StorageFailed):
         depot.open_blob(record.digest)
 

@@ -11,6 +11,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS, HLC_MAX, SCANNED_MAX
 from protocol.copies.lineage import LINEAGE
+from protocol.copies.user_files import IN_ROOT_MARK
 from protocol.fleet import Host
 from protocol.names import check_name
 from protocol.values import MODIFIED, Batch, Holding, Parcel, Record, RecordKey, Rows
@@ -46,7 +47,7 @@ def ready(**facts: object) -> Bench:
 def test_a_put_writes_the_log_and_the_manifest_and_tells_nobody() -> None:
     alpha = ready()
     first = alpha.replica.ctx._seq + 1
-    modified = ((LINEAGE, sha256(alpha.store).hexdigest()[:10]), (MODIFIED, place(PATH, 5).mtime_ns))
+    modified = (IN_ROOT_MARK, (LINEAGE, sha256(alpha.store).hexdigest()[:10]), (MODIFIED, place(PATH, 5).mtime_ns))
     made = Record(NAME, STAMP + 1, "alpha", digest(5), digest(1_000_005), 1_005, meta=modified)
     held = Holding("alpha", store_of("alpha"), digest(5), STAMP + 2)
     assert alpha.handle(alpha.put(NAME, 5, request=3)) == [

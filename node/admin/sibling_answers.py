@@ -87,6 +87,7 @@ class SiblingAnswers:
         aside = await self._set_aside(record, path)
         if not self.agent.replica.ctx.holds(record.digest):
             await self.asked(lambda number: e.Want(number, record))
+        await self.agent.in_thread(self.agent.depot.recognition.links.allow, path, record.digest)
         await self.asked(lambda number: e.Follow(number, name))
         return {
             "name": name,

@@ -33,6 +33,7 @@ from protocol.events import Withdrawn
 from protocol.names import NameRefused, name_of
 from protocol.values import SNAPSHOT_MARK as MARK
 from protocol.values import Digest, NodeId, Record, State
+from storage.depot.access import umask_meta
 from storage.mounts import network_file_system
 from storage.refusals import StoreError
 
@@ -287,6 +288,7 @@ class Databases:
             _require_copied(source, turn, versions)
             return None
         begun_at = time.time()
+        mode, umask = source.stat().st_mode, umask_meta(self._intake.root, source)
         aside, draft = self._intake.depot.draft(), self._intake.depot.draft(source.stat().st_size)
         if opened:
             patience = LOCKED_BUSY_SECONDS if database.locked else BUSY_SECONDS
@@ -295,10 +297,10 @@ class Databases:
             facts = copy_quiet(source, aside, draft, stop=self._stopping)
         copied_seconds = time.monotonic()
         judged = self.judge(database.path, draft, versions)
-        accepted = self._intake.depot.accept_draft(draft)
+        accepted = self._intake.depot.accept_draft(draft, mode)
         database.facts, database.digest, database.taken_at = facts, accepted.digest, begun_at
         database.cost_seconds = facts.seconds + time.monotonic() - copied_seconds
-        return Taken(accepted, judged, (MARK,))
+        return Taken(accepted, judged, (MARK, *umask))
 
     def _stopping(self) -> bool:
         return self._intake.stopping

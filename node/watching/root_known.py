@@ -11,6 +11,7 @@ import sqlite3
 from collections.abc import Callable
 from pathlib import Path
 
+from node.watching.inventory import InventoryTask
 from node.watching.latecomers import FACT
 from node.watching.surroundings import Surroundings
 from protocol.events import RootKnown
@@ -32,7 +33,8 @@ async def note_latecomers(intake: Surroundings) -> None:
 
 async def until_root_is_known(intake: Surroundings) -> None:
     """Tell the core once each file that the first scan found has its place, or cannot have one now; looked for, not
-    waited for till the next scan, since the core drops no version before."""
+    waited for till the next scan, since the core drops no version before. Also starts the inventory."""
+    intake.spawn(InventoryTask(intake).run())
     loop = asyncio.get_running_loop()
     while intake.watcher is not None and (waiting := intake.watcher.liveness.undecided()[:PAGE]):
         known = await loop.run_in_executor(intake.threads, _known_by_now, intake.is_known, intake.root, waiting)

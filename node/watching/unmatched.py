@@ -85,7 +85,7 @@ class Count:
             self._device = None if network_file_system(Path(self._root)) else status.st_dev
         state, now_seconds = (status.st_dev, status.st_ino, status.st_ctime_ns), time.monotonic()
         folder = self.folders.get(path)
-        if folder is None or not folder.counted or folder.state != state or folder.due_seconds <= now_seconds:
+        if folder is None or folder.state != state or folder.due_seconds <= now_seconds or self._is_outdated(folder):
             folder = Folder(path, state, time.time_ns(), now_seconds)
         folder.unchanged = folder.counted and len(folder.again) <= AGAIN_MAX and status.st_dev == self._device
         if self.full:
@@ -93,6 +93,15 @@ class Count:
         else:
             self._next[path] = folder
         return folder
+
+    def _is_outdated(self, folder: Folder) -> bool:
+        """A file can become known without a change to its directory, as when the inventory finds it."""
+        if not (folder.counted and folder.example):
+            return not folder.counted
+        try:
+            return self._is_known(folder.example, os.lstat(os.path.join(self._root, folder.example)))
+        except OSError:
+            return True
 
     @property
     def full(self) -> bool:

@@ -16,6 +16,7 @@ from protocol.copies.removals import recorded_again, standing
 from protocol.copies.save_times import with_save_time
 from protocol.copies.series import Series
 from protocol.copies.siblings import apart_sentence, lacking, set_apart
+from protocol.copies.user_files import IN_ROOT_MARK
 from protocol.effects import Answer, Entry, Inline, Referenced, Release
 from protocol.events import Await, Declare, Put, Remove, Withdrawn
 from protocol.fleet import RESERVED_KIND
@@ -199,7 +200,7 @@ class Acceptance:
         self.ctx.commit(Batch(places=places), lambda: self._refuse(put.request, why), lambda error: None)
 
     def _put_version(self, put: Put, hlc: int, versions: list[Record]) -> None:
-        modified = ((MODIFIED, put.place.mtime_ns),) if put.place else ()
+        modified = ((MODIFIED, put.place.mtime_ns), IN_ROOT_MARK) if put.place else ()
         meta = tuple(sorted((*put.meta, *self._waited_for(put), *modified)))
         record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
         record = self._lineages.marked(with_save_time(self.ctx, record), versions)

@@ -10,24 +10,30 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from protocol.context import Context
+from protocol.copies.deletion import Deletions
 from protocol.copies.policy import Policy
 from protocol.copies.removals import names_removed
-from protocol.effects import Answer, Publication, Publish, Unlink
+from protocol.copies.user_files import was_rescued
+from protocol.effects import Answer, Publication, Publish
 from protocol.events import Follow, Published
 from protocol.transfers.inbound_state import Incoming
 from protocol.values import ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
 
 PUBLISH_COUNT = 1_000  # own artifacts published together: one sync of the file system for all
+FOUND = 0  # the `op` of a `Published` that answers no `Publish`: the inventory found these copies on the disk
 REPAIRS_MAX = 50_000  # damaged files that are remembered; the copies of earlier ones are stored privately
 
 
 class Publications:
     """Publishes and commits; tells whoever brought the bytes how it ended."""
 
-    def __init__(self, ctx: Context, policy: Policy, tell: Callable[[Rows, Collection[NodeId]], None]) -> None:
+    def __init__(
+        self, ctx: Context, policy: Policy, deletions: Deletions, tell: Callable[[Rows, Collection[NodeId]], None]
+    ) -> None:
         """`tell` gets committed rows, and who hears of them in another way."""
         self.ctx = ctx
         self.policy = policy
+        self.deletions = deletions
         self._tell = tell
         self._finish: Callable[[Incoming], None] = lambda incoming: None
         self._publishing: dict[int, Incoming | None] = {}
@@ -131,11 +137,21 @@ class Publications:
                 self.ctx.emit(Answer(request, taken, record))
 
     def _name(self, op: int, records: list[Record]) -> None:
-        wished = [self.policy.paths(record) for record in records]
+        received = self._publishing.get(op) is not None
+        wished = [self._paths_for_received(record) if received else self.policy.paths(record) for record in records]
         self.ctx.catalogue.expect(paths=[path for paths in wished for path in paths])
         items = tuple(map(self.policy.publication, records, wished))
         self._taking[op] = items
         self.ctx.emit(Publish(op, items))
+
+    def _paths_for_received(self, record: Record) -> list[str]:
+        """A version that returns to the store where it was written goes below `peers/`, because a user deleted it from
+        its path. The exceptions are a damaged file, and a version that replaces a removed one."""
+        paths = self.policy.paths(record)
+        is_repair = self._repairs.pop(record.key, True) is None
+        if is_repair or names_removed(record) or self.policy.debts.origin_store(record) != self.ctx.store:
+            return paths
+        return [path for path in paths if path != self.policy.wished_path(record)]
 
     def lacks_name(self, record: Record, places: tuple[Place, ...]) -> bool:
         """Whether bytes that lie at these places are still to take a path of their name: they may have others only, or
@@ -143,6 +159,8 @@ class Publications:
         paths = self.policy.paths(record)
         taken = [path for path in paths if any(place.path == path for place in places)]
         if taken[:1] == paths[:1]:
+            return False
+        if was_rescued(paths, places):
             return False
         path = self.policy.publication(record, paths).path
         return path is not None and (not taken or (path not in taken and self.ctx.catalogue.place(path) is not None))
@@ -162,12 +180,24 @@ class Publications:
 
     def on_published(self, event: Published) -> None:
         """The files have their names: commit the holdings, and only then tell anybody."""
+        if event.op == FOUND:
+            self._record_found(event.done)
+            return
         incoming = self._publishing.pop(event.op, None)
         if incoming is not None:
             incoming.failed += [(record.digest, why) for record, why in event.failed]
         for record, why in event.failed:
             self.ctx.report("warning", "not_published", f"{record.name} was not published: {why}")
         self._record(event, incoming)
+
+    def _record_found(self, found: tuple[tuple[Record, Place], ...]) -> None:
+        """Commit verified copies that the manifest did not list. Skip those whose path or record changed meanwhile."""
+        current = [(record, place) for record, place in found if self.ctx.knows_record(record)]
+        new = [(record, place) for record, place in current if self.ctx.place(place.path) is None]
+        digests = dict.fromkeys(place.digest for record, place in new if record.state is State.LIVE)
+        unstated = [digest for digest in digests if not (self.ctx.excluded or self.ctx.holds(digest))]
+        rows = Rows(holdings=tuple(self.ctx.holding(digest, True) for digest in unstated))
+        self.ctx.commit(Batch(rows, tuple(place for _, place in new)), lambda: self.tell(rows))
 
     def _record(self, event: Published, incoming: Incoming | None) -> None:
         places = [self._marked(record, place) for record, place in event.done]
@@ -253,7 +283,7 @@ class Publications:
 
         def done() -> None:
             self.tell(rows)
-            self.ctx.emit(Unlink(self.ctx.still_unneeded(places)))
+            self.deletions.unlink_unreferenced(places)
 
         self.ctx.commit(Batch(rows, forget_places=tuple(place.path for place in places)), done)
 
@@ -264,7 +294,7 @@ class Publications:
         found = [(self.ctx.place(beside), item.record.digest) for item, beside in paths]
         twice = tuple(place for place, digest in found if place is not None and place.digest == digest)
         if twice:
-            self.forget(twice, lambda: self.ctx.emit(Unlink(twice)))
+            self.forget(twice, lambda: self.deletions.unlink_spare(twice))
 
     def forget(self, places: tuple[Place, ...], then: Callable[[], None]) -> None:
         """Give places up. With the last one of its bytes goes what we said of them: a file that was thought to stay

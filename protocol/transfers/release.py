@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from protocol.context import Context
 from protocol.copies.debts import Debts
+from protocol.copies.deletion import Deletions
 from protocol.copies.policy import is_snapshot
-from protocol.effects import Release, Unlink
-from protocol.names import is_held
+from protocol.copies.removals import names_removed
+from protocol.copies.user_files import IN_ROOT_MARK
+from protocol.effects import Release
+from protocol.names import is_held, is_rescued
 from protocol.transfers.publication import Publications
 from protocol.values import Digest, Place, Record
 
@@ -16,10 +19,11 @@ LOOK_MS = 1_000  # between looks at private copies that a debt has protected
 class Releases:
     """Lets go of what protected the bytes until now, in the order in which nothing can be lost."""
 
-    def __init__(self, ctx: Context, debts: Debts, publications: Publications) -> None:
+    def __init__(self, ctx: Context, debts: Debts, publications: Publications, deletions: Deletions) -> None:
         self.ctx = ctx
         self.debts = debts
         self.publications = publications
+        self.deletions = deletions
         self._released: list[Record] = []
         self._protected: dict[Digest, None] = {}  # private copies that would have gone but for another debt
         self._look_at_ms = 0
@@ -29,10 +33,17 @@ class Releases:
         """Bytes that came by the CLI are published now (then the WAL entry goes); private copies beside a watched
         file are dropped; an excluded node keeps nothing. A file that its user has `removed` does not come back."""
         places = self.ctx.catalogue.places(record.digest)
-        private = tuple(place for place in places if place.private)
+        private = _spooled(places)
         if places and private == tuple(places) and self._is_removed(record, removed, private):
             self._release(record)
             self._let_go(private)
+            return
+        if self._was_deleted_from_root(record, places):
+            self._release(record)
+            if len(private) < len(places):
+                self._forget(private)
+            elif private and not self._is_replica(record.digest):
+                self._let_go(private)
             return
         unnamed = not places or self.publications.lacks_name(record, places)
         if not self.ctx.excluded and unnamed and not (private and self._needed_privately(record)):
@@ -74,7 +85,7 @@ class Releases:
                 continue  # one of them is being made of it
             del self._protected[digest]
             places = self.ctx.catalogue.places(digest)
-            private = tuple(place for place in places if place.private)
+            private = _spooled(places)
             needed = any(map(self._needed_privately, sharers))
             if private and not needed and (self.ctx.excluded or len(private) < len(places)):
                 self._forget(private)
@@ -94,6 +105,21 @@ class Releases:
         named = removed is not None and not self.publications.lacks_name(record, (removed,))
         return named and newest is not None and newest.key == record.key and not self._needed_privately(record)
 
+    def _was_deleted_from_root(self, record: Record, places: tuple[Place, ...]) -> bool:
+        """Return whether a user wrote this version in our root and its path is empty now.
+
+        Unlike `_is_removed`, this also holds after a restart, for bytes in the WAL, and after a rename.
+        """
+        written_here = IN_ROOT_MARK in record.meta and record.origin == self.ctx.node
+        if not written_here or record.key in self.ctx.adopted or names_removed(record):
+            return False
+        path = self.publications.policy.wished_path(record)
+        return path is not None and all(place.path != path for place in places) and self.ctx.place(path) is None
+
+    def _is_replica(self, digest: Digest) -> bool:
+        """Return whether another node's version has the same bytes, so that our private file may be its copy."""
+        return any(record.origin != self.ctx.node for record in self.ctx.catalogue.sharers(digest))
+
     def _let_go(self, held: tuple[Place, ...]) -> None:
         """Nobody but us has kept this file since its user removed it."""
         if not any(map(self._protects, held)):
@@ -101,8 +127,7 @@ class Releases:
 
     def _remove_private(self, places: tuple[Place, ...]) -> None:
         """A copy that has come to be needed meanwhile, or that the manifest knows again, stays."""
-        gone = [p for p in places if not self._protects(p) and self.ctx.catalogue.place(p.path) is None]
-        self.ctx.emit(Unlink(tuple(gone)))
+        self.deletions.unlink_spare(place for place in places if not self.publications.is_moving(place.digest))
 
     def _protects(self, private: Place) -> bool:
         """Whether an artifact at risk here has these bytes, or the file beside is just now making room for a newer."""
@@ -113,6 +138,11 @@ class Releases:
         if self.ctx.accepted_here(record) and record.key not in self.debts.open:
             self._release(record)
             places = self.ctx.catalogue.places(record.digest)
-            private = tuple(place for place in places if place.private)
+            private = _spooled(places)
             if len(private) < len(places) and not self._needed_privately(record):
                 self._forget(private)
+
+
+def _spooled(places: tuple[Place, ...]) -> tuple[Place, ...]:
+    """Return the private places that protect our own artifacts. A rescued replica is held for another node."""
+    return tuple(place for place in places if place.private and not is_rescued(place.path))

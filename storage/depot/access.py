@@ -19,6 +19,7 @@ from protocol.values import Record, text_in
 from storage.archive.layout import Listing
 
 UMASK = "umask"  # a meta field: the permission bits, in octal, that replicas must not have
+PRIVATE_META = ((UMASK, "077"),)
 _CLASSES = ((stat.S_IXGRP, stat.S_IRWXG), (stat.S_IXOTH, stat.S_IRWXO))  # a search bit, and the bits that depend on it
 
 
@@ -33,7 +34,7 @@ def umask_meta(root: Path, original: Path, listing: Listing | None = None) -> tu
     directories = {parent for parent in original.parents if parent not in above_root}
     if listing is not None:
         inner = {entry.path.rpartition("/")[0] for entry in listing.entries} - {""}
-        directories.update(original / parent for path in inner for parent in (path, *Path(path).parents[:-1]))
+        directories.update(original / parent for path in inner for parent in (Path(path), *Path(path).parents[:-1]))
     umask = _denied_by(directories)
     return ((UMASK, f"{umask:03o}"),) if umask else ()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -19,11 +20,13 @@ from protocol.effects import Publication
 from protocol.values import Place, Record
 from storage.archive.layout import Layout
 from storage.archive.tree import ArchiveFile, Source, Tree, TreeMaker, read_tree, sync_tree
+from storage.depot.access import umask_of
 from storage.depot.claims import Claims
 from storage.depot.folder_blob import FolderBlob
 from storage.depot.folders import checked_parts, entry_status, refuse_own, walk
 from storage.depot.places import DepotLookups
 from storage.depot.publication import OpenBlob, Outcome
+from storage.depot.replica_links import ReplicaLinks
 from storage.depot.room import Room
 from storage.depot.staged_bytes import StagedBytes, are_there, remove_parts
 from storage.depot.staging import Staging
@@ -122,8 +125,11 @@ class FolderPublisher:
     def _name(self, item: Publication, draft: _Draft | None) -> _Named | None:
         """Give the draft the first name that it can have; None where there is none yet, and one is needed."""
         record = item.record
+        links = ReplicaLinks(self.trees.store, self.trees.files)
         with self._naming:
             for relpath in (path for path in (item.path, item.beside) if path is not None):
+                if links.is_deleted(relpath, record.digest):
+                    continue
                 known, free = self.trees.places.at(relpath), self._is_free(relpath)
                 if draft is None and (free or (known is not None and known.digest != record.digest)):
                     return None
@@ -132,7 +138,9 @@ class FolderPublisher:
                     return _Named(older)
                 if draft is not None and (free or (older and (older.published or older.digest == item.over))):
                     with suppress(FileExistsError):
-                        return self._take(draft, relpath, record, None if free else older)
+                        named = self._take(draft, relpath, record, None if free else older)
+                        links.published(record, named.place, replaced=not free)
+                        return named
             existing = self.trees.existing(record.digest, record.size)
             if existing is not None or draft is None:
                 return _Named(existing) if existing is not None else None
@@ -202,6 +210,8 @@ class FolderPublisher:
         return _Draft(path, maker.finish(source), maker.layout)
 
     def _sync(self, record: Record, draft: _Draft) -> _Draft:
+        if umask := umask_of(record):  # the saved listing keeps the original mode, which the digest covers
+            os.chmod(draft.path, stat.S_IMODE(os.stat(draft.path).st_mode) & ~umask)
         sync_tree(self.trees.files, draft.path, draft.layout.listing)
         self.trees.save_listing(record.digest, draft.layout.listing)
         return draft

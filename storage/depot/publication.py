@@ -21,6 +21,7 @@ from protocol.clock import modified_ns
 from protocol.effects import Publication
 from protocol.values import SNAPSHOT_MARK, Digest, Place, Record
 from storage.archive.tree import MODE_MASK
+from storage.depot.access import umask_of
 from storage.depot.blobs import Blob, FileBlob, whole
 from storage.depot.claims import Claims
 from storage.depot.copies import copy_hashed, create_draft, hash_file, try_reflink
@@ -38,6 +39,7 @@ from storage.depot.folders import (
 from storage.depot.leases import OpenState, writer_of
 from storage.depot.places import DepotLookups, Places
 from storage.depot.private import NO_LINK, PrivateFiles
+from storage.depot.replica_links import ReplicaLinks
 from storage.depot.room import Allowance, Room
 from storage.depot.staging import Staging
 from storage.depot.store import Store
@@ -116,6 +118,7 @@ class Publisher:
         self._open_blob = open_blob
         self._quick_check = quick_check
         self._claims = Claims(store, files)
+        self._links = ReplicaLinks(store, files)
         self._free = threading.Condition()
         self._turn = threading.Lock()  # batches of small files: side by side all end late, and their sender idles
         self._busy: set[Digest | str] = set()
@@ -185,7 +188,8 @@ class Publisher:
         if job.relpath is None:
             job.place = self._private.existing(job.record.digest)
         else:
-            found = destinations.look(job.relpath, job.item)
+            deleted = self._links.is_deleted(job.relpath, job.record.digest)
+            found = None if deleted else destinations.look(job.relpath, job.item)
             if found is None:
                 job.error = TAKEN
                 return
@@ -241,7 +245,7 @@ class Publisher:
     def _set_mode_and_time(self, job: _Job) -> None:
         """Those of the file at its origin. The place has the time that the file system made of it."""
         assert job.source is not None
-        mode, mtime_ns = job.record.mode & MODE_MASK, modified_ns(job.record)
+        mode, mtime_ns = job.record.mode & MODE_MASK & ~umask_of(job.record), modified_ns(job.record)
         status = self._staging.small_status(job.record.digest) if not job.is_draft else None
         status = status or self._files.lstat(job.source)
         if (stat.S_IMODE(status.st_mode), status.st_mtime_ns) != (mode, mtime_ns):
@@ -334,6 +338,7 @@ class Publisher:
             raise
         if taken:
             job.place = place
+            self._links.published(job.record, place, replaced=job.older is not None)
             if not job.renamed:
                 self._places.linked(job.relpath)
         else:

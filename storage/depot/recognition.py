@@ -131,6 +131,7 @@ class Recognition:
         """
         if place is None or place.inode == tree.mark or place.digest == NO_DIGEST or (watched and not place.published):
             return place
+        self.trees.forget_opened(0.0)  # a cached listing would hide the change
         self.trees.open(place)
         now = self.places.at(place.path)
         return now if now is not None and now.inode == tree.mark else None

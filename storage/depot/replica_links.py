@@ -18,12 +18,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from protocol.names import OWN_FOLDER, REMOVED_FOLDER, is_folder_path, path_key, rescued_path
-from protocol.values import NO_DIGEST, Digest, Place
+from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, Place, Record
+from storage.archive.layout import Layout
 from storage.archive.tree import Tree, make_parents, read_tree, remove_tree, sync_tree
-from storage.depot.copies import hash_file
+from storage.depot.copies import Pace, hash_from_disk
+from storage.depot.folder_blob import FolderBlob
 from storage.depot.folders import FILE_FLAGS, ensure_folder, entry_status, place_of, same_file, stamp_of
 from storage.depot.store import Store
-from storage.depot.trees import Trees, layout_of
+from storage.depot.trees import Trees, hash_blob, layout_of
 from storage.files import FileLayer
 from storage.refusals import BlobChanged, StoreError
 
@@ -56,6 +58,13 @@ class ReplicaLinks:
     def has_link(self, path: str) -> bool:
         return os.path.lexists(self.link_of(path))
 
+    def published(self, record: Record, place: Place, replaced: bool) -> None:
+        """Link a file or directory that was just published. `replaced`: the older version got a private name."""
+        if replaced:
+            self.release(place.path)
+        if record.origin != self.store.node or ROTATED_MARK in record.meta:  # else its user may delete it to free space
+            self.protect(place)
+
     def protect(self, place: Place) -> None:
         """Link a published replica, unless it has a current link. A failure leaves the replica unprotected.
 
@@ -77,8 +86,8 @@ class ReplicaLinks:
         with suppress(OSError):
             if link.is_dir():
                 remove_tree(link)
-            elif os.path.lexists(link):
-                self.files.unlink(link)
+            else:
+                link.unlink()
 
     def is_deleted(self, path: str, digest: Digest) -> bool:
         """Return whether a user deleted the replica with this digest from this path."""
@@ -144,6 +153,10 @@ class ReplicaLinks:
             self.files.close(self.files.open(marker, os.O_WRONLY | os.O_CREAT, 0o600))
             self.files.fsync_dir(marker.parent)
 
+    def _make_folder(self) -> None:
+        with suppress(FileExistsError):
+            self.files.mkdir(self.folder)
+
     def _link_file(self, place: Place) -> None:
         replica, link = self.store.root / place.path, self.link_of(place.path)
         status = entry_status(self.files, link)
@@ -154,7 +167,7 @@ class ReplicaLinks:
         try:
             self.files.link(replica, link)
         except FileNotFoundError:
-            ensure_folder(self.files, self.folder)
+            self._make_folder()
             self.files.link(replica, link)
 
     def _link_folder(self, place: Place) -> None:
@@ -167,7 +180,7 @@ class ReplicaLinks:
             return
         if link.exists():
             self._orphan(link)
-        ensure_folder(self.files, self.folder)
+        self._make_folder()
         try:
             self.files.mkdir(link)
             self._link_tree(replica, tree, copy)
@@ -193,7 +206,12 @@ class ReplicaLinks:
         self.files.rename(link, link.with_name(f"{key}-{time.time_ns():x}{self.suffix}"))
 
 
-def verified(trees: Trees, path: Path, expected: Place) -> Place | None:
+def saved_layout(trees: Trees, digest: Digest, tree: Tree) -> Layout:
+    """Return the layout of a directory, with the modes that were saved for `digest`."""
+    return layout_of(trees.folder / f"{digest.hex()}.json", tree)
+
+
+def verified(trees: Trees, path: Path, expected: Place, pace: Pace | None = None) -> Place | None:
     """Return `expected` with the stat of the file or directory at `path` if that has its bytes, else None.
 
     The bytes are hashed unless the stat is unchanged. Raises OSError and StoreError.
@@ -201,9 +219,10 @@ def verified(trees: Trees, path: Path, expected: Place) -> Place | None:
     if is_folder_path(expected.path):
         tree = read_tree(path)
         if tree.mark != expected.inode:
-            layout = layout_of(trees.folder / f"{expected.digest.hex()}.json", tree)
+            layout = saved_layout(trees, expected.digest, tree)
+            blob = FolderBlob(expected, path, tree, layout, lambda place, why: None)
             try:
-                if layout.size != expected.size or trees.hash(path, tree, layout).digest != expected.digest:
+                if layout.size != expected.size or hash_blob(blob, pace).digest != expected.digest:
                     return None
             except BlobChanged:
                 return None
@@ -212,7 +231,7 @@ def verified(trees: Trees, path: Path, expected: Place) -> Place | None:
     try:
         stamp = stamp_of(trees.files.fstat(fd))
         if not same_file(expected, stamp):
-            if stamp.size != expected.size or hash_file(trees.files, fd).digest != expected.digest:
+            if stamp.size != expected.size or hash_from_disk(trees.files, fd, pace) != expected.digest:
                 return None
             if stamp_of(trees.files.fstat(fd)) != stamp:
                 return None

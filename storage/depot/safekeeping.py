@@ -16,15 +16,17 @@ from pathlib import Path
 
 from protocol.chunks import CHUNK_BYTES, Hasher
 from protocol.effects import Inline, PrivateCopy, Referenced, Source
-from protocol.names import is_held
+from protocol.names import is_held, is_rescued
 from protocol.values import Digest, Place
 from storage.archive.tree import MODE_MASK
+from storage.depot.access import umask_meta
 from storage.depot.blobs import Withdraw
 from storage.depot.claims import Claims
 from storage.depot.copies import Hashed, copy_hashed, create_draft, finish, hash_file, try_reflink
 from storage.depot.folders import Stamp, discard_draft, entry_status, open_below, place_of, refuse_own, stamp_of
 from storage.depot.places import Places
 from storage.depot.private import PrivateFiles
+from storage.depot.replica_links import ReplicaLinks
 from storage.depot.room import Room
 from storage.depot.staging import Staging
 from storage.depot.store import Store
@@ -72,6 +74,7 @@ class Safekeeping:
         self._copy_max_bytes = copy_max_bytes
         self._withdraw = withdraw
         self._claims = Claims(store, files)
+        self._links = ReplicaLinks(store, files)
 
     def accept_file(
         self, relpath: str, expected: Stamp | None, take_over: bool = False, copy_max_bytes: int | None = None
@@ -86,13 +89,21 @@ class Safekeeping:
                     raise FileChanging(f"{relpath} changed since it was found; it is looked at again")
                 self._claims.claim(relpath, stamp.size, stamp.mtime_ns, take_over)
                 limit_bytes = self._copy_max_bytes if copy_max_bytes is None else copy_max_bytes
+                meta = umask_meta(self._store.root, self._store.root / relpath)
                 accepted = self._secure(fd, relpath, stamp, limit_bytes)
         finally:
             self._files.close(fd)
+        self._end_replica(relpath, accepted)
         if status.st_nlink > 1:
             self._end_rewritten(relpath, accepted)
         self._places.drop(relpath)  # what we once published there is not what lies there now
-        return replace(accepted, mode=status.st_mode & MODE_MASK)
+        return replace(accepted, mode=status.st_mode & MODE_MASK, meta=meta)
+
+    def _end_replica(self, relpath: str, accepted: Accepted) -> None:
+        """Withdraw a replica that a user's file has replaced. This rescues its bytes, unless they were overwritten."""
+        before = self._places.at(relpath) if self._links.has_link(relpath) else None
+        if before is not None and before.digest != accepted.digest:
+            self._withdraw(before, f"{relpath} was replaced")
 
     def _end_rewritten(self, relpath: str, accepted: Accepted) -> None:
         """A file that we hold by a second name was written to: what it was before is nowhere any more."""
@@ -100,7 +111,7 @@ class Safekeeping:
         if before is None or now is None or before.digest == accepted.digest:
             return
         for held in self._places.of(before.digest):
-            if is_held(held.path) and held.inode == now.inode:
+            if (is_held(held.path) or is_rescued(held.path)) and held.inode == now.inode:
                 self._withdraw(held, f"{relpath} was written to")
 
     def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
