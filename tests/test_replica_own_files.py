@@ -7,6 +7,7 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
+from protocol.clock import scanned
 from protocol.fleet import Kind
 from protocol.values import LINK_MARK, Place, Record
 from tests.replicas import NOW, Bench, fleet, holding, only, place, record
@@ -52,6 +53,20 @@ def test_a_file_whose_bytes_another_store_recorded_under_that_name_is_a_copy_who
     origin: str, path: str
 ) -> None:
     alpha = ready().has(record(NAME, 5, origin), holding("alpha", 5), places=[place(PATH, 5)])
+    assert asked(alpha, record(NAME, 6, at_ms=NOW + 9)).path == path
+
+
+@pytest.mark.parametrize(
+    ("theirs", "path"),
+    [
+        pytest.param(replace(record(NAME, 5, "gamma"), hlc=scanned(1_750_000_000)), BESIDE, id="found by a first scan"),
+        pytest.param(record(NAME, 5, "gamma", at_ms=NOW + 1), BESIDE, id="saved later"),
+        pytest.param(record(NAME, 5, "gamma", at_ms=NOW - 1), PATH, id="saved earlier"),
+    ],
+)
+def test_an_original_does_not_become_a_replica_when_another_node_records_its_bytes(theirs: Record, path: str) -> None:
+    """A node whose manifest was rebuilt records the replicas in its root as its own files."""
+    alpha = ready().has(record(NAME, 5, "alpha"), theirs, holding("alpha", 5), places=[place(PATH, 5)])
     assert asked(alpha, record(NAME, 6, at_ms=NOW + 9)).path == path
 
 

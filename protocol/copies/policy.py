@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from protocol.clock import SCANNED_MAX
 from protocol.context import Context
 from protocol.copies.debts import Debts
 from protocol.copies.declarations import Declarations
@@ -151,8 +152,8 @@ class Policy:
 
     def _is_copy(self, place: Place, record: Record) -> bool:
         """Whether a file that lies where this record's name stands for follows the newest version: we put it there for
-        others, its kind is handed over, another store recorded the same bytes under this name, this is a later one of
-        our own writer, or a user has removed that version. Any other file is its user's own."""
+        others, its kind is handed over, another store recorded the same bytes under this name first, this is a later
+        one of our own writer, or a user has removed that version. Any other file is its user's own."""
         kind, store = self.ctx.kind(record.name), self.ctx.store
         if place.published or place.path.startswith(f"{PEERS_FOLDER}/") or (kind is not None and kind.handover):
             return True
@@ -160,7 +161,9 @@ class Policy:
             return True
         known = [*self.ctx.versions(record.name), *self.ctx.catalogue.sharers(place.digest)]
         versions = [v for v in known if v.digest == place.digest and record.name in (v.name, v.sibling_of)]
-        if any(self.debts.origin_store(version) not in (b"", store) for version in versions):
+        # The first save of these bytes is the original. A first scan may have found a replica, so it proves nothing.
+        saved = sorted((v for v in versions if v.hlc >= SCANNED_MAX), key=lambda v: v.order)
+        if any(self.debts.origin_store(version) not in (b"", store) for version in saved[:1] or versions):
             return True
         return self.debts.origin_store(record) == store and any(continues(self.ctx, record, v) for v in versions)
 
