@@ -208,7 +208,8 @@ class Inbound:
             refused, stripes = next(answers) if not why else ("", ())
             if refused:
                 incoming.verdicts[index] = refused
-                self.arriving.pop(incoming.offered[index].digest, None)
+                if self.arriving.get(incoming.offered[index].digest) == incoming.key:
+                    del self.arriving[incoming.offered[index].digest]
             missing.append(stripes)
         if incoming.peer == self.ctx.node:
             for peer, transfer in incoming.offers.items():
@@ -341,7 +342,7 @@ class Inbound:
         incoming.offers, incoming.pushed = offers or {}, bool(offers) and wanted is None
         incoming.tries = wanted.tries if wanted else 0
         self.incoming[incoming.key] = incoming
-        self.arriving[record.digest] = incoming.key
+        self.arriving.setdefault(record.digest, incoming.key)  # a `get` may run beside a fetch of the same bytes
         self.ctx.emit(Reserve(self.ctx.node, self._transfer, (Parcel(record),)))
 
     def _start_fetch(self, incoming: Incoming, missing: tuple[ChunkRange, ...]) -> None:
