@@ -6,6 +6,7 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
+from protocol.copies.user_files import PUT_FROM_ROOT_MARK
 from protocol.fleet import Kind
 from protocol.names import rescued_path
 from protocol.transfers.publication import FOUND
@@ -105,3 +106,9 @@ def test_a_found_copy_counts_unless_its_version_was_dropped_or_its_path_was_take
         None,
         place("c.npz", 8),
     ]
+
+
+def test_a_put_of_a_file_in_the_root_is_never_published_at_that_path() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5, watched=False, meta=(PUT_FROM_ROOT_MARK,))
+    assert published_paths(acknowledged(alpha, made)) == [BESIDE]

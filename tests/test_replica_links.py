@@ -10,12 +10,15 @@ from pathlib import Path
 import pytest
 
 from node.admin.put_source import put_meta
-from protocol.copies.user_files import IN_ROOT_MARK
+from protocol.copies.user_files import PUT_FROM_ROOT_MARK
 from protocol.names import folder_name, is_rescued
 from protocol.values import DELETED_BYTES, NO_DIGEST, Digest, Place, Record, State
 from storage.archive.tree import read_tree
+from storage.depot import replica_links
+from storage.depot.folders import stamp_of
 from storage.depot.inventory import Inventory
 from storage.files import FileLayer
+from storage.refusals import FileChanging
 from tests import folders
 from tests.depots import NEW, OLD, Bench, record_of
 
@@ -276,5 +279,18 @@ def test_a_put_records_a_private_source_and_a_source_in_the_root(tmp_path: Path)
     inside = bench.write("games/a.db", b"x")
     (tmp_path / "home").mkdir(0o700)
     assert put_meta(bench.root, tmp_path / "home" / "a.db", "game/here/games/a.db", True) == (("umask", "077"),)
-    assert put_meta(bench.root, inside, "game/here/games/a.db", True) == (IN_ROOT_MARK,)
+    assert put_meta(bench.root, inside, "game/here/games/a.db", True) == (PUT_FROM_ROOT_MARK,)
     assert put_meta(bench.root, inside, "model/a.db", False) == ()
+
+
+def test_a_replica_without_a_place_waits_for_its_record_only_shortly_after_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record = Holder(tmp_path).replica()
+    bench = Holder(tmp_path)
+    stamp = stamp_of((bench.root / PATH).stat())
+    with pytest.raises(FileChanging):
+        bench.depot.accept_file(PATH, stamp)
+    assert [place.published for place in scan(bench, record, watched=True).values()] == [True]
+    monkeypatch.setattr(replica_links, "RECORDS_SECONDS", 0.0)
+    assert bench.depot.accept_file(PATH, stamp).digest == record.digest

@@ -23,6 +23,7 @@ from node.admin.folder_answers import pieces
 from node.admin.listing import listed_after
 from node.admin.node_answers import NodeAnswers
 from node.admin.program_answers import ProgramAnswers, row_of
+from node.admin.put_source import put_meta
 from node.admin.readers import require_readable
 from node.admin.removal_answers import RemovalAnswers
 from node.admin.replacement import came_from_watched_file, notice, replaces_other_source, source_meta, stated_source
@@ -74,11 +75,13 @@ class Service(
         self.agent = agent
         self.notices = notices
         self._puts = ThreadPoolExecutor(LARGE_PUTS, thread_name_prefix="put")
+        self._sources = ThreadPoolExecutor(1, thread_name_prefix="source")  # one thread keeps puts in their order
         self._coming: dict[str, Digest] = {}  # small puts that were read in this turn of the loop
         self.entrance = Entrance(self, agent.directory, agent.node, agent.report)
 
     def close(self) -> None:
         self._puts.shutdown(wait=False, cancel_futures=True)
+        self._sources.shutdown(wait=False, cancel_futures=True)
 
     async def page(self, close: bool, user: int) -> Facts:
         return await self.entrance.ask(close, user)
@@ -102,6 +105,7 @@ class Service(
 
     async def put(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> Facts:
         kind, name = self._name(request)
+        located = await self._location_meta(request, name, kind.namespace == "node")
         if request.wait_copies:
             await self.ease(request.timeout_seconds)
         small = None
@@ -119,7 +123,7 @@ class Service(
         meta += ((COPIES_ASKED, asked),) if asked else ()
         meta += stated_meta(request) + accepted.meta
         source = stated_source(request)
-        meta += source_meta(source)
+        meta += source_meta(source) + located
         replaced = await self._replaced(request, name, accepted.digest, source)
         event = partial(
             e.Put,
@@ -153,6 +157,17 @@ class Service(
             "copies": answer.copies + (not self.agent.replica.ctx.excluded),
             **({"replaced": replaced} if replaced else {}),
         }
+
+    async def _location_meta(self, request: PutRequest, name: str, per_node: bool) -> tuple[tuple[str, str | int], ...]:
+        """Return the meta fields that depend on where the source of a put is."""
+        if request.origin or not request.meta:
+            return ()
+        stated_meta(request)  # refuses a malformed field
+        source = stated_source(request)
+        if source is None or not source.is_absolute():
+            return ()
+        arguments = (self.agent.store.root, source, name, per_node)
+        return await asyncio.get_running_loop().run_in_executor(self._sources, put_meta, *arguments)
 
     async def _replaced(self, request: PutRequest, name: str, digest: Digest, source: Path | None) -> Facts | None:
         """The notice for a put that is about to replace a version from another source."""

@@ -197,7 +197,10 @@ class Databases:
             taken = await loop.run_in_executor(self._threads, self._take, *asked)
             database.trouble = ""
             if taken is not None:
-                self._put(database, taken)
+                lay_here = not database.live and await loop.run_in_executor(
+                    self._threads, self._lay_here, database.path
+                )
+                self._put(database, taken, known=not lay_here)
         except Exception as problem:  # a database that cannot be copied must not end the snapshots of the others
             locked = isinstance(problem, SourceBusyError)
             database.wanted = True
@@ -210,8 +213,7 @@ class Databases:
             database.due_seconds = loop.time() + max(pause, database.cost_seconds * (1 / SHARE_MAX - 1))
             database.running, database.locked, database.looked_seconds = False, locked, started
 
-    def _put(self, database: Database, taken: Taken) -> None:
-        known = database.live or not self._lay_here(database.path)
+    def _put(self, database: Database, taken: Taken, known: bool) -> None:
         self._intake.put(self.name_of(database.kind, database.path), taken, known)
         before = self._intake.manifest.place(database.path)
         if before is not None:  # from when it was at rest, and accepted as the file that it was

@@ -10,6 +10,9 @@ from protocol.values import Place
 # In a record's meta: a user wrote the file in the root of its origin. The record is in the WAL, so the mark survives a
 # restart. The origin must not publish such a version: if its path is empty, the user deleted or renamed the file.
 IN_ROOT_MARK = ("in_root", 1)
+# In a record's meta: the source of this put had the path of its name in the origin's root. The watcher may not know
+# that file, so the origin keeps its own copy, but never at that path.
+PUT_FROM_ROOT_MARK = ("in_root", 2)
 
 
 def was_rescued(paths: Sequence[str], places: Iterable[Place]) -> bool:

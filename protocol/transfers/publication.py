@@ -13,7 +13,7 @@ from protocol.context import Context
 from protocol.copies.deletion import Deletions
 from protocol.copies.policy import Policy
 from protocol.copies.removals import names_removed
-from protocol.copies.user_files import was_rescued
+from protocol.copies.user_files import PUT_FROM_ROOT_MARK, was_rescued
 from protocol.effects import Answer, Publication, Publish
 from protocol.events import Follow, Published
 from protocol.transfers.inbound_state import Incoming
@@ -138,18 +138,23 @@ class Publications:
 
     def _name(self, op: int, records: list[Record]) -> None:
         received = self._publishing.get(op) is not None
-        wished = [self._paths_for_received(record) if received else self.policy.paths(record) for record in records]
+        wished = [self._allowed_paths(record, received) for record in records]
         self.ctx.catalogue.expect(paths=[path for paths in wished for path in paths])
         items = tuple(map(self.policy.publication, records, wished))
         self._taking[op] = items
         self.ctx.emit(Publish(op, items))
 
-    def _paths_for_received(self, record: Record) -> list[str]:
-        """A version that returns to the store where it was written goes below `peers/`, because a user deleted it from
-        its path. The exceptions are a damaged file, and a version that replaces a removed one."""
+    def _allowed_paths(self, record: Record, received: bool) -> list[str]:
+        """Return the paths of a version, without a path from which a user may have deleted it.
+
+        That applies in the store where the version was written, if a peer sends it back or its put came from that path.
+        The exceptions are a damaged file, a version that replaces a removed one, and `spore get --here`.
+        """
         paths = self.policy.paths(record)
         is_repair = self._repairs.pop(record.key, True) is None
-        if is_repair or names_removed(record) or self.policy.debts.origin_store(record) != self.ctx.store:
+        if is_repair or record.key in self._followed or not (received or PUT_FROM_ROOT_MARK in record.meta):
+            return paths
+        if self.policy.debts.origin_store(record) != self.ctx.store or names_removed(record):
             return paths
         return [path for path in paths if path != self.policy.wished_path(record)]
 

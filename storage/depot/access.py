@@ -13,13 +13,16 @@ import os
 import stat
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from protocol.values import Record, text_in
 from storage.archive.layout import Listing
 
 UMASK = "umask"  # a meta field: the permission bits, in octal, that replicas must not have
-PRIVATE_META = ((UMASK, "077"),)
+# For an original in a directory that the agent may not enter. The agent's group can fetch every artifact through the
+# local socket anyway, so its members keep their access.
+CLOSED_META = ((UMASK, "007"),)
 _CLASSES = ((stat.S_IXGRP, stat.S_IRWXG), (stat.S_IXOTH, stat.S_IRWXO))  # a search bit, and the bits that depend on it
 
 
@@ -29,7 +32,7 @@ def umask_meta(root: Path, original: Path, listing: Listing | None = None) -> tu
     For a directory artifact, pass its `listing`. An archive has no modes for directories that contain files, so a
     private subdirectory makes the whole replica private.
     """
-    above_root = set(Path(os.path.realpath(root)).parents)
+    above_root = set(real_root(root).parents)
     original = Path(os.path.realpath(original))
     directories = {parent for parent in original.parents if parent not in above_root}
     if listing is not None:
@@ -37,6 +40,12 @@ def umask_meta(root: Path, original: Path, listing: Listing | None = None) -> tu
         directories.update(original / parent for path in inner for parent in (Path(path), *Path(path).parents[:-1]))
     umask = _denied_by(directories)
     return ((UMASK, f"{umask:03o}"),) if umask else ()
+
+
+@cache
+def real_root(root: Path) -> Path:
+    """Resolve a root once, so that a put from elsewhere does not wait for a root that hangs."""
+    return Path(os.path.realpath(root))
 
 
 def umask_of(record: Record) -> int:
@@ -54,6 +63,6 @@ def _denied_by(directories: Iterable[Path]) -> int:
             try:
                 mode = os.stat(directory).st_mode
             except PermissionError:
-                mode = 0
+                mode = stat.S_IXGRP  # see CLOSED_META
             umask |= sum(bits for search, bits in _CLASSES if not mode & search)
     return umask

@@ -125,14 +125,15 @@ class Inventory:
                 self._unattached.discard(link.name)
             return
         self.unknown += 1
-        if self.is_watched(path):
+        linked, watched = link.name in self._unattached, self.is_watched(path)  # a link proves that spore made the file
+        if watched:
             self._unattached.discard(link.name)  # the watcher ingests it, and the next scan decides on the link
-            return
+            if not linked:
+                return
         versions = (version for name in names for version in self.records.versions(name))
         found = next(filter(None, (self._match(path, version, entry) for version in versions)), None)
         if found is not None:
             record, place = found
-            linked = link.name in self._unattached  # proves that spore created the file, and not a user
             self._unattached.discard(link.name)
             is_replica = record.state is State.LIVE and (linked or path.startswith(f"{PEERS_FOLDER}/"))
             yield record, replace(place, published=is_replica)

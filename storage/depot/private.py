@@ -45,6 +45,7 @@ class PrivateFiles:
         self._staging = staging
         self._places = places
         self._lock = threading.Lock()
+        self._pins_lock = threading.Lock()  # never held across disk I/O, so the event loop may take it
         self._pins: dict[str, list[float]] = {}  # path → when each pin ends by itself, the oldest first
 
     def adopt_draft(self, draft: Path, digest: Digest, stamp: Stamp, *, pin: bool = False) -> Place:
@@ -100,11 +101,12 @@ class PrivateFiles:
             self._pin(path)
 
     def _pin(self, path: str) -> None:
-        self._pins.setdefault(path, []).append(time.monotonic() + PIN_SECONDS_MAX)
+        with self._pins_lock:
+            self._pins.setdefault(path, []).append(time.monotonic() + PIN_SECONDS_MAX)
 
     def unpin(self, path: str) -> None:
         """A put that counted on this file was committed or refused. Of several puts each takes off its own pin."""
-        with self._lock:
+        with self._pins_lock:
             ends = self._pins.get(path, [])
             del ends[:1]
             if not ends:
@@ -154,6 +156,9 @@ class PrivateFiles:
             status = entry_status(self._files, self._store.root / path)
             if not free or status is None or self._places.at(path) is not None:
                 return 0
+            digest = bytes.fromhex(path.rpartition("/")[2][:64])
+            if self._places.is_recorded(digest) and not self._places.of(digest):
+                return 0  # our only copy of a known version: the inventory records it
             if now_seconds - max(status.st_mtime, status.st_ctime) < ORPHAN_SECONDS:  # ctime: when it got its name
                 return 0
             self._files.unlink(self._store.root / path)
@@ -204,11 +209,12 @@ class PrivateFiles:
 
     def _is_pinned(self, path: str) -> bool:
         now_seconds = time.monotonic()
-        ends = [end for end in self._pins.get(path, []) if end > now_seconds]
-        if ends:
-            self._pins[path] = ends
-        else:
-            self._pins.pop(path, None)
+        with self._pins_lock:
+            ends = [end for end in self._pins.get(path, []) if end > now_seconds]
+            if ends:
+                self._pins[path] = ends
+            else:
+                self._pins.pop(path, None)
         return bool(ends)
 
     def _existing(self, relpath: str, digest: Digest) -> Place | None:

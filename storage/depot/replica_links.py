@@ -14,7 +14,7 @@ import os
 import threading
 import time
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from protocol.names import OWN_FOLDER, REMOVED_FOLDER, is_folder_path, path_key, rescued_path
@@ -27,20 +27,22 @@ from storage.depot.folders import FILE_FLAGS, ensure_folder, entry_status, place
 from storage.depot.store import Store
 from storage.depot.trees import Trees, hash_blob, layout_of
 from storage.files import FileLayer
-from storage.refusals import BlobChanged, StoreError
+from storage.refusals import BlobChanged, FileChanging, StoreError
 
 LINKS_FOLDER = f"{OWN_FOLDER}/links"
 MARKER_SUFFIX = ".deleted"
+RECORDS_SECONDS = 30.0  # after a start, a node that lost its manifest has received its peers' records by this time
 
 _rescuing = threading.Lock()  # the watcher and a reader may notice one deletion together; both need the result
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaLinks:
-    """Creates and removes the links and markers of one store. Thread-safe; keeps no state in memory."""
+    """Creates and removes the links and markers of one store. Thread-safe."""
 
     store: Store
     files: FileLayer
+    opened_ns: int = field(default_factory=time.time_ns)
 
     @property
     def folder(self) -> Path:
@@ -57,6 +59,16 @@ class ReplicaLinks:
 
     def has_link(self, path: str) -> bool:
         return os.path.lexists(self.link_of(path))
+
+    def wait_for_record(self, path: str, mtime_ns: int) -> None:
+        """Raise FileChanging, so that the watcher retries, for a replica that has no place shortly after the start.
+
+        The inventory recognizes the replica when its record arrives. If it were ingested first, it would become this
+        node's own version, and later a conflict copy.
+        """
+        starting = 0 <= time.time_ns() - self.opened_ns < RECORDS_SECONDS * 1e9
+        if starting and mtime_ns < self.opened_ns and self.has_link(path):
+            raise FileChanging(f"{path} is a replica whose record has not arrived yet")
 
     def published(self, record: Record, place: Place, replaced: bool) -> None:
         """Link a file or directory that was just published. `replaced`: the older version got a private name."""

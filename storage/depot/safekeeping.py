@@ -87,6 +87,8 @@ class Safekeeping:
                 stamp = stamp_of(status)
                 if expected is not None and stamp != expected:
                     raise FileChanging(f"{relpath} changed since it was found; it is looked at again")
+                if expected is not None and self._links.has_link(relpath) and self._places.at(relpath) is None:
+                    self._links.wait_for_record(relpath, stamp.mtime_ns)
                 self._claims.claim(relpath, stamp.size, stamp.mtime_ns, take_over)
                 limit_bytes = self._copy_max_bytes if copy_max_bytes is None else copy_max_bytes
                 meta = umask_meta(self._store.root, self._store.root / relpath)
