@@ -8,7 +8,7 @@ of their own.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -54,6 +54,7 @@ from protocol.fleet import Fleet, split_address
 from protocol.names import OWN_FOLDER
 from protocol.replica import Replica
 from protocol.values import Digest, Place
+from protocol.verdict import MemberVerdict
 from storage.depot.depot import Depot
 from storage.depot.marks import others
 from storage.depot.places import DepotLookups
@@ -94,6 +95,7 @@ class Agent(Core):
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)
         self.guessing = Guessing(self)
+        self.inspect_for_peer: Callable[[bytes], Awaitable[object]] | None = None  # set once the agent has started
 
     # --- life ---
 
@@ -195,7 +197,7 @@ class Agent(Core):
         hung, lost = False, 0
         while True:
             health = await self.store_monitor.probe(HANG_SECONDS)
-            if health.trouble and self.replica.members.own.accepting:
+            if health.trouble:
                 upkeep.tell_room(self, self.last_room_state())
             if self.store_monitor.hangs() and not hung:
                 hung = True
@@ -307,6 +309,7 @@ class Agent(Core):
             pace=self.throttle.pace,
             rows=partial(answer, self.copies),
             trash=partial(trash.answer, self),
+            safe=self._answer_safety,
         )
         self.joins = join_server_of(self, issuer)
         await self.web.start()
@@ -326,6 +329,11 @@ class Agent(Core):
         await self.listener.start(host if own.listen else "", port)  # "" is every interface, over IPv4 and IPv6
         if shown := self.fleet.routing_for(self.node).metrics_port:
             await self.metrics_port.start(shown)
+
+    async def _answer_safety(self, body: bytes) -> object:
+        if self.inspect_for_peer is None:
+            return MemberVerdict(why="its agent is starting; ask again")._asdict()
+        return await self.inspect_for_peer(body)
 
     async def stop(self) -> None:
         """Close everything in the opposite order of `start`; safe after a start that failed half-way."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from node import mates
+from node.safety.holding import check_held
 from node.tables import TableWork
 from protocol import effects as f
 from protocol import events as e
@@ -95,7 +96,7 @@ class Performer:
             case f.Mark() | f.LookForMark() | f.ClaimFiles() | f.Index():
                 mates.perform(self.core, effect)
             case f.CheckHeld():
-                self.core.spawn(self._check_held(effect))
+                self.core.spawn(check_held(self.core, effect))
             case f.ReadAgain():
                 self.core.spawn(self._read_again(effect.digest))
             case f.StreamRows():
@@ -181,10 +182,6 @@ class Performer:
         for place in await self.core.in_thread(self.core.depot.missing, named):
             self.core.post(e.Withdrawn(place, "it was removed with the last version that needed it"))
 
-    async def _check_held(self, effect: f.CheckHeld) -> None:
-        held = await self.core.in_thread(self.core.depot.held_among, effect.stays)
-        self.core.post(e.HeldChecked(effect.peer, effect.asked, held))
-
     async def _read_again(self, digest: Digest) -> None:
         for place in self.core.manifest.places(digest):
             await asyncio.to_thread(self.core.depot.verify, place)
@@ -236,10 +233,11 @@ class Performer:
             await asyncio.sleep(self._rest_seconds)
         begun = time.monotonic()
         try:
-            page, last = await self.core.manifest.scan(effect.after, effect.limit)
+            page, last = await self.core.manifest.scan(effect.after, effect.limit, effect.local)
         except Exception as problem:
             self._reason("read the manifest", problem)
-            page, last = (), True
+            self.core.post(e.Scanned(effect.op, (), last=True, failed=True))
+            return
         self.core.post(e.Scanned(effect.op, tuple(page), last))
         self._rest_seconds = min(time.monotonic() - begun, REST_SECONDS_MAX)
 

@@ -1,7 +1,7 @@
 """`spore agent`: one process. Lock, log, signals, service manager; everything else is `node.agent`.
 
-Exit codes: 0 when all that was accepted here is durable, 1 when the final flush left something at risk (the log says
-what), 2 when the node cannot start as it is configured. An agent whose core has halted restarts itself.
+Exit codes: 0 when the verdict after the final flush is yes (see `node.last_flush`), 1 when it is no (the log says
+why), 2 when the node cannot start as it is configured. An agent whose core has halted restarts itself.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from node.notices.announced import Announced
 from node.notify import Notifier
 from node.priority import go_first
 from node.restart import Restarts
+from node.safety import group
 from node.starting import Phases, Starting
 from node.trust.identity import Identity, IdentityError
 from node.trust.secret_files import open_lock
@@ -38,6 +40,7 @@ from node.tuning import tune
 from protocol.departure.shutdown import farewell_sentence, unsafe_sentence
 from protocol.effects import Exit, Report
 from protocol.fleet import Fleet
+from protocol.verdict import Verdict
 from storage.manifest.file import ManifestRefused
 from storage.mounts import network_file_system
 from storage.refusals import StoreError
@@ -189,6 +192,7 @@ class _Process:
         await self.service.entrance.resume()
         await self.admin.start()
         starting.end()
+        self.agent.inspect_for_peer = partial(group.answer, self.agent)
         self.agent.start_mirrors()
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -291,7 +295,7 @@ class _Process:
         if not self.told:
             with contextlib.suppress(Exception):  # the core is at work meanwhile
                 unsafe = tuple(debt.record for debt in self.agent.replica.debts.own_open())
-                self._tell(Exit(unsafe, self.agent.replica.evacuation.farewell()))
+                self._tell(Exit(unsafe, self.agent.replica.evacuation.farewell()), self.last.verdict())
         self._end_now()
 
     def _end_now(self) -> None:
@@ -300,11 +304,9 @@ class _Process:
         os._exit(EXIT_UNSAFE if self._is_unsafe() else 0)
 
     def _is_unsafe(self) -> bool:
-        if self.agent.store_trouble():
-            return True
         try:
-            return bool(self.agent.replica.debts.own_open() or self.last.not_taken_in)
-        except RuntimeError:  # they change while this thread looks at them: then there are some
+            return not self.last.verdict().safe
+        except (RuntimeError, sqlite3.Error):  # the event loop changes the evidence while this thread reads it
             return True
 
     async def _end_without_disk(self) -> None:
@@ -341,18 +343,22 @@ class _Process:
         self.report(Report("info", "leaving", f"pushing what is at risk for at most {self.budget_seconds:g} s"))
         machine_goes = self.agent.fleet.host(self.agent.node).ephemeral or self.announced.ending.end is not None
         result = await self.last.leave(max(0.0, self.over_at - time.monotonic()), machine_goes)
-        for what, why in self.last.not_taken_in.items():
-            self.report(Report("error", "unsafe", f"{what}: {why}"))
-        self._tell(result)
-        return EXIT_UNSAFE if result.unsafe or self.last.not_taken_in else 0
+        verdict = self.last.verdict()
+        self._tell(result, verdict)
+        return 0 if verdict.safe else EXIT_UNSAFE
 
-    def _tell(self, result: Exit) -> None:
+    def _tell(self, result: Exit, verdict: Verdict) -> None:
         self.told = True
+        for reason in self.last.reasons(verdict, but=result.unsafe):
+            self.report(Report("error", "unsafe", reason))
         if result.farewell is not None:
             self.report(Report("info", "farewell", farewell_sentence(result.farewell)))
-        if not result.unsafe:
+        if verdict.safe:
             or_outside = " or verified in a bucket" * bool(self.agent.external.buckets.each)
             self.report(Report("info", "left", f"everything accepted here is durable on other nodes{or_outside}"))
+        if verdict.safe and verdict.ephemeral_only:
+            said = f"{verdict.ephemeral_only} artifacts have copies on ephemeral nodes only"
+            self.report(Report("warning", "ephemeral_only", said))
         named = result.farewell.named if result.farewell is not None else ()
         for unsafe in named:
             self.report(Report("error", "unsafe", unsafe_sentence(unsafe)))

@@ -61,7 +61,8 @@ async def look_at_disk(core: Core) -> None:
 
 
 def tell_room(core: Core, state: RoomState) -> None:
-    core.post(DiskChanged(state.accepting, state.local, state.capacity_bytes, state.used_bytes, state.excess_bytes))
+    figures = (state.capacity_bytes, state.used_bytes, state.excess_bytes)
+    core.post(DiskChanged(state.accepting, state.local, *figures, trouble=bool(state.trouble)))
 
 
 async def give_way(core: Core, state: RoomState) -> None:

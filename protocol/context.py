@@ -57,6 +57,7 @@ class Context:
     adopted: dict[RecordKey, None] = field(default_factory=dict)  # at most what the WAL holds
     writers: Writers = field(default_factory=Writers)
     _copies: dict[tuple[str, NodeId], int] = field(default_factory=dict)
+    _holders: frozenset[NodeId] = frozenset()  # the roots that could hold copies, in a fleet with at most two
     _started: deque[Started] = field(default_factory=deque)
     _records: dict[str, dict[RecordKey, Record]] = field(default_factory=dict)
     _holdings: dict[HoldingKey, Holding] = field(default_factory=dict)
@@ -104,9 +105,22 @@ class Context:
         if copies is None:
             kind = self.kind(record.name)
             copies = self.fleet.min_copies(kind, record.origin) if kind else self.routing.min_copies
+            if self.is_pair(record.origin) and not self.fleet.states_min_copies(kind, record.origin):
+                copies = 1
             if len(self._copies) < COPIES_MAX:
                 self._copies[key] = copies
         return max(copies, record.copies_asked) if record.meta else copies
+
+    def know_holders(self, roots: frozenset[NodeId]) -> bool:
+        """Returns whether the roots have changed, and `min_copies` possibly with them."""
+        changed, self._holders = roots != self._holders, roots
+        if changed:
+            self._copies.clear()
+        return changed
+
+    def is_pair(self, origin: NodeId) -> bool:
+        """Whether the fleet has exactly one root, beside the origin's, that could hold its artifacts."""
+        return len(self._holders - {self.fleet.host(origin).nfs_group or origin}) == 1
 
     @property
     def excluded(self) -> bool:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from protocol.fleet import Priority
 from protocol.messages import Farewell, Message, Prints, TableRows, TableWanted
 from protocol.values import NO_DIGEST, Batch, ChunkRange, Digest, NodeId, Parcel, Place, Record
+from protocol.verdict import CopyReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +263,7 @@ class CheckHeld:
     peer: NodeId
     asked: tuple[Digest, ...]
     stays: tuple[Digest, ...]
+    audit: int = 0  # repeated in the answer
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,19 +311,22 @@ class Answer:
     record: Record | None = None
     copies: int = 0
     durable: bool = False
+    audit: CopyReport | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Scan:
     """Read a page of records with their holdings, in key order after `after`. Answered by `Scanned`.
 
-    What is `unhurried` leaves half of the time to others.
+    What is `unhurried` leaves half of the time to others. With `local`, the driver may leave out the records whose
+    bytes have no place in our store.
     """
 
     op: int
     after: tuple[str, int, str]
     limit: int
     unhurried: bool = False
+    local: bool = False
 
 
 @dataclass(frozen=True, slots=True)

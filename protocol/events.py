@@ -295,6 +295,7 @@ class HeldChecked:
     peer: NodeId
     asked: tuple[Digest, ...]
     held: tuple[Digest, ...]
+    audit: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,7 +329,7 @@ class DiskChanged:
     """The disk's room, told when a bit flips and every so often.
 
     `accepting`: the caps allow bytes for others. `local`: there is room to accept our own. `excess_bytes`: what must go
-    to end an emergency; 0 when there is none.
+    to end an emergency; 0 when there is none. `trouble`: the store is missing, hangs or returns errors.
     """
 
     accepting: bool
@@ -336,6 +337,7 @@ class DiskChanged:
     capacity_bytes: int
     used_bytes: int
     excess_bytes: int = 0
+    trouble: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,11 +352,12 @@ class Timer:
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """Answers `Scan`: records with their holdings; `last` when there are no more."""
+    """Answers `Scan`: records with their holdings; `last` when there are no more, or when the read `failed`."""
 
     op: int
     page: tuple[tuple[Record, tuple[Holding, ...]], ...]
     last: bool
+    failed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -388,6 +391,22 @@ class Drain:
     copies: int
     deadline_ms: int
     undo: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Audit:
+    """Prove that everything this node stores is confirmed elsewhere (see departure/audit.py). The `Answer` carries the
+    report; a `Cancel` ends the audit.
+
+    `ending`: patterns of nodes that will be destroyed together with this one. `drain`: only the agent stops, so nodes
+    that share its root count. `copies`: for a short stop, so many copies on any nodes are enough.
+    """
+
+    request: int
+    deadline_ms: int
+    ending: tuple[str, ...] = ()
+    drain: bool = False
+    copies: int = 0
 
 
 Event = (
@@ -428,4 +447,5 @@ Event = (
     | Flush
     | Notice
     | Drain
+    | Audit
 )

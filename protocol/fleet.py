@@ -305,6 +305,7 @@ class Fleet:
     nfs_sharing_groups: tuple[tuple[str, ...], ...] = ()
     joined: Mapping[str, Host] = field(default_factory=dict)
     targets: Mapping[str, Target] = field(default_factory=dict)
+    min_copies_stated: bool = True  # False: `routing.min_copies` is only the default; no part of the hash
     hash: str = field(init=False, compare=False, default="")
     places: tuple[tuple[str, str], ...] = field(init=False, compare=False, default=())  # (host, domain), for the rings
     routings: dict[str, Routing] = field(init=False, compare=False, repr=False, default_factory=dict)  # of listed hosts
@@ -416,6 +417,10 @@ class Fleet:
     def min_copies(self, kind: Kind, origin: str) -> int:
         """How many receipts an artifact of this kind from this origin needs."""
         return kind.min_copies or self.routing_for(origin).min_copies
+
+    def states_min_copies(self, kind: Kind | None, origin: str) -> bool:
+        """Whether the hosts file sets `min_copies` for these artifacts. If not, a fleet of two needs one copy."""
+        return self.min_copies_stated or bool(kind and kind.min_copies) or "min_copies" in self.host(origin).overrides
 
     def copy_max_bytes(self, kind: Kind, node: str) -> int:
         """Up to this size a node copies a file of this kind to accept it; above, it accepts by reference."""

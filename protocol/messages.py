@@ -14,7 +14,7 @@
 | Receipt | the receiver, after the commit of its holdings | nothing; it ends the transfer |
 | UploadRequest | a node that wants bytes uploaded | Offer |
 | Inquiry | who cannot reach a store, by way of a third node | Inquiry with the answer, the same way |
-| Confirm | a holder that wants to give up its copies | Confirmed |
+| Confirm | a holder that wants to evict its copies, or runs an audit | Confirmed |
 | Confirmed | another holder, once it has looked at its files | nothing |
 | Farewell | a node that leaves with something at risk, before its goodbye | nothing |
 | Pieces | who fetches a large artifact, to those who fetch it too and to its source | Fetchers, from a holder |
@@ -185,19 +185,24 @@ class UploadRequest:
 
 @dataclass(frozen=True, slots=True)
 class Confirm:
-    """I am about to give up my copies of these: look whether you hold them, and keep them for a while."""
+    """Check whether you hold these. Sent before the sender evicts its copies, and the receiver then keeps its own for a
+    while; or, with the number of an `audit`, before the nodes in `ending` are destroyed (see departure/audit.py)."""
 
     digests: tuple[Digest, ...]
+    audit: int = 0
+    ending: tuple[NodeId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Confirmed:
     """Of what was `asked`, the sender looked at these files just now, and keeps them for two minutes at least. Of those
-    that are `spared` it makes no new copy while there is one: newer ones of their series have taken their place."""
+    that are `spared` it makes no new copy while there is one: newer ones of their series have taken their place.
+    The answer to an `audit` repeats its number, and promises only that the files were there."""
 
     asked: tuple[Digest, ...]
     held: tuple[Digest, ...]
     spared: tuple[Digest, ...] = ()
+    audit: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from protocol.copies.policy import Policy
 from protocol.copies.repair import Repair
 from protocol.copies.retention import Retention
 from protocol.copies.rotation import Rotation
+from protocol.departure.audits import AUDIT, Audits
 from protocol.departure.drain import NodeDrain
 from protocol.departure.evacuation import PLAN, Evacuation
 from protocol.departure.shutdown import Shutdown
@@ -45,6 +46,7 @@ from protocol.transfers.release import Releases
 from protocol.transfers.swarms import TIMER
 from protocol.transfers.sync_requests import SyncRequests
 from protocol.upkeep.eviction import Eviction
+from protocol.upkeep.former_stores import withdraw_former
 from protocol.upkeep.mates import Mates
 from protocol.upkeep.sweep import Sweep
 from protocol.upkeep.table_intake import TableIntake
@@ -105,6 +107,7 @@ class Replica:
         self.mates = Mates(ctx, self.members, self.policy, random)
         self.eviction = Eviction(ctx, self.members, self.debts, self.inbound, self.deletions)
         self.sweep = Sweep(*(ctx, self.members, self.debts, self.retention, self.inbound, self.repair, self.eviction))
+        self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
         self.table_intake = TableIntake(ctx, self.news, self.inbound)
         self.outbound.start_from(boot * TRANSFERS_PER_BOOT)
         self.inbound.start_from(boot * TRANSFERS_PER_BOOT)
@@ -147,12 +150,13 @@ class Replica:
             e.FleetChanged: self._on_fleet_changed,
             e.Timer: self._on_timer,
             e.Scanned: self._on_scanned,
-            e.HeldChecked: self.eviction.on_held_checked,
+            e.HeldChecked: lambda event: (self.audits if event.audit else self.eviction).on_held_checked(event),
             e.MarkSeen: self.mates.on_mark_seen,
             e.Indexed: self.mates.on_indexed,
             e.Flush: self._depart,
             e.Notice: self._depart,
             e.Drain: self.drain.start,
+            e.Audit: self.audits.start,
         }
 
     def _reader_of_each_message(self) -> dict[type, Callable[[NodeId, Any], None]]:
@@ -173,8 +177,8 @@ class Replica:
             m.UploadRequest: self.outbound.on_upload_request,
             m.Inquiry: self.outbound.inquiries.on_inquiry,
             m.Unreachable: self.inbound.on_unreachable,
-            m.Confirm: self.eviction.on_confirm,
-            m.Confirmed: self.eviction.on_confirmed,
+            m.Confirm: lambda peer, asked: (self.audits if asked.audit else self.eviction).on_confirm(peer, asked),
+            m.Confirmed: self._on_confirmed,
             m.MateHello: self.mates.on_mate_hello,
             m.Pieces: self.swarms.on_pieces,
             m.Fetchers: self.swarms.on_fetchers,
@@ -190,6 +194,7 @@ class Replica:
         self.releases.release()
         self.news.flush()
         self.drain.step()
+        self.audits.step()
         self.evacuation.step()
         self.shutdown.step()
         self.outbound.pump()
@@ -208,6 +213,7 @@ class Replica:
         self.removed_nodes.boot()
         self.policy.boot()
         self.members.boot()
+        self.members.count_holders()
         self.retention.boot()
         for backup in event.backups:
             self._on_backup_verified(backup)
@@ -263,6 +269,8 @@ class Replica:
             self.members.wake()
         elif event.token == TIMER:
             self.swarms.wake()
+        elif event.token == AUDIT:
+            self.audits.on_timer()
         elif event.token != PLAN:
             self._tick()
 
@@ -270,6 +278,8 @@ class Replica:
         now = self.ctx.now_ms
         self.ctx.emit(SetTimer("tick", now + TICK_MS))
         self.members.tick()
+        if self.members.count_holders():
+            self._replan()
         self.debts.tick()
         self.outbound.tick()
         self.inbound.errands.tick()
@@ -292,6 +302,9 @@ class Replica:
 
     def _hold_nothing_more(self, stopping: bool, accept_puts: bool) -> None:
         """This node will be gone: it takes nothing more for others, and, when it leaves now, nothing of its own."""
+        leaving = self.shutdown.is_leaving  # the end of a drain does not end a notice or a shutdown, nor the reverse
+        stopping = stopping or leaving or self.shutdown.has_notice or self.drain.active
+        accept_puts = accept_puts and not leaving
         self.inbound.stopping, self.acceptance.stopping = stopping, not accept_puts
         if stopping:
             self.members.state(accepting=False)
@@ -312,6 +325,8 @@ class Replica:
 
     def _on_rows_committed(self, rows: Rows, backlog: bool) -> None:
         """Rows are committed, ours or a peer's: everybody concerned looks at them."""
+        if any(map(self.members.has_lost_store, rows.members)):
+            self.sweep.hurry(self.ctx.now_ms)  # its copies stop counting, so repair begins
         if sum(self.members.on_member(member) for member in rows.members):  # every one is heard
             self.outbound.stop_barred()
             self._replan()
@@ -418,11 +433,8 @@ class Replica:
 
     def _on_disk_changed(self, event: e.DiskChanged) -> None:
         self.acceptance.room = event.local
-        self.members.state(
-            accepting=event.accepting and not self.inbound.stopping,
-            capacity_bytes=event.capacity_bytes,
-            used_bytes=event.used_bytes,
-        )
+        self.members.state(accepting=event.accepting and not self.inbound.stopping)
+        self.members.state_disk(event.capacity_bytes, event.used_bytes, event.trouble)
         if self.eviction.on_room(event.excess_bytes):
             self.sweep.hurry(self.ctx.now_ms)
         self._state_debt()
@@ -454,6 +466,7 @@ class Replica:
         self.members.session_down(peer, why)
         self.outbound.session_down(peer)
         self.inbound.session_down(peer)
+        self.audits.session_down(peer)
 
     def _on_dial_failed(self, event: e.DialFailed) -> None:
         self.members.on_dial_failed(event.peer)
@@ -486,6 +499,12 @@ class Replica:
         self.evacuation.on_receipt(peer, receipt)
         self.outbound.on_receipt(peer, receipt)
 
+    def _on_confirmed(self, peer: NodeId, message: m.Confirmed) -> None:
+        """Older releases answer an audit as if it were an eviction."""
+        self.audits.on_confirmed(peer, message)
+        if not message.audit:
+            self.eviction.on_confirmed(peer, message)
+
     def _on_goodbye(self, peer: NodeId, message: m.Goodbye) -> None:
         self.members.goodbye(peer)
         self._on_session_down(peer, "it said goodbye")
@@ -494,9 +513,11 @@ class Replica:
     def _on_cancel(self, event: e.Cancel) -> None:
         self.acceptance.cancel(event.request)
         self.sync_requests.cancel(event.request)
+        self.audits.cancel(event.request)
 
     def _replan(self) -> None:
         """Other stores count now, or may receive: what is owed to whom is looked at anew."""
+        self.members.count_holders()
         self.debts.recount()
         self.outbound.replan_all()
 
@@ -506,7 +527,10 @@ class Replica:
     # --- flushing and leaving ---
 
     def _on_scanned(self, event: e.Scanned) -> None:
-        """A page for the sweep, or for a drain: their numbers never meet."""
+        """A page for the sweep, a drain or an audit: their numbers never meet."""
+        if event.op > 0:
+            withdraw_former(self.ctx, self.members, (h for _, held in event.page for h in held), self._tell)
+        self.audits.on_scanned(event)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
 

@@ -32,6 +32,7 @@ SAVED = "saved"  # a meta field: see `clock.saved_stamp`
 SAVED_NS = "saved_ns"  # a meta field of a put, never stored: the save time, where it is not the modification time
 DELETED_BYTES = "bytes"  # a meta field of a tombstone: see `Record.deletes`
 DELETED_ORIGIN, DELETED_STAMP = "origin", "stamp"  # likewise: see `Record.deleted_version`
+FAILED_STORE = (0, 1)  # as a member's capacity and use, which no disk reports: older releases store and forward it
 NO_DIGEST = bytes(DIGEST_BYTES)  # stands in tombstones and other records without bytes
 
 
@@ -188,6 +189,11 @@ class Member:
     at_risk_count: int = 0
     at_risk_bytes: int = 0
     policy_hash: str = ""
+
+    @property
+    def failed(self) -> bool:
+        """Whether the node reports that its store has failed."""
+        return (self.capacity_bytes, self.used_bytes) == FAILED_STORE
 
 
 @dataclass(frozen=True, slots=True)

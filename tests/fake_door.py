@@ -319,7 +319,14 @@ class FakeDoor:
         self._enter("outside", name)
         return {"name": name, "digest": digest_of(self._named(name))[0].hex(), "outside": [f"s3://bucket/{name}"]}
 
-    async def safe(self, deadline_seconds: float, outside: bool = False) -> Facts:
+    async def safe(
+        self,
+        deadline_seconds: float,
+        outside: bool = False,
+        ignore: list[Any] | None = None,
+        ending: list[Any] | None = None,
+        local: bool = False,
+    ) -> Facts:
         self._enter("safe", deadline_seconds)
         lost = [{"name": name, "size": 10, "why": "no peer has it"} for name in sorted(self.held)]
         return {"safe": not lost, "lost": lost, "unprotected": [], "complete": True, "seconds": 0.1}

@@ -33,7 +33,7 @@ MB = 1_000_000
 
 
 def test_a_cluster_and_a_host_are_enough() -> None:
-    assert parse_fleet("cluster: c\nhosts:\n  a:\n") == Fleet("c", hosts={"a": Host("a")})
+    assert parse_fleet("cluster: c\nhosts:\n  a:\n") == Fleet("c", hosts={"a": Host("a")}, min_copies_stated=False)
 
 
 def test_the_example_of_the_repository_loads_without_a_warning() -> None:
@@ -59,7 +59,8 @@ def test_the_example_of_the_repository_loads_without_a_warning() -> None:
 
 def test_the_starter_file_is_usable_and_means_the_defaults() -> None:
     found = inspect_fleet(starter_hosts_file("my-fleet", "gpu-1", "10.0.0.5"))
-    assert found.fleet == Fleet("my-fleet", hosts={"gpu-1": Host("gpu-1", "10.0.0.5:7946", issuer=True)})
+    hosts = {"gpu-1": Host("gpu-1", "10.0.0.5:7946", issuer=True)}
+    assert found.fleet == Fleet("my-fleet", hosts=hosts, min_copies_stated=False)
     assert found.warnings == ()
 
 

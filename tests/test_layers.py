@@ -32,7 +32,7 @@ FLOORS = {
         values fleet
         chunks clock writers
         sketch swim placement links
-        catalogue messages
+        catalogue messages verdict
         recent effects wire
         events context
         gossip

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import sqlite3
+import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
@@ -307,8 +308,11 @@ def test_a_reading_that_does_not_end_in_time_says_so(root: Path, agent: Agent) -
 
     async def meanwhile(watcher: Watcher) -> None:
         written(root, "far/below/new.txt")
-        assert not await watcher.unprotected.read_all(asyncio.Event().wait, 0.01)
-        assert await watcher.unprotected.read_all(watcher.rescan, 60)
+        await watcher.rescan()
+        watcher.unprotected._thread.submit((stalled := threading.Event()).wait)
+        assert not await watcher.unprotected.read_all(0.01)
+        stalled.set()
+        assert await watcher.unprotected.read_all(60)
         assert [group.example for group in watcher.unprotected.groups] == ["far/below/new.txt"]
 
     told(root, agent, meanwhile)

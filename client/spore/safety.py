@@ -85,31 +85,56 @@ def safe(
     *,
     ignore: str | Sequence[str] = (),
     outside: bool = False,
+    together_with: str | Sequence[str] = (),
+    local: bool = False,
     directory: Location | None = None,
 ) -> Safety:
-    """Whether this machine may end now. Takes in what was written and pushes what is at risk, for `deadline` seconds at
-    most. `ignore`: patterns of unprotected files that may be lost, as `logs/*`. With `outside`, all that buckets
-    take must be verified there, too."""
-    limit, patterns = Limit(deadline), (ignore,) if isinstance(ignore, str) else tuple(ignore)
-    facts = call(directory, lambda agent: _looked(agent, limit, outside), limit)
+    """Whether this machine may end now. Ingests what was written, replicates it and has other nodes confirm their
+    copies, for `deadline` seconds at most.
+
+    `ignore`: patterns of unprotected files that may be lost, as `logs/*`. With `outside`, all that buckets take must be
+    verified there, too. `together_with`: patterns of nodes that end with this one, as `gpu-*`; their copies do not
+    count, and their data is checked too unless `local`.
+    """
+    limit, patterns = Limit(deadline), _listed(ignore)
+    given = {"outside": outside, "ignore": patterns, "ending": _listed(together_with), "local": local}
+    arguments = {name: value for name, value in given.items() if value}
+    facts = call(directory, lambda agent: _verdict(agent, limit, arguments), limit)
     rows = {row["name"]: row for row in (*facts["lost"], *(facts["outside"]["missing"] if outside else ()))}
     lost = tuple(made(Risk, row) for row in rows.values())
-    left = tuple(made(Unprotected, group) for group in facts["unprotected"] if not _is_ignored(group, patterns))
+    left = tuple(made(Unprotected, group) for group in facts["unprotected"])
     reasons = [f"{each.name}: {each.why}" for each in lost[:1]] + [f"{each.example}: {each.why}" for each in left[:1]]
-    if not facts["complete"] and EVERYTHING not in patterns:
-        reasons.append(facts.get("why", NOT_LOOKED))
-    return Safety(not reasons, "; ".join(reasons), lost, left)
+    why = "" if facts["safe"] else "; ".join(reasons) or facts.get("why", NOT_LOOKED)
+    return Safety(facts["safe"], why, lost, left, tuple(facts.get("directories", ())), facts.get("ephemeral_only", 0))
 
 
-def _looked(agent: Connection, limit: Limit, outside: bool) -> Facts:
+def _listed(patterns: str | Sequence[str]) -> list[str]:
+    return [patterns] if isinstance(patterns, str) else list(patterns)
+
+
+def _verdict(agent: Connection, limit: Limit, arguments: Facts) -> Facts:
     try:
-        facts: Facts = agent.ask("safe", deadline_seconds=limit.left(), outside=outside or None)
+        facts: Facts = agent.ask("safe", deadline_seconds=limit.left(), **arguments)
+    except OldAgent:
+        if "ending" in arguments or "local" in arguments:
+            raise
+        return _verdict_of_older_agent(agent, limit, arguments.get("outside"), tuple(arguments.get("ignore", ())))
+    return facts
+
+
+def _verdict_of_older_agent(agent: Connection, limit: Limit, outside: bool | None, ignore: tuple[str, ...]) -> Facts:
+    """Older releases leave `ignore` to their caller, and the first one has no `safe` at all."""
+    try:
+        facts: Facts = agent.ask("safe", deadline_seconds=limit.left(), outside=outside)
     except OldAgent:
         if outside:
             raise
         agent.ask("flush", deadline_seconds=limit.left())
         facts = {"lost": agent.ask("risk"), "unprotected": [], "complete": False, "why": CANNOT_LOOK}
-    return facts
+    left = [group for group in facts["unprotected"] if not _is_ignored(group, ignore)]
+    missing = outside and facts["outside"]["missing"]
+    is_safe = not (facts["lost"] or left or missing) and (facts["complete"] or EVERYTHING in ignore)
+    return {**facts, "safe": is_safe, "unprotected": left}
 
 
 def _is_ignored(group: Facts, patterns: tuple[str, ...]) -> bool:

@@ -129,6 +129,8 @@ class Safety:
     why: str
     lost: tuple[Risk, ...]
     unprotected: tuple[Unprotected, ...]
+    directories: tuple[str, ...] = ()  # that were checked
+    ephemeral_only: int = 0  # artifacts whose confirmed copies are all on ephemeral nodes
 
     def __bool__(self) -> bool:
         return self.safe

@@ -168,7 +168,14 @@ class Door(Protocol):
         """Once a name's newest version is verified in every bucket that takes it: the URLs of its objects."""
         ...
 
-    async def safe(self, deadline_seconds: float, outside: bool = False) -> Facts:
+    async def safe(
+        self,
+        deadline_seconds: float,
+        outside: bool = False,
+        ignore: list[Any] | None = None,
+        ending: list[Any] | None = None,
+        local: bool = False,
+    ) -> Facts:
         """Whether this machine may end: `safe`, and `lost`, which names what would be gone with it."""
         ...
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 import time
-from collections import Counter
-from heapq import nlargest
 from typing import TYPE_CHECKING
 
 from node.admin.door import EXIT_USAGE, DoorError, Facts
 from node.external.buckets import Fate
+from node.safety.backups import verify
 from protocol.clock import SCANNED_MAX
 from protocol.names import called, folder_name
 from protocol.values import OPEN_MARK, Record
@@ -18,8 +17,6 @@ if TYPE_CHECKING:
     from node.agent import Agent
     from node.external.uploads import Uploads
 
-ASKED_AGAIN_MAX = 1_000  # of what was verified earlier, the newest: where one of them is gone, all are asked for
-AGAIN_SECONDS_MIN = 0.5  # for that, when uploads have used up the time
 MISSING_MAX = 10_000  # named; the count tells the rest
 FOUND_LATE = (
     "another run's object keeps that name, for this file was here before the agent's first start; "
@@ -54,7 +51,8 @@ class OutsideAnswers:
         """Bring all that was written here to the buckets that take it, until a monotonic time."""
         buckets, written = self.agent.external.buckets, await self._written()
         taken = {each: [record for record in written if self._is_due(each, record)] for each in buckets.each.values()}
-        missing, unconfirmed = await self._brought(taken, until)
+        missing, unconfirmed = await verify(buckets, taken, until, patient=True)
+        missing += [fate._replace(why=f"it was verified earlier, but now: {fate.why}") for fate in unconfirmed]
         rows = [{"name": link, "size": 0, "bucket": "", "why": why} for link, why in (await buckets.astray()).items()]
         aside = [(each, r) for each, some in taken.items() for r in some if each.has_aside(r) and each.is_newest(r)]
         missing += [Fate(r, each.storage.url, why=FOUND_LATE) for each, r in aside if r.hlc < SCANNED_MAX]
@@ -64,35 +62,9 @@ class OutsideAnswers:
             "artifacts": len({record.name for some in taken.values() for record in some}),
             "missing": rows,
             "missing_count": len(rows) + len(missing[MISSING_MAX:]),
-            "unconfirmed": unconfirmed,
+            "unconfirmed": len(unconfirmed),
             "replaced": [record.name for _, record in aside if record.hlc >= SCANNED_MAX][:MISSING_MAX],
         }
-
-    async def gone_outside(self, records: list[Record], until: float) -> list[Facts]:
-        """Of those that are safe only by what was once seen in a bucket, the ones that it has no more and does not get
-        again until a monotonic time."""
-        seen = {each: [*filter(each.has, records)] for each in self.agent.external.buckets.each.values()}
-        missing, _ = await self._brought(seen, until)
-        lacked = Counter(fate.record.key for fate in missing)
-        had = Counter(record.key for some in seen.values() for record in some)
-        return [_missing_row(fate) for fate in missing if lacked[fate.record.key] >= had[fate.record.key]][:MISSING_MAX]
-
-    async def _brought(self, taken: dict[Uploads, list[Record]], until: float) -> tuple[list[Fate], int]:
-        """What is missing in the end; and how many were verified earlier, and could not be asked for again."""
-        buckets = self.agent.external.buckets
-        while True:
-            distrusts = sum(each.distrusts for each in taken)
-            lacking = {each: [r for r in some if not each.has(r)] for each, some in taken.items()}
-            earlier = {each: [r for r in some if each.has(r) and each.is_newest(r)] for each, some in taken.items()}
-            again = {each: nlargest(ASKED_AGAIN_MAX, some, key=lambda r: r.order) for each, some in earlier.items()}
-            missing = [fate for fate in await buckets.bring(lacking, until) if not fate.url]
-            asked = await buckets.bring(again, max(until, time.monotonic() + AGAIN_SECONDS_MIN), patient=False)
-            if distrusts == sum(each.distrusts for each in taken):
-                refusing = {
-                    each.storage.url for each in taken if each.refuses or each.refused
-                }  # it may have been removed
-                missing += [fate for fate in asked if not fate.url and fate.bucket in refusing]
-                return missing, sum(not fate.url and fate.bucket not in refusing for fate in asked)
 
     def _is_due(self, uploads: Uploads, record: Record) -> bool:
         """A bucket with a schedule gets older versions only where nobody else has them."""

@@ -90,7 +90,13 @@ COMMANDS: Mapping[str, Mapping[str, Argument]] = {
     "events": {"follow": _FLAG},
     "wait": {"name": _TEXT, "copies": Argument(int, ..., COPIES_MAX), "domains": _COPIES, "timeout_seconds": _SECONDS},
     "flush": {"deadline_seconds": Argument(float, ..., SECONDS_MAX)},
-    "safe": {"deadline_seconds": Argument(float, ..., SECONDS_MAX), "outside": _FLAG},
+    "safe": {
+        "deadline_seconds": Argument(float, ..., SECONDS_MAX),
+        "outside": _FLAG,
+        "ignore": Argument(list, None),
+        "ending": Argument(list, None),
+        "local": _FLAG,
+    },
     "outside": {"name": _TEXT, "timeout_seconds": _SECONDS},
     "verify": {"rebuild": _FLAG},
     "token": {

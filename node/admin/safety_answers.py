@@ -9,31 +9,31 @@ import asyncio
 import time
 from typing import Any
 
-from node.admin.door import DoorError, Facts, WaitRequest
+from node.admin.door import EXIT_USAGE, DoorError, Facts, WaitRequest
 from node.admin.folder_names import record_name
 from node.admin.outside_answers import OutsideAnswers
 from node.admin.policy_answers import PolicyAnswers
-from node.admin.unprotected_answers import UnprotectedAnswers
-from node.external.buckets import POLL_SECONDS
+from node.admin.unprotected_answers import ROWS_MAX, UnprotectedAnswers
+from node.safety.group import ask_members
+from node.safety.inspection import OVERTIME_SECONDS, Inspection, within
 from node.watching.looks import look
 from protocol import events as e
-from protocol.departure.last_copies import LastCopies
 from protocol.effects import Answer
+from protocol.fleet import matches_any
 from protocol.names import called
 from protocol.values import Record
+from protocol.verdict import EVERYTHING, Obstacle
 
 LOOK_SHARE = 0.5  # of the time that is given goes into looking at most: what is known is pushed meanwhile
 RECORD_SHARE = 0.25  # and into waiting for its commit, where a bucket is to get it
 LOOK_SECONDS_MAX = 600.0  # for who waits without a time-out
-SURVEY_SECONDS_MIN = 0.5  # for what no kind takes, when the flush has used up the time
-LAST_COPIES_MAX = 1_000  # named; one is enough for a no
-LAST_COPY = "no other node that is up has it; bring one of its holders back, or `spore drain` brings it to others"
+SURVEY_SECONDS_MIN = 0.5  # for a last step, when earlier ones have used up the time
+CONFIRM_SECONDS_MIN = 2.0  # for the confirmations of a drain that has used up its time
+PATTERNS_MAX = 1_000  # each is matched against every node or group of files
 
 
 class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
     """The part of `node.admin.door.Door` that says what is safe, for one running agent."""
-
-    risk: Any  # of `Service`
 
     async def wait(self, request: WaitRequest) -> Facts:
         record, late = await self._just_written(request.name, request.timeout_seconds)
@@ -80,72 +80,85 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         return {"durable": answer.durable and not late, **self._at_risk(late, answer, counted=not answer.durable)}
 
     async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> Facts:
-        agent = self.agent
-        late = {} if undo else await self._look(deadline_seconds)
-        deadline_ms = agent.now_ms() + int(deadline_seconds * 1000)
+        """The disk survives a drain, so files that no kind matches do not prevent it."""
+        agent, inspection = self.agent, Inspection(self.agent, ignore=(EVERYTHING,))
+        until = time.monotonic() + deadline_seconds
+        if not undo:
+            ingested = time.monotonic() + deadline_seconds * LOOK_SHARE
+            await within(agent, until + OVERTIME_SECONDS, lambda: inspection.ingest(ingested, unfinished=False))
+        deadline_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
         answer = await agent.ask(lambda number: e.Drain(number, copies, deadline_ms, undo))
+        if answer.durable:
+            await inspection.ask_fleet(max(until, time.monotonic() + CONFIRM_SECONDS_MIN), drain=True, copies=copies)
+        verdict = inspection.verdict()
         return {
-            "safe": answer.durable and not late,
+            "safe": answer.durable and verdict.safe,
             "draining": agent.replica.drain.active,
-            **self._at_risk(late, answer),
+            "at_risk": self._at_risk({}, answer)["at_risk"],
+            "why": verdict.why if answer.durable else answer.error,
         }
 
-    async def safe(self, deadline_seconds: float, outside: bool = False) -> Facts:
-        """Whether this machine may end now: `lost` names what would be gone with it, and why; `unprotected`, what never
-        was an artifact, or cannot be one. With `outside`, all that buckets take must be there, too."""
-        began = time.monotonic()
+    async def safe(
+        self,
+        deadline_seconds: float,
+        outside: bool = False,
+        ignore: list[Any] | None = None,
+        ending: list[Any] | None = None,
+        local: bool = False,
+    ) -> Facts:
+        """Whether this machine may end now, together with the nodes that match `ending`.
+
+        Released clients derive their answer from `lost`, `unprotected`, `complete` and `outside`, so every reason for a
+        no appears in one of them.
+        """
+        agent, began = self.agent, time.monotonic()
+        until, patterns, group = began + deadline_seconds, _patterns("ignore", ignore), self._group_patterns(ending)
         if outside:
             self.require_bucket()
-        deadline_ms = self.agent.now_ms() + int(deadline_seconds * 1000)
-        late = await self._look(deadline_seconds, unfinished=True)
-        owed = [debt.record for debt in self.agent.replica.debts.own_open()]
-        flush = asyncio.create_task(self.agent.ask(lambda number: e.Flush(number, deadline_ms, leave=False)))
-        try:
-            there = {"outside": await self.all_outside(began + deadline_seconds)} if outside else {}
-            durable = await self._is_secured(owed, flush, began + deadline_seconds)
-        finally:
-            flush.cancel()
-        only_here = await self._only_here()
-        relied = [*(debt.record for debt in self.agent.replica.debts.own_open()), *only_here]
-        gone = [] if outside else await self.gone_outside(relied, began + deadline_seconds)
-        only_here = [record for record in only_here if not self.agent.external.buckets.having(record)]
-        at_risk = [] if durable else [row for row in await self.risk(False) if not row.get("outside")]
-        found = await self.unprotected_within(max(SURVEY_SECONDS_MIN, began + deadline_seconds - time.monotonic()))
-        sizes = {group["example"]: group["bytes"] for group in found["groups"] if group["whole"] or group["files"] == 1}
-        lost = [_row(what, sizes.get(what, 0), why) for what, why in late.items()]
-        lost += [_row(row["name"], row["size"], row["why"]) for row in at_risk]
-        named = {row["name"] for row in lost}
-        more = [_row(each.name, each.size, LAST_COPY) for each in only_here]
-        more += [_row(row["name"], row["size"], row["why"]) for row in gone]
-        lost += {row["name"]: row for row in more if row["name"] not in named}.values()
-        groups = [
-            group for group in found["groups"] if group["reason"] not in ("open", "waiting", "incomplete")
-        ]  # of `lost`
+        inspection = Inspection(agent, patterns, group)
+        asked = ask_members(agent, () if local else group, patterns, until)
+        _, members = await asyncio.gather(inspection.run(until), asked)
+        there = {"outside": await self._outside_until(until)} if outside else {}
+        required = {row["name"]: row["why"] for row in there["outside"]["missing"]} if outside else {}
+        verdict = inspection.verdict(group=members, required_backups=required)
+        left = set(verdict.unprotected)
+        groups = [g for g in inspection.files.groups if (g.folder, g.example, g.files) in left]
+        ctx = agent.replica.ctx
         return {
-            "safe": not lost and not groups and found["complete"] and not (there and there["outside"]["missing"]),
-            "lost": lost,
-            "unprotected": groups,
-            "complete": found["complete"],
+            "safe": verdict.safe,
+            "lost": [self._lost_row(obstacle) for obstacle in verdict.obstacles],
+            "unprotected": self.with_groups({}, groups[:ROWS_MAX])["groups"],
+            "complete": inspection.files.complete,
             "seconds": round(time.monotonic() - began, 1),
-            **({"buckets": True} if self.agent.external.buckets.each else {}),
+            "why": verdict.why,
+            "directories": inspection.files.directories,
+            "confirmed": inspection.evidence.copies.confirmed,
+            "ephemeral_only": verdict.ephemeral_only,
+            "two_nodes": ctx.is_pair(agent.node) and not agent.fleet.states_min_copies(None, agent.node),
+            "group": list(members),
+            **({"buckets": True} if agent.external.buckets.each else {}),
             **there,
         }
 
-    async def _is_secured(self, owed: list[Record], flush: asyncio.Task[Answer], until: float) -> bool:
-        """Whether each of these is durable in the fleet, or verified in a bucket, whichever comes first. Where the
-        fleet gives up, the live buckets get them now."""
-        buckets, debts = self.agent.external.buckets, self.agent.replica.debts
-        while owed and buckets.each and not flush.done():
-            while owed and (buckets.having(owed[-1]) or not debts.owes_for(owed[-1].digest)):
-                owed.pop()
-            if not owed:
-                return True
-            await asyncio.wait([flush], timeout=POLL_SECONDS)
-        if (await flush).durable:
-            return True
-        left = [record for record in owed if not buckets.having(record)]
-        await buckets.bring({each: left for each in buckets.each.values() if each.live}, until, patient=False)
-        return False
+    def _group_patterns(self, ending: list[Any] | None) -> list[str]:
+        """A pattern that matches no node is probably a typing error, and would make a yes too weak."""
+        patterns, nodes = _patterns("ending", ending), (self.agent.node, *self.agent.replica.members.peers)
+        for pattern in patterns:
+            if not any(matches_any((pattern,), node) for node in nodes):
+                raise DoorError(f"no node matches {pattern!r}; `spore peers` lists the nodes", EXIT_USAGE)
+        return patterns
+
+    async def _outside_until(self, until: float) -> Facts:
+        """Like `all_outside`, but it also returns while the root hangs."""
+        found = await self.agent.store_monitor.unless_hanging(lambda: self.all_outside(until), None)
+        urls = [storage.url for storage in self.agent.external.buckets.each]
+        row = {"name": str(self.agent.store.root), "size": 0, "bucket": "", "why": "the root does not respond"}
+        unchecked = {"artifacts": 0, "missing": [row], "missing_count": 1, "unconfirmed": 0, "replaced": []}
+        return found or {"buckets": urls, **unchecked}
+
+    def _lost_row(self, obstacle: Obstacle) -> Facts:
+        row = {"name": obstacle.name or str(self.agent.store.root), "size": obstacle.size, "why": obstacle.why}
+        return row | {"general": True} if obstacle.general else row
 
     async def _flush(self, seconds: float) -> tuple[dict[str, str], Answer]:
         """Why something was not taken in, by path or name; and what became of the rest."""
@@ -160,9 +173,9 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
             "why": answer.error or "; ".join(f"{what}: {why}" for what, why in late.items()),
         }
 
-    async def _look(self, seconds: float, path: str = "", unfinished: bool = False) -> dict[str, str]:
+    async def _look(self, seconds: float, path: str = "") -> dict[str, str]:
         """Why something is not taken in, by path or by the name of a database."""
-        late = await look(self.agent.intake, self.agent.loop.time() + seconds * LOOK_SHARE, path, unfinished)
+        late = await look(self.agent.intake, self.agent.loop.time() + seconds * LOOK_SHARE, path)
         if not await self.agent.external.buckets.recorded(max(SURVEY_SECONDS_MIN, seconds * RECORD_SHARE)):
             late[path or str(self.agent.intake.root)] = "the disk has not recorded what was written last"
         return late
@@ -177,18 +190,8 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
             return await self._look(seconds or LOOK_SECONDS_MAX, path)
         return {}
 
-    async def _only_here(self) -> list[Record]:
-        """Artifacts of which our store has the only copy left, whoever made them; those that a bucket has, too."""
-        replica, found, unsaved = self.agent.replica, [], 0
-        last = LastCopies(replica.ctx, replica.members, replica.debts)
-        async for record in self.agent.manifest.queries.held_alone(last.stores):
-            if last.is_last(record):
-                found.append(record)
-                unsaved += not self.agent.external.buckets.having(record)
-            if unsaved == LAST_COPIES_MAX:
-                break
-        return found
 
-
-def _row(name: str, size: int, why: str) -> Facts:
-    return {"name": name, "size": size, "why": why}
+def _patterns(argument: str, given: list[Any] | None) -> list[str]:
+    if given and (len(given) > PATTERNS_MAX or not all(isinstance(each, str) for each in given)):
+        raise DoorError(f"safe: {argument!r} must be a list of at most {PATTERNS_MAX} texts", EXIT_USAGE)
+    return given or []

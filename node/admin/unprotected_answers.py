@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -26,33 +24,9 @@ class UnprotectedAnswers:
     agent: Agent
 
     async def unprotected(self) -> Facts:
-        return self._with_groups(*await self._looked(scan=True))
+        return self.with_groups(*await self._looked(scan=True))
 
-    async def unprotected_within(self, seconds: float) -> Facts:
-        """For `safe`: an earlier count will not do, so it is not `complete` when time runs out."""
-        watcher, until_seconds = self.agent.intake.watcher, time.monotonic() + seconds
-        in_workspace = await self.agent.in_thread(self._in_workspace, until_seconds)
-        fresh = watcher is not None and await watcher.unprotected.read_all(
-            watcher.rescan, until_seconds - time.monotonic()
-        )
-        sums, groups = await self._looked(scan=False)
-        complete = fresh and sums["complete"] and in_workspace is not None
-        return self._with_groups(sums | {"complete": complete}, [*groups, *(in_workspace or ())])
-
-    def _in_workspace(self, until_seconds: float) -> list[Group] | None:
-        """In a thread. None when time runs out."""
-        from node.mirrors.outputs import outputs
-        from node.mirrors.rights import workspace_of
-
-        agent = self.agent
-        workspace = workspace_of(agent.fleet.routing_for(agent.node), agent.directory)
-        ours = [os.path.realpath(folder) for folder in (agent.directory, agent.store.root)]
-        try:
-            return outputs(workspace, ours, until_seconds) if os.path.exists(workspace) else []
-        except TimeoutError:
-            return None
-
-    def _with_groups(self, sums: Facts, groups: list[Group]) -> Facts:
+    def with_groups(self, sums: Facts, groups: list[Group]) -> Facts:
         lines = kind_lines(groups, [kind.name for kind in self.agent.fleet.kinds])
         return {**sums, "groups": [self._group(*each) for each in zip(groups, lines, strict=True)]}
 

@@ -1,94 +1,142 @@
-"""`spore safe`: the one answer to whether a machine may end."""
+"""`spore safe`: prints the agent's verdict on whether this machine may be destroyed."""
 
 from __future__ import annotations
 
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
 import click
 
 from node.cli.client import Client
-from node.cli.failures import CommandFailed
+from node.cli.failures import AgentRefused, CommandFailed
 from node.cli.options import SECONDS, folder_option, json_option
 from node.cli.output import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
 from node.cli.progress import ProgressLine, watching
 from node.cli.waiting import FLUSH_SECONDS, at_risk, uploading
 
-EVERYTHING = "*"
+PATIENCE_SECONDS = 10.0  # beyond the deadline, for an agent that is paused or hangs
+OLDER_AGENT = "safe takes no '"  # how an agent of an older release refuses an argument
 
 
 @click.command()
 @click.option("--deadline", metavar="S", type=SECONDS, default=FLUSH_SECONDS, help="At most this long (default 60).")
 @click.option("--ignore", metavar="PATTERN", multiple=True, help="Unprotected files that may be lost, as 'logs/*'.")
+@click.option("--with", "ending", metavar="NODES", multiple=True, help="Nodes that end together with it, as 'gpu-*'.")
+@click.option("--local", is_flag=True, help="Do not count those nodes, but check only this node's data.")
 @click.option("--outside", is_flag=True, help="And only when all that the buckets take is verified there.")
 @folder_option
 @json_option
-def safe(deadline: float, ignore: tuple[str, ...], outside: bool, directory: Path, as_json: bool) -> None:
+def safe(
+    deadline: float,
+    ignore: tuple[str, ...],
+    ending: tuple[str, ...],
+    local: bool,
+    outside: bool,
+    directory: Path,
+    as_json: bool,
+) -> None:
     """Say whether this machine may end now.
 
-    Takes in what was written, pushes what is at risk, and exits 0 only if nothing would be lost.
+    Ingests what was written, replicates it, has other nodes confirm their copies, and exits 0 only if nothing would be
+    lost.
     """
-    with Client(directory) as client, watching(directory, ProgressLine("safe"), uploading if outside else at_risk()):
-        facts = client.ask("safe", deadline_seconds=deadline, **({"outside": True} if outside else {}))
-    missing = facts["outside"]["missing"] if outside else []
-    lost, left = facts["lost"], [group for group in facts["unprotected"] if not _is_ignored(group, ignore)]
-    complete = facts["complete"] or EVERYTHING in ignore
-    facts |= {"safe": not (lost or left or missing) and complete, "unprotected": left}
+    given = {"ignore": list(ignore), "ending": list(ending), "local": local, "outside": outside}
+    arguments = {"deadline_seconds": deadline, **{name: value for name, value in given.items() if value}}
+    try:
+        with (
+            Client(directory, deadline + PATIENCE_SECONDS) as client,
+            watching(directory, ProgressLine("safe"), uploading if outside else at_risk()),
+        ):
+            facts = _ask(client, arguments)
+    except TimeoutError:
+        raise CommandFailed("do not end this machine yet: its agent did not answer in time; see its log") from None
     if as_json:
         print_json(facts)
     elif facts["safe"]:
-        print(f"this machine may end: {_where(facts)}")
+        print("\n".join(map(plain, _yes(facts))))
     else:
-        _print_missing(missing)
-        _print_lost([row for row in lost if row["name"] not in {each["name"] for each in missing[:LISTED_MAX]}], left)
-    if missing:
+        _print_reasons(facts)
+    if not facts["safe"]:
+        raise CommandFailed(plain(_no(facts)))
+
+
+def _ask(client: Client, arguments: dict[str, Any]) -> dict[str, Any]:
+    """An agent of an older release, still running after an upgrade, leaves `--ignore` to its caller."""
+    try:
+        return dict(client.ask("safe", **arguments))
+    except AgentRefused as refusal:
+        if not refusal.sentence.startswith(OLDER_AGENT):
+            raise
+        if "ending" in arguments or "local" in arguments:
+            raise CommandFailed("the running agent is too old for --with; restart it to upgrade it") from None
+    from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, decide
+
+    ignore = arguments.pop("ignore", ())
+    facts = dict(client.ask("safe", **arguments))
+    groups = [(FileGroup(each["folder"], each["example"], each["files"]), each) for each in facts["unprotected"]]
+    lost = {row["name"]: row["why"] for row in (*facts["lost"], *facts.get("outside", {}).get("missing", ()))}
+    files = FileReport(facts["complete"], lost, [group for group, _ in groups])
+    verdict = decide(Evidence(CopyReport(complete=True), files, store_trouble="", ignore=ignore))
+    return facts | {"safe": verdict.safe, "unprotected": [each for key, each in groups if key in verdict.unprotected]}
+
+
+def _yes(facts: dict[str, Any]) -> list[str]:
+    """The agent of an older release reports none of the details."""
+    where = "on other nodes" + " or in a bucket" * ("buckets" in facts)
+    directories = " and ".join(facts.get("directories", ["its root"]))
+    lines = [f"this machine may end: every file in {directories} has a copy {where}, or is ignored"]
+    if "outside" in facts:
+        lines.append(_in_buckets(facts["outside"]))
+    if group := facts.get("group"):
+        lines.append(f"these nodes were checked too, and may end with it: {', '.join(group)}")
+    if facts.get("two_nodes"):
+        lines.append("this fleet has two nodes, so one other copy is enough; set min_copies to require more")
+    if count := facts.get("ephemeral_only"):
+        lines.append(
+            f"warning: the copies of {counted(count, 'artifact')} are on ephemeral nodes only; "
+            "add a persistent node or a bucket, or name the nodes that end together with --with"
+        )
+    return lines
+
+
+def _in_buckets(there: dict[str, Any]) -> str:
+    buckets = ", ".join(there["buckets"])
+    if not there["artifacts"]:
+        return f"nothing was written here that goes to {buckets}"
+    said = f"{counted(there['artifacts'], 'artifact')} written here, verified in {buckets}"
+    if replaced := there["replaced"]:
+        named = replaced[0] + f" and {len(replaced) - 1:,} more" * (len(replaced) > 1)
+        said += f"; another run has written {named} later, and ours is below .spore/versions/"
+    return said
+
+
+def _no(facts: dict[str, Any]) -> str:
+    if missing := facts.get("outside", {}).get("missing"):
         files, buckets = counted(facts["outside"]["missing_count"], "file"), ", ".join(facts["outside"]["buckets"])
         named = f"{missing[0]['name']}{', …' * (len(missing) > 1)}"
-        raise CommandFailed(plain(f"do not end this machine yet: {files} missing in {buckets} ({named})"))
-    if not (facts["safe"] or lost or left):
-        raise CommandFailed("the root was not looked at completely: ask again in a while, or use --ignore '*'")
-    if not facts["safe"]:
-        count = len(lost) + sum(group["files"] for group in left)
-        raise CommandFailed(f"do not end this machine yet: {counted(count, 'file')} would be lost with it")
+        return f"do not end this machine yet: {files} missing in {buckets} ({named})"
+    if general := [row for row in facts["lost"] if row.get("general")]:
+        return f"do not end this machine yet: {general[0]['name']}: {general[0]['why']}"
+    if count := len(facts["lost"]) + sum(group["files"] for group in facts["unprotected"]):
+        return f"do not end this machine yet: {counted(count, 'file')} would be lost with it"
+    return "the root was not looked at completely: ask again in a while, or use --ignore '*'"
 
 
-def _where(facts: dict[str, Any]) -> str:
-    if "outside" in facts:
-        there = facts["outside"]
-        then = f"; {there['unconfirmed']:,} of them earlier, and it does not answer now" * bool(there["unconfirmed"])
-        if not there["artifacts"]:
-            return plain(f"nothing was written here that goes to {', '.join(there['buckets'])}")
-        if replaced := there["replaced"]:
-            named = replaced[0] + f" and {len(replaced) - 1:,} more" * (len(replaced) > 1)
-            then += f"; another run has written {named} later, and ours is below .spore/versions/"
-        return plain(
-            f"{counted(there['artifacts'], 'artifact')} written here, verified in {', '.join(there['buckets'])}{then}"
-        )
-    return "all that was written here lies on other nodes" + " or in a bucket" * ("buckets" in facts)
-
-
-def _print_missing(missing: list[dict[str, Any]]) -> None:
-    if missing:
-        rows = [(row["name"], in_bytes(row["size"]), row["why"]) for row in missing[:LISTED_MAX]]
-        print_table(["not in the bucket", "size", "why"], rows, right=["size"])
-    if len(missing) > LISTED_MAX:
-        print(f"… and {len(missing) - LISTED_MAX:,} more; --json lists them")
-
-
-def _is_ignored(group: dict[str, Any], patterns: tuple[str, ...]) -> bool:
-    """Whether a pattern covers all files of a group, of which one is named."""
-    any_other = f"{group['folder']}/\0".lstrip("/")
-    named = group["example"] if group["files"] == 1 else any_other
-    return any(fnmatchcase(named, pattern) for pattern in patterns)
-
-
-def _print_lost(lost: list[dict[str, Any]], left: list[dict[str, Any]]) -> None:
-    if lost:
-        rows = [(row["name"], in_bytes(row["size"]), row["why"]) for row in lost[:LISTED_MAX]]
-        print_table(["would be lost", "size", "why"], rows, right=["size"])
-    if left:
-        sums = {key: sum(group[key] for group in left) for key in ("files", "bytes")}
+def _print_reasons(facts: dict[str, Any]) -> None:
+    missing = facts.get("outside", {}).get("missing", [])
+    shown = {row["name"] for row in missing[:LISTED_MAX]}
+    _print_rows("not in the bucket", missing)
+    _print_rows("would be lost", [row for row in facts["lost"] if row["name"] not in shown])
+    if groups := facts["unprotected"]:
         from node.cli.unprotected import print_unprotected
 
-        print_unprotected({**sums, "complete": True, "groups": left})
+        sums = {key: sum(group[key] for group in groups) for key in ("files", "bytes")}
+        print_unprotected({**sums, "complete": True, "groups": groups})
+
+
+def _print_rows(heading: str, rows: list[dict[str, Any]]) -> None:
+    if rows:
+        listed = [(row["name"], in_bytes(row["size"]), row["why"]) for row in rows[:LISTED_MAX]]
+        print_table([heading, "size", "why"], listed, right=["size"])
+    if len(rows) > LISTED_MAX:
+        print(f"… and {len(rows) - LISTED_MAX:,} more; --json lists them")

@@ -54,6 +54,7 @@ def build_fleet(tree: dict[str, object], findings: Findings) -> Fleet:
         ephemeral_hosts=tuple(sorted(routing.ephemeral_hosts or ())),
         nfs_sharing_groups=tuple(sorted(tuple(sorted(set(group))) for group in routing.nfs_sharing_groups or ())),
         targets=_read_targets(top.targets, findings),
+        min_copies_stated=routing.min_copies is not None,
     )
     fleet = with_outputs(fleet)
     _check(fleet, routing, top.hosts, findings, hosts_are_whole)
@@ -381,6 +382,8 @@ def _check_roles(fleet: Fleet, findings: Findings) -> None:
 def _check_stores(fleet: Fleet, findings: Findings) -> None:
     """More copies wanted than there are places. A fleet of one is only beginning and needs no telling."""
     stores = {host.nfs_group or host.name for host in fleet.hosts.values() if not host.excluded}
+    if len(stores) == 2 and not fleet.min_copies_stated:
+        return  # one other copy is enough there
     if len(fleet.hosts) > 1 and len(stores) - 1 < fleet.routing.min_copies:
         message = f"{fleet.routing.min_copies} copies besides the origin's want more than {len(stores)} stores"
         hint = "Artifacts stay at risk until more hosts join; or lower min_copies."

@@ -8,6 +8,7 @@
 | `POST /v1/renew` | on issuers: a new certificate for the node that asks, against a signing request |
 | `POST /v1/authority` | takes the key of the cluster's authority from an issuer |
 | `POST /v1/rows` | whether databases that lie here have a key, and how many rows: see `node.finding` |
+| `POST /v1/safe` | this node's verdict, for `spore safe --with`: see `node.safety.group` |
 | `POST /v1/trash`, `GET /v1/trash/{digest}` | a page of this node's trash; the bytes of an entry: see `node.trash` |
 | `GET /v1/healthz`, `GET /metrics` | a line of JSON; Prometheus text |
 
@@ -100,6 +101,7 @@ class Web(AppServer):
         pace: Pace | None = None,
         rows: Callable[[bytes], Awaitable[object]] | None = None,
         trash: Callable[[bytes], Awaitable[object]] | None = None,
+        safe: Callable[[bytes], Awaitable[object]] | None = None,
     ) -> None:
         self._contexts = contexts
         self._store = store
@@ -121,6 +123,8 @@ class Web(AppServer):
         app.router.add_post("/v1/authority", self._take_key)
         if rows is not None:
             app.router.add_post("/v1/rows", functools.partial(_answer_json, "rows", rows))
+        if safe is not None:
+            app.router.add_post("/v1/safe", functools.partial(_answer_json, "safety", safe))
         if trash is not None:
             app.router.add_post("/v1/trash", functools.partial(_answer_json, "the trash", trash))
             app.router.add_get("/v1/trash/{digest}", self._trashed)

@@ -74,6 +74,8 @@ class Evidence:
             "state": state,
             "checked_at": check.at if check else None,
             "was_safe": was_safe,
+            "directories": checked.get("directories", []),
+            "ephemeral_only": checked.get("ephemeral_only", 0),
             "open_files": self._open_files(),
             "holds_seconds": YES_SECONDS,
             "complete": checked["complete"] and status["unprotected"]["complete"],

@@ -20,6 +20,7 @@ from typing import Any
 
 from node.watching import growing, root_known
 from node.watching.databases import Databases
+from node.watching.failures import Failures
 from node.watching.found import Found
 from node.watching.latecomers import FACT, Latecomers
 from node.watching.links import file_of, named_by_link
@@ -101,6 +102,7 @@ class Intake:
     root_scanned: bool = False  # the first scan of this life is complete
     unheard: dict[str, int] = field(default_factory=dict)  # by path, the mtime of what a dead member alone had recorded
     troubles: dict[str, str] = field(default_factory=dict)  # by path, what was said last of a file not taken in
+    failures: Failures = field(default_factory=Failures)
     changing: dict[str, None] = field(default_factory=dict)  # changed while they were read: read again in a moment
     let_go: set[str] = field(default_factory=set)  # second names that were missing at the last look
     missing_due_seconds: float = 0.0
@@ -295,6 +297,7 @@ class Intake:
         for (found, _), (name, taken) in zip(asked, answers, strict=True):
             if isinstance(taken, Taken):
                 self.troubles.pop(found.path, None)
+                self.failures.file_read(found.path, "")
                 unheard = self.unheard.pop(found.path, None) == found.mtime_ns  # it may have been replaced since
                 known = not unheard and (found.live or self.is_new(name, found, taken.accepted))
                 self.put(name, taken, known)
@@ -390,6 +393,7 @@ class Intake:
     def say_once(self, path: str, trouble: Report) -> None:
         if self.watcher is not None:
             self.watcher.unprotected.held_up(path, trouble.message)
+        self.failures.file_read(path, trouble.message)
         what = NUMBER.sub("", trouble.message)
         if self.troubles.get(path) == what:
             return
@@ -435,9 +439,9 @@ class Intake:
         if accepted.place is not None:
             meta += save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)
         number = 0
-        if isinstance(accepted.source, PrivateCopy) or self.depot.store.shared:
+        if isinstance(accepted.source, PrivateCopy) or self.depot.store.shared or self.failures.wanted:
             number, answer = self.request()
-            answer.add_done_callback(lambda answered: self._answered(answered, accepted))
+            answer.add_done_callback(lambda answered: self._answered(answered, name, accepted))
         self.post(
             Put(
                 number,
@@ -455,12 +459,13 @@ class Intake:
             )
         )
 
-    def _answered(self, answered: asyncio.Future[Answer], accepted: Accepted) -> None:
+    def _answered(self, answered: asyncio.Future[Answer], name: str, accepted: Accepted) -> None:
         """A private copy stays pinned until the put was committed or refused; mates wait for the former."""
         if isinstance(accepted.source, PrivateCopy):
             self.depot.unpin(accepted.source.place)
         if answered.cancelled():
             return
+        self.failures.put_answered(name, answered.result().error)
         if answered.result().error:
             self.report(Report("error", "not_accepted", answered.result().error))
         elif accepted.place is not None and self.depot.store.shared and not self.stopping:

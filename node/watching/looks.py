@@ -37,7 +37,7 @@ async def _not_taken_in(intake: Intake, until_seconds: float, path: str, unfinis
         async with asyncio.timeout_at(until_seconds):
             while watcher is None or watcher is not intake.watcher:  # another hosts file: what was found is forgotten
                 watcher = await _read(intake, path)
-                _copy_open(intake, path, unfinished)
+                await _copy_open(intake, path, unfinished)
                 waiting = {found for found in _taking_in(intake, unfinished) if path in ("", found)}
                 while waiting or intake.databases.unanswered(asked_seconds, path):
                     await asyncio.sleep(POLL_SECONDS)
@@ -48,10 +48,15 @@ async def _not_taken_in(intake: Intake, until_seconds: float, path: str, unfinis
         late = {each: "there was no time to take it in" for each in found if path in ("", each)}
         if watcher is None:
             late[path or str(intake.root)] = "there was no time to read it completely"
-        open_files = _to_be_closed(intake.watcher) if unfinished and intake.watcher is not None else ()
-        late |= dict.fromkeys(open_files, "a program is writing it; end that first")
+        late |= being_written(intake) if unfinished else {}
         return late | _incomplete(intake, path)
     return _incomplete(intake, path)
+
+
+def being_written(intake: Intake) -> dict[str, str]:
+    """By path, the files that cannot be ingested until their programs close them."""
+    open_files = _to_be_closed(intake.watcher) if intake.watcher is not None else ()
+    return dict.fromkeys(open_files, "a program is writing it; end that first")
 
 
 def _incomplete(intake: Intake, asked: str) -> dict[str, str]:
@@ -91,25 +96,32 @@ def _to_be_closed(watcher: Watcher) -> Iterator[str]:
     return (path for path in watcher.being_written if not stays_open(path))
 
 
-def _copy_open(intake: Intake, asked: str, whatever_size: bool) -> None:
+async def _copy_open(intake: Intake, asked: str, whatever_size: bool) -> None:
     """Take in what files that nobody closes have by now; a large one keeps its pace, unless the machine may end."""
     assert intake.watcher is not None, "the intake has started"
-    for path in intake.watcher.being_written:
+    paths = [path for path in intake.watcher.being_written if asked in ("", path) and stays_open(path)]
+    for path, status in (await _statuses(intake, paths)).items():
         kind = intake.fleet().kind_of_path(path)
-        if kind is None or asked not in ("", path) or not stays_open(path):
-            continue
-        with suppress(OSError):
-            status = os.stat(intake.root / path)
-            if (whatever_size or status.st_size <= SOON_BYTES) and not intake.is_known(path, status):
-                intake.queue[path] = found_at(path, kind.name, status, is_open=True)
+        if kind is not None and (whatever_size or status.st_size <= SOON_BYTES) and not intake.is_known(path, status):
+            intake.queue[path] = found_at(path, kind.name, status, is_open=True)
     intake.wake.set()
 
 
-def last_written(intake: Intake) -> float:
+async def last_written(intake: Intake) -> float:
     """When a program last did something that may become an artifact, by the wall clock: it opened a file, or wrote."""
-    written = [intake.put_at]
-    for path in _to_be_closed(intake.watcher) if intake.watcher is not None else ():
-        with suppress(OSError):
-            changed = os.stat(intake.root / path).st_mtime
-            written.append(time.time() if time.time() - changed < OLD_SECONDS else changed)
-    return max(written)
+    changes = [status.st_mtime for status in (await _statuses(intake, list(being_written(intake)))).values()]
+    now = time.time()
+    return max([intake.put_at, *(now if now - changed < OLD_SECONDS else changed for changed in changes)])
+
+
+async def _statuses(intake: Intake, paths: list[str]) -> dict[str, os.stat_result]:
+    """Of the files that still exist. Read in a thread, because the root may hang."""
+
+    def read() -> dict[str, os.stat_result]:
+        found = {}
+        for path in paths:
+            with suppress(OSError):
+                found[path] = os.stat(intake.root / path)
+        return found
+
+    return await asyncio.to_thread(read) if paths else {}

@@ -10,8 +10,9 @@ import asyncio
 import os
 import stat
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal
 
@@ -24,6 +25,8 @@ LOOK_SECONDS_MAX = 0.2  # for whoever waits for an answer
 TAKING_IN_SECONDS = 5.0  # what was found later than that is on its way
 
 Reason = Literal["no kind", "open", "unreadable", "link", "waiting", "refused", "incomplete"]
+
+IN_PROGRESS: tuple[Reason, ...] = ("open", "waiting", "incomplete")  # these can end without any action by the user
 
 OPEN, WAITING = "is open for writing", "waits to be taken in"
 
@@ -158,9 +161,26 @@ class Unprotected:
         await _ends_within(self._look_again(rescan, self._look), LOOK_SECONDS_MAX)
         return self
 
-    async def read_all(self, rescan: Callable[[], Awaitable[None]], seconds: float) -> bool:
-        """Read the whole root anew; whether that ended in time."""
-        return await _ends_within(self._look_again(rescan, self._survey), seconds) and not self._closed
+    async def read_all(self, seconds: float, *, everywhere: bool = True) -> bool:
+        """Bring the groups up to date after a scan; with `everywhere`, also read the directories that scans skip.
+        Returns whether that ended in time."""
+        work = self._look_again(None, self._survey if everywhere else self._look)
+        return await _ends_within(work, seconds) and not self._closed
+
+    async def behind(self, asked_ns: int, unfinished: bool) -> dict[str, str]:
+        """By path, the files of a kind that were last changed before this time and are still not recorded, and why.
+        Files that a program has open are included only with `unfinished`."""
+        reasons = IN_PROGRESS if unfinished else ("waiting",)
+        return await asyncio.to_thread(self._behind, asked_ns, reasons)
+
+    def _behind(self, asked_ns: int, reasons: Collection[str]) -> dict[str, str]:
+        found = {}
+        for path, held_up in self._held_up.copy().items():
+            reason, size_bytes = self._now(path, held_up) or ("", 0)
+            with suppress(FileNotFoundError, NotADirectoryError):
+                if reason in reasons and size_bytes and os.stat(os.path.join(self._root, path)).st_ctime_ns <= asked_ns:
+                    found[path] = held_up.why
+        return found
 
     async def _look_again(self, rescan: Callable[[], Awaitable[None]] | None, look: Callable[[], None]) -> None:
         if rescan is not None:

@@ -149,10 +149,11 @@ class Debts:
         if member is None or debt is None or debt.knowing is None:
             return []
         debt.stated = tuple(other for other in debt.stated if other != node)
-        if member.store in debt.knowing:  # a mate of its store has answered
+        store = self.members.peers[node].store if node in self.members.sessions else member.store
+        if store in debt.knowing:  # a mate of its store has answered
             return []
-        debt.knowing += (member.store,)
-        stated = [holding for holding in self.copies_of(record.digest) if holding.store == member.store]
+        debt.knowing += (store,)
+        stated = [holding for holding in self.copies_of(record.digest) if holding.store == store]
         still_open = all(self._hears(debt, holding) for holding in stated)
         self._answer_waits(record.digest)
         return [debt] if stated and still_open else []

@@ -66,7 +66,7 @@ class Repair:
             return True
         if self.members.gone_ms(record.origin) < REPAIR_GRACE_MS and not self._abandoned(record):
             return False
-        holders = [h.node for h in self.ctx.catalogue.holdings(record.digest) if self.members.is_alive(h.node)]
+        holders = [h.node for h in self._working_copies(record) if self.members.is_alive(h.node)]
         ranked = sorted(holders, key=lambda node: (self.members.is_ephemeral(node), weight(record.digest, node)))
         return bool(ranked) and ranked[0] == self.ctx.node
 
@@ -75,7 +75,11 @@ class Repair:
         future does not tell how much time: there a copy too many is offered rather than one too few."""
         if abs(self.ctx.now_ms - stamp_ms(record.hlc)) < REPAIR_GRACE_MS:
             return False
-        return not any(h.node == record.origin for h in self.ctx.catalogue.holdings(record.digest))
+        return not any(h.node == record.origin for h in self._working_copies(record))
+
+    def _working_copies(self, record: Record) -> list[Holding]:
+        """The holdings of a version, without those of stores that have failed or were replaced."""
+        return [h for h in self.ctx.catalogue.holdings(record.digest) if self.members.counts(h.node, h.store)]
 
     # --- the queue ---
 

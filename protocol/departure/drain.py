@@ -76,6 +76,8 @@ class NodeDrain:
             return
         self.drain, self._asked_ms, self._upto = event, self.ctx.now_ms, self.ctx.last_commit
         self.debts.without = b"" if self.members.has_mates() else self.ctx.store
+        for debt in self.debts.open.values():
+            debt.receipts.pop(self.debts.without, None)
         self.hold_nothing_more(True, True)
 
     def step(self) -> None:
@@ -133,6 +135,10 @@ class NodeDrain:
         self.drain = self._upto = None
         self._short.clear()
         self.debts.without = b""
+        for digest in dict.fromkeys(debt.record.digest for debt in self.debts.open.values()):
+            for holding in self.ctx.catalogue.holdings(digest):
+                if holding.store == self.ctx.store:  # our own copy counts again
+                    self.debts.on_holding(holding)
         self.hold_nothing_more(False, True)
 
     def _impossible(self) -> str:

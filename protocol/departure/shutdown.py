@@ -51,6 +51,11 @@ class Shutdown:
         self._last: Flush | None = None
         self._flushes: dict[int, Awaited] = {}  # by request
         self._exited = False
+        self.has_notice = False
+
+    @property
+    def is_leaving(self) -> bool:
+        return self._last is not None
 
     def notice(self, event: Notice) -> None:
         """The provider will take this machine away, or will not after all."""
@@ -58,6 +63,7 @@ class Shutdown:
             self.ctx.report("warning" if event.deadline_ms else "info", "notice", event.why)
         if self._last is not None:
             return
+        self.has_notice = bool(event.deadline_ms)
         self.hold_nothing_more(bool(event.deadline_ms), True)
         if event.deadline_ms:
             self.evacuation.begin(event.deadline_ms)

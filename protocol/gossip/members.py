@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from random import Random
 
 from protocol.context import Context
@@ -21,7 +22,7 @@ from protocol.swim.claims import Message as SwimMessage
 from protocol.swim.machine import Swim
 from protocol.swim.rings import Rings
 from protocol.swim.view import NOTHING, Base
-from protocol.values import Batch, Member, NodeId, Presence, Rows, StoreId, newer
+from protocol.values import FAILED_STORE, Batch, Member, NodeId, Presence, Rows, StoreId, newer
 
 DIAL_MS_MIN = 500  # the first retry: a neighbour that restarts is back in about a second
 DIAL_MS_MAX = 15_000  # the longest a returning node waits to be found by a peer it cannot dial itself
@@ -33,6 +34,8 @@ UNUSED_MS = 120_000  # a session that no ring needs and nobody used is ended: it
 MEMBERS_MAX = 10_000  # the largest fleet simulated; further names are ignored and reported
 WAKE = "swim"  # the token of the timer that Swim asks for
 FOR_EVER_MS = 1 << 60
+STORE_FAILED_MS = 30_000  # a store that is in trouble for this long stops counting; a remount takes less
+MAY_END_MS = 600_000  # a node that was audited may be destroyed for this long: nobody evicts on its account
 CHANGED_STORES_MAX = 16  # where more have changed, all are seated anew: of a thousand that takes 2 ms
 
 
@@ -50,6 +53,7 @@ class Peer:
     died: bool = False  # it was there in this life of ours, and is not any more
     used_ms: int = 0
     greeted: tuple[int, bool] = (0, False)  # its life when a session began, and whether that knows folders
+    store: StoreId = b""  # from its last hello; the row of a replaced machine can still name the old store
 
 
 class Membership:
@@ -78,6 +82,8 @@ class Membership:
         self._shared: dict[StoreId, frozenset[NodeId]] | None = None  # live nodes, of stores that several share
         self._mates: tuple[NodeId, ...] | None = None  # live nodes that have our store
         self._agreed: bool | None = None  # whether all that are there go by one hosts file
+        self._may_end_until_ms: dict[NodeId, int] = {}  # at most one entry per known node
+        self._trouble_since_ms = 0  # of our own store; 0 while it works
 
     # --- our own row ---
 
@@ -123,6 +129,12 @@ class Membership:
         self.own = replace(before, **facts)  # type: ignore[arg-type]  # field names are checked by the callers' tests
         if counts_as(before) != counts_as(self.own):
             self._seats_changed(self.own)
+
+    def state_disk(self, capacity_bytes: int, used_bytes: int, trouble: bool) -> None:
+        """Report our disk's figures, unless the store has failed (see `tick`)."""
+        self._trouble_since_ms = (self._trouble_since_ms or self.ctx.now_ms) if trouble else 0
+        if not (trouble and self.own.failed):
+            self.state(capacity_bytes=capacity_bytes, used_bytes=used_bytes)
 
     def restatement(self) -> Batch | None:
         """Our own row with a new number, when it is due; to be committed and then told (see `untold`).
@@ -239,12 +251,36 @@ class Membership:
 
     def counts(self, node: NodeId, store: StoreId) -> bool:
         """Whether what a node said it holds counts as a copy: it is there, or not away for long, or a mate of its
-        store is there. A dead disk holds nothing, whatever it once said."""
-        return self.is_around(node) or store in self._live_stores()
+        store is there. A disk that is dead, has failed or was replaced holds nothing, whatever it once said."""
+        if store in self._live_stores():
+            return True
+        row = self.own if node == self.ctx.node else self._rows.get(node)
+        return self.is_around(node) and (row is None or (row.store == store and not row.failed))
+
+    def expect_end(self, nodes: Iterable[NodeId]) -> None:
+        """These nodes are the subject of an audit, and may be destroyed without further notice."""
+        known = (node for node in nodes if node == self.ctx.node or node in self.peers)
+        self._may_end_until_ms |= dict.fromkeys(known, self.ctx.now_ms + MAY_END_MS)
+
+    def may_end(self, node: NodeId) -> bool:
+        """Whether a node was audited recently. Its copies then justify no deletion elsewhere."""
+        return self.ctx.now_ms < self._may_end_until_ms.get(node, 0)
 
     def is_around(self, node: NodeId) -> bool:
         """Whether it is there, or not away for long."""
         return self.is_alive(node) or self.gone_ms(node) < REPAIR_GRACE_MS
+
+    def count_holders(self) -> bool:
+        """Tell the context which roots could hold copies, as long as they are at most two. Returns whether that has
+        changed. A listed host counts until it is removed, an unlisted one while it is around."""
+        fleet, roots = self.ctx.fleet, set[NodeId]()
+        for node in chain((self.ctx.node,), fleet.hosts, self.peers):
+            host = fleet.host(node)
+            if not (host.excluded or node in self.removed) and (node in fleet.hosts or self.is_around(node)):
+                roots.add(host.nfs_group or node)
+            if len(roots) > 2:
+                break
+        return self.ctx.know_holders(frozenset(roots if len(roots) <= 2 else ()))
 
     def has_mates(self) -> bool:
         """Whether another live node has our store."""
@@ -289,6 +325,7 @@ class Membership:
         self._know(peer, hello.member.address)
         state = self.peers.setdefault(peer, Peer(hello.member.address))
         state.boot, state.used_ms, state.greeted = hello.boot, self.ctx.now_ms, (hello.instance, hello.folders)
+        state.store = hello.member.store
         state.backoff_ms, state.next_dial_ms, state.dialling_until_ms = DIAL_MS_MIN, 0, 0
         self.sessions[peer] = None
         if newer(self._rows.get(peer), hello.member):
@@ -386,11 +423,18 @@ class Membership:
             return False
         return counts_as(before) != counts_as(member)
 
+    def has_lost_store(self, member: Member) -> bool:
+        """Whether this new row reports that a node's store has failed or was replaced."""
+        before = self._rows.get(member.node)
+        return before is not None and (before.store != member.store or member.failed > before.failed)
+
     def on_swim_message(self, peer: NodeId, message: SwimMessage) -> None:
         self._follow(self.swim.on_message(peer, message, self.ctx.now_ms))
 
     def tick(self) -> None:
         self._follow(self.swim.tick(self.ctx.now_ms))
+        if self._trouble_since_ms and self.ctx.now_ms - self._trouble_since_ms >= STORE_FAILED_MS:
+            self.state(capacity_bytes=FAILED_STORE[0], used_bytes=FAILED_STORE[1])
         kept = dict.fromkeys(self.swim.kept())
         for node in [node for node in self.sessions if node not in kept]:
             if self.ctx.now_ms - self.peers[node].used_ms >= UNUSED_MS:
@@ -481,7 +525,7 @@ class Membership:
 
     def _live_stores(self) -> frozenset[StoreId]:
         if self._stores is None:
-            self._stores = frozenset(member.store for member in (*self.alive.values(), self.own))
+            self._stores = frozenset(row.store for row in (*self.alive.values(), self.own) if not row.failed)
         return self._stores
 
     def _seats_changed(self, *rows: Member | None) -> None:
@@ -492,7 +536,7 @@ class Membership:
 
 def counts_as(member: Member) -> tuple[object, ...]:
     """What of a member's row decides who may receive, whose copies count, and whether versions are dropped."""
-    return (member.accepting, member.excluded, member.presence, member.policy_hash, seat_of(member))
+    return (member.accepting, member.excluded, member.presence, member.policy_hash, member.failed, seat_of(member))
 
 
 def draw_instance(random: Random) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import accumulate, islice
 
 from protocol.context import Context
 from protocol.copies.debts import Debt, Debts
@@ -104,7 +104,7 @@ class Outbound:
         self._given_up: dict[int, list[Record]] = {}  # the latest offers without a receipt: it may yet come
         self._fruitful = False  # the last replan found a target for at least one debt
         self._doubted: dict[Digest, int] = {}  # when our files of a digest were last read for a receiver's complaint
-        self._told_refused: Callable[[NodeId, Record, str, bool], None] = lambda peer, record, why, final: None
+        self._told_refused: list[Callable[[NodeId, Record, str, bool], None]] = []
 
     def start_from(self, transfer: int) -> None:
         """Number transfers above those of earlier lives, so that a late answer is never taken for a new one's."""
@@ -192,7 +192,8 @@ class Outbound:
         """Offer these though no debt asks for it, as far as the lane has room; those that were offered."""
         lane, offered = self.lanes.setdefault(peer, Lane()), list[Record]()
         small = [record for record in records if record.size <= SMALL_BYTES]
-        batches = [small[: max(1, BATCH_BYTES // SMALL_BYTES)]] if small else []
+        fitting = sum(size <= BATCH_BYTES for size in accumulate(record.size for record in small[:BATCH_COUNT]))
+        batches = [small[:fitting]] if small else []
         batches += [[record] for record in records if record.size > SMALL_BYTES][:LARGE_PER_PEER]
         for batch in batches[: max(OFFERS_PER_PEER - len(lane.offers), 0)]:
             self._offer(peer, lane, batch, batch[0].size > SMALL_BYTES)
@@ -203,9 +204,14 @@ class Outbound:
         lane = self.lanes.get(peer)
         return lane is not None and any(record in offer.records for offer in lane.offers.values())
 
+    def open_offers(self) -> set[tuple[NodeId, Digest]]:
+        """The contents of all open offers, each with its receiver."""
+        offers = (offer for lane in self.lanes.values() for offer in lane.offers.values())
+        return {(offer.peer, record.digest) for offer in offers for record in offer.records}
+
     def when_refused(self, then: Callable[[NodeId, Record, str, bool], None]) -> None:
         """Whom to tell what was offered and not taken (True), or did not arrive (False)."""
-        self._told_refused = then
+        self._told_refused.append(then)
 
     def abandon(self, peer: NodeId, transfer: int, why: str) -> None:
         """Give an offer up, its upload too; with a reason, the peer is not asked again for these soon."""
@@ -484,7 +490,8 @@ class Outbound:
             self._refused(peer, record, why)
 
     def _refused(self, peer: NodeId, record: Record, why: str, final: bool = False) -> None:
-        self._told_refused(peer, record, why, final)
+        for tell in self._told_refused:
+            tell(peer, record, why, final)
         debt = self.debts.open.get(record.key)
         if debt is None:
             return

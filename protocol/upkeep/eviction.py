@@ -248,7 +248,7 @@ class Eviction:
             copies, seats = 1 if spared else self.ctx.min_copies(record), self.debts.seats_of(record)
             origin = self.debts.origin_store(record)
             others = [seat for seat in asking.confirmed.values() if origin != seat.store and seat.node != record.origin]
-            receipts = {seat.store: seat for seat in others}
+            receipts = {seat.store: seat for seat in others if not self.members.may_end(seat.node)}
             if not durable(receipts, unranked(seats, copies), seats):
                 return False
         return True
@@ -279,7 +279,7 @@ class Eviction:
         self.ctx.emit(CheckHeld(peer, message.digests, tuple(stays)))
 
     def _stays(self, peer: NodeId, digest: Digest) -> bool:
-        if self.inbound.stopping or len(self._promised) >= PROMISES_MAX:
+        if self.inbound.stopping or self.members.may_end(self.ctx.node) or len(self._promised) >= PROMISES_MAX:
             return False
         if not any(h.node == self.ctx.node for h in self.ctx.catalogue.holdings(digest)):
             return False

@@ -35,6 +35,7 @@ from protocol.wire.fields import (
     UnknownMessage,
     Unpack,
     WireError,
+    are_bytes,
     as_bool,
     as_bytes,
     as_fields,
@@ -194,7 +195,32 @@ def _has_list(f: Packed, index: int) -> bool:
 
 
 def _digests(rows: object) -> tuple[Digest, ...]:
-    return tuple(as_bytes(d, DIGEST_BYTES, "digest") for d in as_list(rows, PARCELS_MAX, "digests"))
+    digests = as_list(rows, PARCELS_MAX, "digests")
+    if are_bytes(digests, DIGEST_BYTES):
+        return tuple(digests)
+    return tuple(as_bytes(digest, DIGEST_BYTES, "digest") for digest in digests)
+
+
+def _pack_confirm(x: m.Confirm) -> Packed:
+    return [list(x.digests), *([x.audit, list(x.ending)] if x.audit or x.ending else [])]
+
+
+def _unpack_confirm(f: Packed) -> m.Confirm:
+    if not _has_list(f, 2):
+        return m.Confirm(_digests(f[0]))
+    ending = tuple(as_node(node) for node in as_list(f[2], PARCELS_MAX, "ending nodes"))
+    return m.Confirm(_digests(f[0]), as_int(f[1], SEQ_MAX, "audit"), ending)
+
+
+def _pack_confirmed(x: m.Confirmed) -> Packed:
+    later = [list(x.spared), x.audit] if x.audit else [list(x.spared)] if x.spared else []
+    return [list(x.asked), list(x.held), *later]
+
+
+def _unpack_confirmed(f: Packed) -> m.Confirmed:
+    spared = _digests(f[2]) if _has_list(f, 2) else ()
+    audit = as_int(f[3], SEQ_MAX, "audit") if len(f) > 3 and type(f[3]) is int else 0
+    return m.Confirmed(_digests(f[0]), _digests(f[1]), spared, audit)
 
 
 def _pack_farewell(x: m.Farewell) -> Packed:
@@ -297,13 +323,8 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
     8: (m.Goodbye, 1, lambda x: [_clip(x.why)], lambda f: m.Goodbye(as_text(f[0], SENTENCE_CHARS_MAX, "reason"))),
 }
 _TABLE |= {
-    33: (m.Confirm, 1, lambda x: [list(x.digests)], lambda f: m.Confirm(_digests(f[0]))),
-    34: (
-        m.Confirmed,
-        2,
-        lambda x: [list(x.asked), list(x.held), *([list(x.spared)] if x.spared else [])],
-        lambda f: m.Confirmed(_digests(f[0]), _digests(f[1]), _digests(f[2]) if _has_list(f, 2) else ()),
-    ),
+    33: (m.Confirm, 1, _pack_confirm, _unpack_confirm),
+    34: (m.Confirmed, 2, _pack_confirmed, _unpack_confirmed),
     35: (
         m.MateHello,
         2,

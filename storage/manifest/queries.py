@@ -19,7 +19,7 @@ from itertools import pairwise
 import aiosqlite
 
 from protocol.catalogue import HOLDERS_MAX
-from protocol.names import folder_name, is_folder
+from protocol.names import PEERS_FOLDER, folder_name, is_folder
 from protocol.values import COPIES_ASKED, DIGEST_BYTES, SIBLING_OF, Digest, Holding, Member, NodeId, Place, Record
 from protocol.wire.codec import pack_value
 from storage.manifest.rows import (
@@ -82,11 +82,10 @@ _HELD_BY_FEW = (
     "WHERE r.rowid > ? AND r.rowid <= ? AND r.state = 0 "
     f"AND there <= CASE WHEN instr(r.meta, X'{pack_value(COPIES_ASKED).hex()}') THEN ? ELSE ? END ORDER BY r.rowid"
 )
-_HELD_ALONE = (
-    f"SELECT {_RECORD} FROM (SELECT DISTINCT digest FROM places WHERE digest >= ? AND digest < ?) AS p "
-    f"CROSS JOIN records AS r WHERE {same_digest('r.digest', 'p.digest')} AND {_NEWEST} AND NOT EXISTS "
-    "(SELECT 1 FROM holdings AS h WHERE h.digest = p.digest AND h.present = 1 "
-    "AND lower(hex(h.store)) IN (SELECT value FROM json_each(?)))"
+_UNRECORDED = (
+    f"SELECT {PLACE_COLUMNS} FROM places AS p WHERE NOT private AND NOT published "
+    f"AND digest <> zeroblob({DIGEST_BYTES}) AND path NOT LIKE '{PEERS_FOLDER}/%' AND NOT EXISTS "
+    f"(SELECT 1 FROM records AS r WHERE {same_digest('r.digest', 'p.digest')} AND r.state = 0)"
 )
 _WRITTEN = (
     f"SELECT {_RECORD}, EXISTS (SELECT 1 FROM places AS p WHERE p.digest = r.digest) OR {_COPIES} "
@@ -281,12 +280,9 @@ class Queries:
             total += int((await self._rows(_HELD_FOR_OTHERS, (first, end, node)))[0][0])
         return total
 
-    async def held_alone(self, stores: Collection[bytes]) -> AsyncIterator[Record]:
-        """The newest versions that lie in our own store and in none of these."""
-        others = json.dumps([store.hex() for store in stores])
-        for first, end in _slices(SLICES if (await self.totals()).artifacts > SLICE_ROWS else 1):
-            for row in await self._rows(_HELD_ALONE, (first, end, others)):
-                yield record_of(row)
+    async def unrecorded_places(self) -> list[Place]:
+        """The users' own files whose bytes belong to no live version."""
+        return [place_of(row) for row in await self._rows(_UNRECORDED)]
 
     async def recorded(self, digests: Collection[Digest]) -> frozenset[Digest]:
         """Which of these have a place in our own store."""

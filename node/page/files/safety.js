@@ -28,7 +28,11 @@ export const ANSWERS = { yes: "Yes", no: "Not now", unknown: "Not checked", stal
 
 function answer(how, verdict) {
   if (how === "stale") return ["Not known", "The agent has not been heard lately. Do not end this machine by what stands here."];
-  if (how === "yes") return [`Yes, as of ${clock(verdict.checked_at)}`, `All that was written here lies on other nodes${state.parts.status.external.some((place) => place.url) ? " or in a bucket" : ""}.`];
+  if (how === "yes") {
+    const where = `on other nodes${state.parts.status.external.some((place) => place.url) ? " or in a bucket" : ""}`;
+    const warning = verdict.ephemeral_only ? ` The copies of ${counted(verdict.ephemeral_only, "artifact")} are on ephemeral nodes only.` : "";
+    return [`Yes, as of ${clock(verdict.checked_at)}`, `Every file in ${verdict.directories.join(" and ")} has a confirmed copy ${where}.${warning}`];
+  }
   if (how === "unknown" && verdict.was_safe) return [`Not checked since ${clock(verdict.checked_at)}`, "Then it could have ended, and no risk has been seen since. Check before you end it."];
   if (how === "unknown") {
     let why = verdict.complete ? "Only a look at every file can say yes." : "Not all folders were looked at yet.";
@@ -47,7 +51,7 @@ function check() {
   confirmed("Check now?", explanation, "Check", async ({ signal }) => {
     const { safe } = await (await request("check", { method: "POST", signal })).json();
     const at = clock(now());
-    return [safe, safe ? `All that was written before you asked was safe elsewhere at ${at}. The page says how it is since.` : `At ${at} this machine could not end. The page says why.`];
+    return [safe, safe ? `Every file that was checked had a confirmed copy elsewhere at ${at}. The page says how it is since.` : `At ${at} this machine could not end. The page says why.`];
   });
 }
 

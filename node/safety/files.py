@@ -1,0 +1,109 @@
+"""Matches the files below the root and in the workspace to recorded versions.
+
+The watcher's scan finds every file. Each is then either known to the manifest, or is reported here: as pending if its
+ingestion has not finished or has failed, as unprotected if it cannot become an artifact as things are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from typing import TYPE_CHECKING
+
+from node.watching.looks import look
+from node.watching.unprotected import IN_PROGRESS, Group
+from protocol.names import NameRefused, folder_name, is_folder_path, name_of
+from protocol.values import Place
+
+if TYPE_CHECKING:
+    from node.agent import Agent
+
+SHARED_ROOT_SECONDS = 0.2  # between checks for files that another node on our root is ingesting
+NOT_COMMITTED = "the disk has not recorded it; free some space or repair the disk, then ask again"
+UNRECORDED = "has no recorded version; `spore put` it, or delete it"
+
+
+class FileCheck:
+    """One check. Call `ingest`, then `survey`; read `pending`, `groups` and `complete` afterwards."""
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+        self._asked_ns = time.time_ns()
+        self.pending: dict[str, str] = {}
+        self.groups: list[Group] = []
+        self.complete = False
+        self.directories: list[str] = []  # that the check covers
+        self._failed: dict[str, str] = {}
+
+    async def ingest(self, until: float, *, unfinished: bool) -> None:
+        """Ingest everything that was written before this check began, and wait for its commit, until a loop time."""
+        agent, intake = self._agent, self._agent.intake
+        self.directories = [str(agent.store.root)]
+        while True:
+            with intake.failures.recording() as failures:
+                self.pending = await look(intake, until, unfinished=unfinished)
+                await intake.committed()
+                await asyncio.sleep(0)  # the callbacks of the answers run first
+            self.pending |= failures.puts
+            self._failed = failures.files
+            behind = await intake.watcher.unprotected.behind(self._asked_ns, unfinished) if intake.watcher else {}
+            behind = {path: why for path, why in behind.items() if path not in self.pending}
+            if not (behind and agent.store.shared and agent.loop.time() + SHARED_ROOT_SECONDS < until):
+                break
+            await asyncio.sleep(SHARED_ROOT_SECONDS)
+        self.pending |= behind if agent.replica.acceptance.healthy else dict.fromkeys(behind, NOT_COMMITTED)
+
+    async def survey(self, seconds: float, *, everywhere: bool = True) -> None:
+        """List the files that are not artifacts. Unless `everywhere`, only those that a kind matches."""
+        agent, until = self._agent, time.monotonic() + seconds
+        watcher = agent.intake.watcher
+        if watcher is None:
+            return
+        in_workspace = await agent.in_thread(self._in_workspace, until) if everywhere else []
+        fresh = await watcher.unprotected.read_all(until - time.monotonic(), everywhere=everywhere)
+        found = [*watcher.unprotected.groups, *(in_workspace or ()), *(await self._unrecorded() if everywhere else ())]
+        found = [group for group in found if group.reason not in IN_PROGRESS]  # `pending` has those that matter
+        named = {group.folder for group in found if group.reason in ("refused", "unreadable")}
+        found += [_alone(path, why, 0) for path, why in self._failed.items() if path.rpartition("/")[0] not in named]
+        self.groups = [group for group in found if everywhere or group.reason in ("refused", "unreadable")]
+        self.complete = fresh and in_workspace is not None and (watcher.unprotected.complete or not everywhere)
+
+    def _in_workspace(self, until: float) -> list[Group] | None:
+        """Runs in a thread. Returns None if the time runs out."""
+        from node.mirrors.outputs import outputs
+        from node.mirrors.rights import workspace_of
+
+        agent = self._agent
+        workspace = workspace_of(agent.fleet.routing_for(agent.node), agent.directory)
+        if not os.path.exists(workspace):
+            return []
+        self.directories.append(workspace)
+        try:
+            return outputs(workspace, [os.path.realpath(ours) for ours in (agent.directory, agent.store.root)], until)
+        except TimeoutError:
+            return None
+
+    async def _unrecorded(self) -> list[Group]:
+        """Users' files that the manifest knows although no version refers to them, as after a node has rejoined."""
+        agent = self._agent
+        places = [place for place in await agent.manifest.queries.unrecorded_places() if self._was_forgotten(place)]
+        missing = await agent.in_thread(agent.depot.missing, places) if places else []
+        return [_alone(place.path, UNRECORDED, place.size) for place in places if place not in missing]
+
+    def _was_forgotten(self, place: Place) -> bool:
+        """False if a rule explains why there is no version: the name was deleted or replaced, or its kind expires."""
+        agent, path = self._agent, place.path.removesuffix("/")
+        for kind in agent.fleet.kinds:
+            try:
+                name = name_of(kind.name, path, agent.node, kind.namespace == "node")
+            except NameRefused:
+                continue
+            if agent.replica.ctx.versions(folder_name(name) if is_folder_path(place.path) else name):
+                return False
+        matching = agent.fleet.kind_of_path(path, f"{path}/file")
+        return matching is None or matching.expire_after_seconds is None
+
+
+def _alone(path: str, why: str, size_bytes: int) -> Group:
+    return Group(path.removesuffix("/").rpartition("/")[0], "refused", why, path, 1, size_bytes)

@@ -1,0 +1,79 @@
+"""`POST /v1/safe`, at both ends: `spore safe --with` asks the other nodes of a group to inspect themselves.
+
+The request is JSON: `seconds`, `ending` (patterns of node names) and `ignore`. The response has `safe`, `why` and
+`ephemeral_only`. An agent of an older release answers 404, which is a no.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from node.finding.questions import NotAsked, request
+from node.safety.inspection import OVERTIME_SECONDS, Inspection
+from protocol.fleet import matches_any
+from protocol.values import NodeId
+from protocol.verdict import MemberVerdict
+
+if TYPE_CHECKING:
+    from node.agent import Agent
+
+SECONDS_MAX = 86_400.0  # of one inspection; nobody works on for a caller that has long gone
+RESPONSE_BYTES_MAX = 1 << 16  # one reason, which may contain a name and a path
+ASK_EACH = "run `spore safe --with … --local` on each node of the group instead"
+
+
+def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
+    """The other nodes that match, except those that never joined, were removed, or left with nothing at risk."""
+    members = agent.replica.members
+    rows = (members.row(node) for node in sorted(members.peers) if matches_any(tuple(patterns), node))
+    present = (row for row in rows if row is not None and row.node not in members.removed)
+    return [row.node for row in present if row.at_risk_count or not members.has_left(row.node)]
+
+
+async def ask_members(
+    agent: Agent, ending: Sequence[str], ignore: Sequence[str], until: float
+) -> dict[NodeId, MemberVerdict]:
+    """The verdict of each other node of the group, by a monotonic time."""
+    seconds = min(SECONDS_MAX, max(0.0, until - time.monotonic()))
+    body = json.dumps({"seconds": seconds, "ending": [*ending, agent.node], "ignore": list(ignore)}).encode()
+    nodes = members_of(agent, ending)
+    verdicts = await asyncio.gather(*(_ask(agent, node, body, seconds + OVERTIME_SECONDS) for node in nodes))
+    return dict(zip(nodes, verdicts, strict=True))
+
+
+async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> MemberVerdict:
+    if not agent.replica.members.is_alive(node):
+        return MemberVerdict(why=f"it is down; start its agent, or run `spore remove {node}` if it is gone for good")
+    address, received = agent.address_of(node), b""
+    if not address:
+        return MemberVerdict(why=f"it accepts no connections; {ASK_EACH}")
+    try:
+        async with request(agent.contexts, node, address, "POST /v1/safe", body, seconds) as response:
+            while len(received) <= RESPONSE_BYTES_MAX and (piece := await response.read()):
+                received += piece
+        fields = json.loads(received)
+    except NotAsked as problem:
+        return MemberVerdict(why=f"it could not be asked ({problem}); {ASK_EACH}")
+    except (ValueError, RecursionError):
+        fields = None
+    match fields:
+        case {"safe": bool(safe), "why": str(why), "ephemeral_only": int(ephemeral_only)}:
+            return MemberVerdict(safe, why, ephemeral_only)
+    return MemberVerdict(why="its answer was not understood; upgrade its agent")
+
+
+async def answer(agent: Agent, body: bytes) -> dict[str, object]:
+    """Inspect this node for another member of the group. Raises ValueError for a malformed request."""
+    match json.loads(body):
+        case {"seconds": int() | float() as seconds, "ending": list(ending), "ignore": list(ignore)} if (
+            0 <= seconds <= SECONDS_MAX and all(isinstance(each, str) for each in (*ending, *ignore))
+        ):
+            inspection = Inspection(agent, ignore, ending)
+            await inspection.run(time.monotonic() + seconds)
+            verdict = inspection.verdict()
+            return MemberVerdict(verdict.safe, verdict.why, verdict.ephemeral_only)._asdict()
+    raise ValueError("it needs seconds, ending and ignore")

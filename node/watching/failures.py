@@ -1,0 +1,51 @@
+"""Collects the ingestions that fail while a safety check is running."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+RECORDED_MAX = 1_000  # per check and table: one failure is enough for a no
+
+
+@dataclass(slots=True, eq=False)
+class Recorded:
+    """Why the latest attempt failed. A later success removes the entry."""
+
+    files: dict[str, str] = field(default_factory=dict)  # by path: could not be read or copied
+    puts: dict[str, str] = field(default_factory=dict)  # by artifact name: the core refused it, or its commit failed
+
+
+class Failures:
+    """Earlier failures need no record, because a check's own scan retries every file that is not known."""
+
+    def __init__(self) -> None:
+        self._listeners: list[Recorded] = []
+
+    @property
+    def wanted(self) -> bool:
+        return bool(self._listeners)
+
+    @contextmanager
+    def recording(self) -> Iterator[Recorded]:
+        self._listeners.append(recorded := Recorded())
+        try:
+            yield recorded
+        finally:
+            self._listeners.remove(recorded)
+
+    def file_read(self, path: str, error: str) -> None:
+        for recorded in self._listeners:
+            _note(recorded.files, path, error)
+
+    def put_answered(self, name: str, error: str) -> None:
+        for recorded in self._listeners:
+            _note(recorded.puts, name, error)
+
+
+def _note(table: dict[str, str], key: str, error: str) -> None:
+    if error and len(table) < RECORDED_MAX:
+        table[key] = error
+    elif not error and len(table) < RECORDED_MAX:  # a full table has missed failures, so it must never empty again
+        table.pop(key, None)

@@ -1,0 +1,65 @@
+"""Asking other nodes, in batches, whether they still have the data that they are recorded to hold."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+
+from protocol.context import Context
+from protocol.gossip.members import Membership
+from protocol.messages import Confirm, Confirmed
+from protocol.values import Digest, NodeId
+
+BATCH_MAX = 1_000  # digests in one question: the limit of the wire format
+IN_FLIGHT_MAX = 4  # unanswered questions per peer: enough to keep it busy, too few to fill the session's queue
+SILENT_MS = 5_000  # a peer that has not answered for this long is no longer waited for
+
+
+@dataclass(slots=True)
+class _Peer:
+    queued: deque[Digest] = field(default_factory=deque)
+    in_flight: list[tuple[Digest, ...]] = field(default_factory=list)
+    waiting_since_ms: int = 0  # 0 while no answer is outstanding
+
+
+class Confirmations:
+    """The questions of one audit. `ending` names the nodes that the audit expects to be destroyed."""
+
+    def __init__(self, ctx: Context, members: Membership, number: int, ending: tuple[NodeId, ...]) -> None:
+        self.ctx, self.members, self.number, self.ending = ctx, members, number, ending
+        self._peers: dict[NodeId, _Peer] = {}
+
+    def ask(self, node: NodeId, digest: Digest) -> None:
+        """Queue a question; `send` sends it."""
+        peer = self._peers.get(node) or self._peers.setdefault(node, _Peer())
+        peer.queued.append(digest)
+        peer.waiting_since_ms = peer.waiting_since_ms or self.ctx.now_ms
+
+    def send(self) -> None:
+        """Send queued questions, and dial the peers that have no session."""
+        for node, peer in self._peers.items():
+            while peer.queued and len(peer.in_flight) < IN_FLIGHT_MAX and self.members.connect(node):
+                batch = tuple(peer.queued.popleft() for _ in range(min(BATCH_MAX, len(peer.queued))))
+                peer.in_flight.append(batch)
+                self.ctx.send(node, Confirm(batch, self.number, self.ending))
+
+    def accept(self, node: NodeId, answer: Confirmed) -> bool:
+        """Whether this answers one of our questions. Older releases do not repeat the audit's number."""
+        peer = self._peers.get(node)
+        if peer is None or answer.audit not in (0, self.number) or answer.asked not in peer.in_flight:
+            return False
+        peer.in_flight.remove(answer.asked)
+        peer.waiting_since_ms = self.ctx.now_ms if peer.queued or peer.in_flight else 0
+        return True
+
+    def session_down(self, node: NodeId) -> None:
+        """Queue the unanswered questions again, for the next session."""
+        if (peer := self._peers.get(node)) is not None:
+            peer.queued.extend(digest for batch in peer.in_flight for digest in batch)
+            peer.in_flight.clear()
+
+    def is_silent(self, node: NodeId) -> bool:
+        """Whether a peer is down or has left our questions unanswered for too long. A late answer still counts."""
+        peer = self._peers.get(node)
+        since_ms = peer.waiting_since_ms if peer is not None else 0
+        return node not in self.members.alive or (since_ms > 0 and self.ctx.now_ms - since_ms >= SILENT_MS)

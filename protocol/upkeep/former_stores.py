@@ -1,0 +1,23 @@
+"""Withdrawing the holdings of a store that this node no longer has.
+
+A node whose root was removed or replaced starts with a new store id, but its manifest and its peers still list what the
+old store held. Only the node itself can withdraw those holdings. It does so as the sweep reads them; every node,
+including one of an older release, then counts fewer copies and begins repair.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from protocol.context import Context
+from protocol.gossip.members import Membership
+from protocol.values import Batch, Holding, Rows
+
+
+def withdraw_former(ctx: Context, members: Membership, held: Iterable[Holding], tell: Callable[[Rows], None]) -> None:
+    """Withdraw those of these holdings that this node stated for another store, unless a live node still has it."""
+    former = {h.key: h for h in held if h.node == ctx.node and h.store != ctx.store}
+    gone = [h for h in former.values() if not members.counts(h.node, h.store)]
+    if gone:
+        rows = Rows(holdings=tuple(h._replace(seq=ctx.clock.stamp(ctx.now_ms, h.seq), present=False) for h in gone))
+        ctx.commit(Batch(rows), lambda: tell(rows))

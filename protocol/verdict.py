@@ -1,0 +1,131 @@
+"""The verdict on whether a machine may be destroyed.
+
+`decide` is the only function that says yes. The command line, the client, the dashboard, `drain` and the agent's exit
+code all report its result. It fails closed: every field of `Evidence` defaults to "unknown", and unknown means no.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from protocol.placement.ranking import Seat
+from protocol.values import NodeId, Record, RecordKey
+
+EVERYTHING = "*"  # the ignore pattern that also waives an incomplete scan
+STORE_UNCHECKED = "its files were not checked in time; make sure that its disk responds, then ask again"
+FILES_UNCHECKED = "the root was not looked at completely: ask again in a while, or use --ignore '*'"
+COPIES_UNCHECKED = "the copies were not all checked in time; ask again with a longer deadline"
+
+
+class Shortfall(NamedTuple):
+    """A version on this node whose copies elsewhere could not be confirmed."""
+
+    record: Record
+    why: str
+    needs_bucket: bool = False  # a bucket is the only persistent storage that could hold it
+
+
+@dataclass(frozen=True, slots=True)
+class CopyReport:
+    """The result of asking the holders of everything that this node stores (see departure/audit.py)."""
+
+    complete: bool = False  # every version on this node was examined
+    confirmed: int = 0  # distinct contents with enough confirmed copies
+    ephemeral_only: int = 0  # of those, the ones without a copy on a persistent node
+    shortfalls: tuple[Shortfall, ...] = ()
+
+
+class FileGroup(NamedTuple):
+    """Files of one directory that are not artifacts, for one reason."""
+
+    folder: str
+    example: str
+    files: int
+
+
+@dataclass(frozen=True, slots=True)
+class FileReport:
+    """The result of matching the files on disk to recorded versions."""
+
+    complete: bool = False  # every directory was read
+    pending: Mapping[str, str] = field(default_factory=dict)  # by path or name: why its latest state is not recorded
+    unprotected: Sequence[FileGroup] = ()
+
+
+class MemberVerdict(NamedTuple):
+    """What another node of the group has decided about itself."""
+
+    safe: bool = False
+    why: str = "it did not answer in time"
+    ephemeral_only: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """Everything that the verdict rests on. All of it must have been gathered after the question was asked."""
+
+    copies: CopyReport = CopyReport()
+    files: FileReport = field(default_factory=FileReport)
+    store_trouble: str = STORE_UNCHECKED  # "" once this node's own store has answered a probe
+    backed_up: Collection[RecordKey] = frozenset()  # the shortfalls that a bucket has confirmed
+    backup_troubles: Mapping[RecordKey, str] = field(default_factory=dict)  # why a bucket has not
+    required_backups: Mapping[str, str] = field(default_factory=dict)  # by name: missing in a bucket that must have it
+    group: Mapping[NodeId, MemberVerdict] = field(default_factory=dict)  # the nodes that end together with this one
+    ignore: Sequence[str] = ()  # patterns of unprotected files that may be lost
+
+
+class Obstacle(NamedTuple):
+    """One reason for a no. `name` is an artifact or a path. A `general` reason concerns a whole node: `name` is then
+    that node, or empty for this one."""
+
+    name: str
+    size: int
+    why: str
+    general: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """`obstacles` and `unprotected` say why the answer is no. `ephemeral_only` qualifies a yes."""
+
+    safe: bool
+    obstacles: tuple[Obstacle, ...]
+    unprotected: tuple[FileGroup, ...]
+    ephemeral_only: int
+    why: str  # the first reason for a no
+
+
+def decide(evidence: Evidence) -> Verdict:
+    """Say yes only if every file is matched to confirmed copies or to an ignore pattern."""
+    copies, files = evidence.copies, evidence.files
+    obstacles = [Obstacle("", 0, evidence.store_trouble, general=True)] if evidence.store_trouble else []
+    obstacles += [Obstacle(name, 0, why) for name, why in files.pending.items()]
+    for record, why, _ in copies.shortfalls:
+        if record.key not in evidence.backed_up:
+            trouble = evidence.backup_troubles.get(record.key)
+            obstacles.append(Obstacle(record.name, record.size, f"{why}; {trouble}" if trouble else why))
+    if not copies.complete and not evidence.store_trouble:
+        obstacles.append(Obstacle("", 0, COPIES_UNCHECKED, general=True))
+    obstacles += [Obstacle(node, 0, said.why, general=True) for node, said in evidence.group.items() if not said.safe]
+    unprotected = tuple(group for group in files.unprotected if not is_ignored(group, evidence.ignore))
+    reasons = [f"{each.name}: {each.why}" if each.name else each.why for each in obstacles[:1]]
+    reasons += [f"{name}: {why}" for name, why in evidence.required_backups.items()][:1]
+    reasons += [f"{group.example} is not protected; `spore risk` says why" for group in unprotected[:1]]
+    if not files.complete and EVERYTHING not in evidence.ignore:
+        reasons.append(FILES_UNCHECKED)
+    ephemeral_only = copies.ephemeral_only + sum(said.ephemeral_only for said in evidence.group.values())
+    return Verdict(not reasons, tuple(obstacles), unprotected, ephemeral_only, reasons[0] if reasons else "")
+
+
+def is_ignored(group: FileGroup, patterns: Sequence[str]) -> bool:
+    """Whether a pattern covers all files of a group. Only one of them is known by name."""
+    any_file = f"{group.folder}/\0".lstrip("/")
+    return any(fnmatchcase(group.example if group.files == 1 else any_file, pattern) for pattern in patterns)
+
+
+def survives(confirmed: Collection[Seat], needs_persistent: bool) -> bool:
+    """Whether these confirmed copies meet the minimum: one copy, on a persistent node if the fleet has one."""
+    return any(not (needs_persistent and seat.ephemeral) for seat in confirmed)
