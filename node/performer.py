@@ -173,9 +173,19 @@ class Performer:
             return
         self.core.post(e.Published(effect.op, outcome.done, outcome.failed, outcome.moved))
 
+    async def _uncount(self, effect: f.Unlink) -> None:
+        """Subtract deleted replicas from the bytes held for others. The next full count may be minutes away."""
+        sizes = {place.digest: place.size for place in effect.places if place.digest in effect.replicas}
+        recent = (await self.core.in_thread(self.core.room.uncounted)).intersection(sizes)
+        counted_bytes = sum(size for digest, size in sizes.items() if digest not in recent)
+        self.core.held_bytes = max(0, self.core.held_bytes - counted_bytes)
+        await self.core.in_thread(self.core.room.counted, recent)
+
     async def _unlink(self, effect: f.Unlink) -> None:
         places = effect.places
         dropped = [Dropped.of(record, self.core.manifest.versions(record.name)) for record in effect.trash]
+        if effect.replicas:
+            await self._uncount(effect)
         for sentence in await self.core.in_thread(self.core.depot.unlink, places, dropped):
             self.core.report(Report("warning", "not_removed", sentence))
         named = [place for place in places if not place.private]

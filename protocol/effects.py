@@ -242,11 +242,14 @@ class Unlink:
     """Remove these files of ours, each only if its stat is still that of the place (a changed file is the user's).
 
     `trash` names the deleted, expired or superseded versions whose bytes these places hold: the driver keeps those
-    bytes in the trash. It is empty for surplus replicas and spare private copies. Only `copies.deletion` emits this.
+    bytes in the trash. It is empty for surplus replicas and spare private copies. `replicas` lists the bytes that
+    this node held for others and no longer holds, which stop counting against `max_bytes`. Only `copies.deletion` emits
+    this effect.
     """
 
     places: tuple[Place, ...]
     trash: tuple[Record, ...] = ()
+    replicas: tuple[Digest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

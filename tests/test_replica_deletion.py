@@ -43,6 +43,7 @@ def test_a_deleted_original_goes_to_the_trash_with_a_warning() -> None:
     alpha, made = replicated()
     out = alpha.done(e.Remove(1, NAME)) + alpha.tick()
     assert (unlinked(out), trashed(out)) == ([place("x", 5)], [made])
+    assert [unlink.replicas for unlink in only(out, f.Unlink)] == [()]
     (report,) = only(out, f.Report)
     assert (report.level, report.event) == ("warning", "deleted")
     assert "was deleted on alpha; this node removes the original file x" in report.message
@@ -55,6 +56,7 @@ def test_an_expired_replica_goes_to_the_trash_and_is_logged() -> None:
     out = alpha.done(e.Scanned(scan.op, *alpha.catalogue.scan(scan.after, scan.limit))) + alpha.tick()
     assert (unlinked(out), trashed(out)) == ([private(5)], [aged])
     assert [report.event for report in only(out, f.Report)] == ["expired"]
+    assert [unlink.replicas for unlink in only(out, f.Unlink)] == [(aged.digest,)]
 
 
 @pytest.mark.parametrize(("confirmed", "evicted"), [((), False), (("alpha",), False), (("beta",), True)])

@@ -54,6 +54,7 @@ class Deletions:
         rows = Rows(holdings=tuple(self.ctx.holding(digest, False) for digest in digests if self._is_stated(digest)))
         grave = versions[0] if versions and versions[0].state is State.DELETED else None
         removable = tuple(p for p in gone if is_ours(p) or (grave and self._is_meant(grave, p, drops)))
+        stayed = [place for place in gone if place not in removable]
 
         def ended() -> None:
             for key in dropped:
@@ -65,7 +66,8 @@ class Deletions:
                 self.debts.drop(key)
                 self.debts.backups.forget(key)
             self.tell(rows)
-            unlinked = self.unlink_unreferenced(removable, live)
+            kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
+            unlinked = self.unlink_unreferenced(removable, live, [d for d in digests if d not in kept])
             for record in live:
                 self._report(record, versions, [place for place in unlinked if place.digest == record.digest])
 
@@ -76,17 +78,20 @@ class Deletions:
         # A named file stays in the manifest until it is gone from the disk. Forgotten sooner, the next scan would take
         # it for a new version, above what replaced it, or bring a deleted name back.
         # But what was changed after the name was deleted is a user's new one, and the next scan shall find it.
-        stays = [place for place in gone if grave and place not in removable]
+        stays = stayed if grave else []
         news = [place.path for place in stays if grave and _is_news(grave, place)]
         alone = tuple(place.left_alone() for place in stays if place.path not in news)
         forget = (*(place.path for place in removable if place.private), *news)
         self.dropping |= dropped
         self.ctx.commit(Batch(rows, alone, tuple(dropped), forget), done, not_done)
 
-    def unlink_unreferenced(self, places: Iterable[Place], trash: tuple[Record, ...] = ()) -> tuple[Place, ...]:
+    def unlink_unreferenced(
+        self, places: Iterable[Place], trash: tuple[Record, ...] = (), replicas: Collection[Digest] = ()
+    ) -> tuple[Place, ...]:
         """Unlink the places whose bytes no version has and no pending replication needs. Returns those places."""
         unneeded = tuple(place for place in places if not self._is_referenced(place.digest))
-        self.ctx.emit(Unlink(unneeded, trash))
+        freed = tuple(dict.fromkeys(place.digest for place in unneeded if place.digest in replicas))
+        self.ctx.emit(Unlink(unneeded, trash, freed))
         return unneeded
 
     def unlink_deleted(self, tombstone: Record) -> None:
@@ -189,7 +194,8 @@ class Deletions:
         def done() -> None:
             self.tell(rows)
             if not (self.ctx.coming(digest) or self.ctx.holds(digest)):
-                self.ctx.emit(Unlink(places))
+                own = any(record.origin == self.ctx.node for record in self.ctx.catalogue.sharers(digest))
+                self.ctx.emit(Unlink(places, replicas=() if own or not places else (digest,)))
                 then()
 
         self.ctx.commit(Batch(rows, forget_places=forget), done)

@@ -29,6 +29,7 @@ from protocol.names import called
 from protocol.values import LINK_MARK, OPEN_MARK, ROTATED_MARK, SNAPSHOT_MARK, Digest, NodeId, Record, State, text_in
 
 ON_DISK = "on_disk"  # a meta field of a rotated put: the numbers in the names beside the original, joined by commas
+ON_DISK_MAX = 400  # bytes of that field; the record's other fields need the rest
 FREED_MS = 2_000  # after a holder has retracted its copy, it has unlinked the file within this time
 REPORTED_MS = 6_000  # a holder that accepts nothing measures its disk and tells its peers within this time
 STUCK_MS = 600_000  # a holder that still has a deleted checkpoint by then needs the bytes for another name
