@@ -1,12 +1,16 @@
 """Real agents: people go on working in folders that are artifacts."""
 
 import json
+import os
 import shutil
+import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+import spore
 from node.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, durable, running
 from tests.checkpoints import COMPLETE, safetensors
@@ -105,3 +109,29 @@ def test_new_weights_do_not_wait_for_an_open_log_and_open_data_is_waited_for() -
             fleet.until(lambda: fleet.where("b", name)["digest"] != first, "and again", GENEROUS_SECONDS)
         with (folder / "data.jsonl").open("w"):
             assert not_safe(fleet) == [path]
+
+
+def test_the_newest_checkpoint_survives_a_pause_a_rename_and_a_copy(fleet: LocalFleet) -> None:
+    top, process = fleet.nodes["a"].root / "checkpoints", fleet.nodes["a"].process
+    assert process is not None
+
+    def newest(run: str) -> str:
+        assert not_safe(fleet) == []
+        found = spore.newest(f"checkpoint/checkpoints/{run}/*", directory=fleet.nodes["a"].folder)
+        return found.name if found else ""
+
+    process.send_signal(signal.SIGSTOP)
+    try:
+        for step, age_seconds in ((0, 100), (9_000, 300), (10_000, 200)):  # the run was restarted at step 0
+            for file in saved(fleet, "paused", step).iterdir():
+                os.utime(file, (0, time.time() - age_seconds))
+    finally:
+        process.send_signal(signal.SIGCONT)
+    assert newest("paused").endswith("/checkpoint-0")
+    (top / "paused").rename(top / "renamed")
+    assert newest("renamed").endswith("/checkpoint-0")
+    for step in (0, 10_000, 9_000):
+        shutil.copytree(
+            top / f"renamed/checkpoint-{step}", top / f"copied/checkpoint-{step}", copy_function=shutil.copy
+        )
+    assert newest("copied").endswith("/checkpoint-0")
