@@ -18,6 +18,7 @@ ID_CHARACTERS_MAX = 100  # an id is echoed in every line of its answer
 COPIES_MAX = 10_000  # no fleet is larger
 SECONDS_MAX = 10 * 365 * 86_400.0  # a wait beyond it is a wait for ever, written 0
 SIZE_MAX = (1 << 63) - 1  # of a file, and of an integer in SQLite
+PUT_BYTES_MAX = 1 << 50  # 1 PiB; a larger size is a client's mistake, and the agent does not wait for its bytes
 Id = int | str | None
 
 
@@ -46,7 +47,7 @@ COMMANDS: Mapping[str, Mapping[str, Argument]] = {
     "put": {
         "kind": _TEXT,
         "name": _TEXT,
-        "size": Argument(int, ..., SIZE_MAX),
+        "size": Argument(int, ..., PUT_BYTES_MAX),
         "mode": Argument(int, 0o644, 0o777),
         "wait_copies": _COPIES,
         "domains": _COPIES,
@@ -185,7 +186,7 @@ def _content_bytes(fields: dict[str, Any]) -> int | None:
     if fields.get("do") != "put":
         return 0
     size = fields.get("size")
-    return size if type(size) is int and 0 <= size <= SIZE_MAX else None
+    return size if type(size) is int and 0 <= size <= PUT_BYTES_MAX else None
 
 
 def _command(fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:

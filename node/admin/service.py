@@ -105,6 +105,9 @@ class Service(
 
     async def put(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> Facts:
         kind, name = self._name(request)
+        if request.size > INLINE_BYTES_MAX and request.size > self.agent.replica.members.own.capacity_bytes > 0:
+            too_large = f"{name} has {request.size} bytes, more than the whole disk of this node"
+            raise DoorError(f"{too_large}; put it on a node with a larger disk")
         located = await self._location_meta(request, name, kind.namespace == "node")
         if request.wait_copies:
             await self.ease(request.timeout_seconds)
@@ -298,7 +301,7 @@ class Service(
     async def status(self, cluster: bool, brief: bool = False) -> Facts:
         agent = self.agent
         totals = await agent.manifest.queries.totals()
-        room = await asyncio.to_thread(agent.room.state)
+        room, bounded = await agent.room_state(), agent.store_monitor.unless_hanging
         own = [*(debt.record for debt in agent.replica.debts.own_open()), *agent.replica.repair.own_waiting()]
         members = agent.replica.members
         host = agent.fleet.host(agent.node)
@@ -326,8 +329,8 @@ class Service(
             "repair": {"waiting": agent.replica.repair.waiting()},
             "external": agent.external.facts(),
             "store": self.store_facts(),
-            "databases": await self.agent.intake.databases.unsaved(),
-            "unprotected": await self.unprotected_sum(),
+            "databases": await bounded(agent.intake.databases.unsaved, {}),
+            "unprotected": await bounded(self.unprotected_sum, {"files": 0, "bytes": 0, "complete": False}),
             "members": {
                 "alive": 1 + len(members.alive),
                 "suspect": sum(members.standing(node) is Standing.SUSPECT for node in members.alive),
@@ -336,6 +339,7 @@ class Service(
             "catching_up": agent.replica.anti_entropy.is_catching_up(),
             "healthy": agent.replica.acceptance.healthy,
             "not_running": agent.not_running(),
+            "not_applied": agent.not_applied(),
             "draining": agent.replica.drain.active,
             "drain_why": agent.replica.drain.why(),
             "wal": {
@@ -352,7 +356,7 @@ class Service(
             "port": agent.listener.port,
             "issuers": self.issuers(),
             "shut_out": shut_out(agent),
-            **({} if brief else await self.sibling_facts()),
+            **({} if brief else await bounded(self.sibling_facts, {})),
         }
         if agent.intake.watcher is not None:
             watched = agent.intake.watcher.facts
@@ -421,7 +425,8 @@ class Service(
     async def uncopied_databases(self) -> list[Facts]:
         """Live databases whose latest changes nobody has accepted yet, and why."""
         needed = self.agent.fleet.routing_for(self.agent.node).min_copies
-        why = sorted((await self.agent.intake.databases.unsaved()).items())
+        databases = self.agent.intake.databases
+        why = sorted((await self.agent.store_monitor.unless_hanging(databases.unsaved, databases.troubles())).items())
         return [{"name": n, "digest": "", "size": 0, "copies": 0, "needed": needed, "why": w} for n, w in why]
 
     def _kept(self, debt: Debt) -> str:

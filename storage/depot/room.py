@@ -143,6 +143,7 @@ class Room:
         self._look_for_trouble = trouble
         self._trouble = ""  # when the room was last looked at
         self._lock = threading.Lock()
+        self._counts_lock = threading.Lock()  # never held across disk I/O, so the event loop may take it
         self._reservations: dict[Digest, _Reservation] = {}
         self._pending_bytes = 0  # sums over the reservations, kept so that each look costs the same
         self._reserved_bytes = 0
@@ -165,8 +166,7 @@ class Room:
             return not self._trouble and self._is_ample(self._usage(), size_bytes)
 
     def set_limits(self, limits: RoomLimits) -> None:
-        with self._lock:
-            self._limits = limits
+        self._limits = limits  # one reference, so the event loop need not wait for the lock
 
     def state(self) -> RoomState:
         with self._lock:
@@ -249,18 +249,18 @@ class Room:
 
     def published(self, sizes: Mapping[Digest, int]) -> None:
         """Bytes for others have their final place: they count as held, though `held_bytes` does not have them yet."""
-        with self._lock:
+        with self._counts_lock:
             for digest, size_bytes in sizes.items():
                 self._uncounted_bytes += size_bytes - self._uncounted.get(digest, 0)
                 self._uncounted[digest] = size_bytes
 
     def uncounted(self) -> frozenset[Digest]:
-        with self._lock:
+        with self._counts_lock:
             return frozenset(self._uncounted)
 
     def counted(self, digests: Iterable[Digest]) -> None:
         """`held_bytes` has these from now on."""
-        with self._lock:
+        with self._counts_lock:
             self._uncounted_bytes -= sum(self._uncounted.pop(digest, 0) for digest in digests)
 
     def is_reserved(self, digest: Digest) -> bool:
