@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from node import trash
 from node.admin.door import EXIT_USAGE, DoorError, Facts, PutRequest
 from node.admin.folder_names import record_names
+from node.admin.local_socket import INLINE_BYTES_MAX
 from node.finding.questions import NotAsked
 from node.trash import Found
 from protocol.chunks import Hasher
@@ -27,7 +28,8 @@ from storage.refusals import StoreError
 if TYPE_CHECKING:
     from node.agent import Agent
 
-RESTORES_AT_ONCE = 3  # each occupies one of the four threads for large puts
+LARGE_AT_ONCE = 3  # restores that are streamed; each occupies one of the four threads for large puts
+SMALL_AT_ONCE = 64  # restores that go through the WAL and share a commit
 RETRY_SECONDS = 1.5  # a version is in neither the manifest nor the trash for a moment while it is dropped
 NODES_NAMED_MAX = 3  # in an error message
 
@@ -55,8 +57,7 @@ class TrashAnswers:
             chosen = self._choose(found, pattern, version.lower(), replace)
         if not chosen:
             raise DoorError(_nothing_found(pattern, version, not_asked))
-        for first in range(0, len(chosen), RESTORES_AT_ONCE):
-            batch = chosen[first : first + RESTORES_AT_ONCE]
+        for batch in _batches(chosen):
             for row in await asyncio.gather(*(self._restore(each, replace) for each in batch)):
                 yield row
         yield _result(not_asked)
@@ -145,8 +146,21 @@ class TrashAnswers:
         own = self.agent.depot.trash
         with own.protected(record.digest):
             async with aclosing(_verified(record, trash.content(self.agent, node, record.digest))) as blocks:
-                await self.put(request, blocks)
+                small = record.size <= INLINE_BYTES_MAX
+                await self.put(request, b"".join([block async for block in blocks]) if small else blocks)
         await asyncio.to_thread(own.evict_first, [record.digest])
+
+
+def _batches(chosen: list[Found]) -> Iterator[list[Found]]:
+    """Split the list, in order, into groups that are restored concurrently."""
+    batch: list[Found] = []
+    for each in chosen:
+        batch.append(each)
+        large = sum(found.trashed.record.size > INLINE_BYTES_MAX for found in batch)
+        if large == LARGE_AT_ONCE or len(batch) == SMALL_AT_ONCE:
+            yield batch
+            batch = []
+    yield batch
 
 
 async def _verified(record: Record, blocks: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:

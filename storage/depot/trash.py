@@ -42,6 +42,7 @@ from storage.refusals import StoreError
 
 SECOND_NS = 1_000_000_000
 KEPT_SECONDS = 24 * 3600
+SYNCED_BYTES_MIN = 1 << 20  # smaller entries are not synced: deleting thousands of files must not stall the disk
 ENTRIES_MAX = 100_000  # about 60 MB of index, and at most 300,000 inodes outside directory artifacts
 SUPERSEDED_MAX = 20  # per name and writer: a file that is saved every minute must not displace all others
 SNAPSHOTS_MAX = 4  # per live database, which is superseded every few seconds
@@ -176,7 +177,7 @@ class Trash:
         """Copy a file that cannot be moved. The caller has checked for free space. A failure adds nothing."""
         entry = self._entry(dropped, _whole_blocks(blob.size) + BLOCK_BYTES)
         with suppress(OSError, StoreError), self._adding(entry, dropped) as target:
-            self._write(target, lambda fd: write_blob(blob, fd))
+            self._write(target, lambda fd: write_blob(blob, fd), synced=True)
 
     def refer(self, dropped: Dropped) -> None:
         """Record a version whose bytes are in another entry, or still stored under another name."""
@@ -199,17 +200,19 @@ class Trash:
         """Write the record, let the body create the data file at the yielded path, then index the entry."""
         target = self.folder / entry.id
         content = json.dumps(Trashed(*dropped, entry.at_ns).packed()).encode()
+        synced = entry.disk_bytes >= SYNCED_BYTES_MIN
         try:
             with suppress(FileExistsError):
                 self._files.mkdir(self.folder)
                 self._files.fsync_dir(self._store.own)
-            self._write(target.with_suffix(".json"), lambda fd: self._files.write(fd, content))
+            self._write(target.with_suffix(".json"), lambda fd: self._files.write(fd, content), synced)
             yield target
         except BaseException:
             self._delete_files(entry)
             raise
-        with suppress(OSError):  # the data has moved already, and is worth keeping even if this sync fails
-            self._files.fsync_dir(self.folder)
+        if synced:
+            with suppress(OSError):  # the data has moved already, and is worth keeping even if this sync fails
+                self._files.fsync_dir(self.folder)
         with self._lock:
             self._index(entry)
             for displaced in self._displaced_by(entry, SNAPSHOT_MARK in dropped.record.meta):
@@ -217,11 +220,12 @@ class Trash:
             while sum(map(len, self._queues.values())) > ENTRIES_MAX and self.evict(1):
                 pass
 
-    def _write(self, path: Path, fill: Callable[[int], object]) -> None:
+    def _write(self, path: Path, fill: Callable[[int], object], synced: bool) -> None:
         fd = self._files.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         try:
             fill(fd)
-            self._files.fsync(fd)
+            if synced:
+                self._files.fsync(fd)
         finally:
             self._files.close(fd)
 
