@@ -51,3 +51,11 @@ def test_a_private_file_goes_to_its_owner_and_to_no_other_member_of_the_group() 
             assert refusal in got_by(MEMBER, folder, f"checkpoint/checkpoints/{name}")
         others = next(path for path in COMPLETE["Hugging Face Trainer"][1] if path != "trainer_state.json")
         assert '"answer"' in got_by(MEMBER, folder, f"checkpoint/checkpoints/run/{others}")
+        linked = here.folder / "linked"
+        write_folder(linked, {"config.json": b"{}"}).joinpath("model.bin").symlink_to("../../models/private.pth")
+        os.lchown(linked / "model.bin", OWNER, -1)
+        linked.rename(here.root / "checkpoints/step-1")
+        durable(fleet, "a", "checkpoint/checkpoints/step-1")
+        assert '"answer"' in got_by(OWNER, folder, "checkpoint/checkpoints/step-1/model.bin")
+        for name in ("step-1", "step-1/model.bin"):
+            assert refusal in got_by(MEMBER, folder, f"checkpoint/checkpoints/{name}")
