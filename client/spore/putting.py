@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import select
 import stat
 import time
@@ -23,6 +24,7 @@ from spore.safety import telling, waited
 from spore.values import Facts, Progress, Saved, Told, made
 
 INSIDE_MAX = 20  # files of a folder by which its kind is told; their paths must fit into one request
+NUMBERS_MAX = 400  # characters; a directory with more checkpoints than this lists is not being rotated
 STATED_PATH_MAX = 1_800  # characters; an agent refuses a put with more than 2,048 bytes of metadata
 # For agents that cannot be asked: the folders of the default kinds.
 USUAL_KINDS = {"games": "game", "models": "model", "training": "npz", "data": "npz", "checkpoints": "checkpoint"}
@@ -85,9 +87,24 @@ def put(
         with _opened(given) as content:
             meta = [("mtime", content.mtime_ns or time.time_ns())] + [("rotated", 1)] * rotated
             stated = [*meta, ("source", _stated_path(given))] if isinstance(given, Path) else meta
+            if rotated and isinstance(given, Path) and (numbers := _numbers_beside(given, named["name"])):
+                stated += [("on_disk", numbers)] * (len(_stated_path(given)) + len(numbers) <= STATED_PATH_MAX)
             return _saved(_send(agent, {**asked, "meta": json.dumps(stated)}, content, limit, progress))
 
     return call(directory, work, limit)
+
+
+def _numbers_beside(path: Path, name: str) -> str:
+    """List the numbers in the file names beside a checkpoint, so that the agent can tell which steps were deleted.
+
+    Returns "" if the answer would be incomplete, or if the artifact's name differs from the file's.
+    """
+    try:
+        entries = os.listdir(path.parent) if name.rpartition("/")[2] == path.name else []
+    except OSError:
+        return ""
+    numbers = ",".join(map(str, sorted({int(found) for entry in entries for found in re.findall("[0-9]+", entry)})))
+    return numbers if len(numbers) <= NUMBERS_MAX else ""
 
 
 def _stated_path(path: Path) -> str:

@@ -10,7 +10,8 @@ from node.watching.wall_clock import save_time_meta
 from protocol import events as e
 from protocol.clock import modified_ns
 from protocol.copies.removals import standing
-from protocol.values import MODIFIED, ROTATED_MARK, Record, number_in, stores_of
+from protocol.copies.rotation import ON_DISK, ON_DISK_MAX
+from protocol.values import MODIFIED, ROTATED_MARK, Record, number_in, stores_of, text_in
 from protocol.wire.fields import as_meta
 
 NAMED_MAX = 10  # versions that a refusal names; `spore versions` lists all
@@ -82,4 +83,6 @@ def stated_meta(request: PutRequest) -> tuple[tuple[str, str | int], ...]:
         raise DoorError(f"put: 'meta' is no list of fields: {problem}", EXIT_USAGE) from problem
     modified = number_in(stated, MODIFIED)
     times = () if modified is None else ((MODIFIED, modified), *save_time_meta(modified, modified))
-    return times + (ROTATED_MARK,) * (ROTATED_MARK in stated)
+    numbers = text_in(stated, ON_DISK)
+    rotated = (ROTATED_MARK, (ON_DISK, numbers)) if 0 < len(numbers.encode()) <= ON_DISK_MAX else (ROTATED_MARK,)
+    return times + rotated * (ROTATED_MARK in stated)
