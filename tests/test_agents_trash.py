@@ -111,6 +111,17 @@ def test_rm_takes_globs_and_prefixes_and_undelete_works_at_once(fleet: LocalFlee
     assert (stale["removed"], names(fleet, "npz/run*")) == (0, everything)
 
 
+def test_expire_and_its_dry_run_keep_the_newest_checkpoint(fleet: LocalFleet) -> None:
+    folder, glob = fleet.nodes["a"].folder, "checkpoint/series/*"
+    old, newest = (
+        spore.put(os.urandom(10), kind="checkpoint", name=f"series/step-{step}.pt", wait=2, directory=folder).name
+        for step in (1, 2)
+    )
+    assert [row["name"] for row in printed(fleet, "a", "rm", "-n", "--expire", "0", glob)["would_remove"]] == [old]
+    assert printed(fleet, "a", "rm", "--expire", "0", glob) == {"removed": 1, "refused": [], "kept": [newest]}
+    assert printed(fleet, "a", "rm", glob)["removed"] == 1
+
+
 @pytest.mark.parametrize("options", [(), ("--expire", "0")])
 def test_rm_asks_on_a_terminal(fleet: LocalFleet, options: tuple[str, ...]) -> None:
     def answered(answer: bytes, *more: str) -> tuple[int, bool]:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from protocol.copies.deletion import ROOM_MARK
 from protocol.values import DELETED_BYTES, NO_DIGEST, SNAPSHOT_MARK, Parcel, Place, Record, State
 from storage.depot import trash as trash_module
 from storage.depot.blobs import whole
@@ -143,6 +144,7 @@ def test_the_reason_follows_from_the_remaining_records() -> None:
     without_old = replace(newer, meta=((DELETED_BYTES, old.digest.hex()),))
     reasons = [Dropped.of(old, remaining).reason for remaining in ([], [newer], [tombstone], [without_old])]
     assert reasons == [Reason.EXPIRED, Reason.SUPERSEDED, Reason.DELETED, Reason.DELETED]
+    assert Dropped.of(old, [replace(tombstone, meta=(ROOM_MARK,))]).reason is Reason.SUPERSEDED
 
 
 # --- disk space ---

@@ -40,8 +40,10 @@ class RemovalAnswers(VersionAnswers):
     async def expire(self, glob: str, older_seconds: float) -> Facts:
         """Delete every name that matches and whose newest version is older; one that is written meanwhile stays."""
         before_ms = self.agent.now_ms() - int(older_seconds * 1000)
-        names = [record.name async for record in self._older(glob, before_ms)]
-        return await self._remove_all([(name, "") for name in names], before_ms)
+        rows = [row async for row in self.matching(glob, older_seconds)]
+        facts = await self._remove_all([(row["name"], "") for row in rows if row["match"] == "glob"], before_ms)
+        kept = [row["name"] for row in rows if row["match"] == "newest"]
+        return {**facts, "kept": kept[:REFUSALS_MAX]} if kept else facts
 
     async def rm_listed(self, artifacts: list[Any]) -> Facts:
         listed = []
@@ -56,7 +58,7 @@ class RemovalAnswers(VersionAnswers):
     async def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[Facts]:
         if older_seconds is not None:
             async for record in self._older(pattern, self.agent.now_ms() - int(older_seconds * 1000)):
-                yield _row(record, "glob")
+                yield _row(record, "newest" if self.agent.replica.policy.series.outlives_expiry(record) else "glob")
             return
         manifest = self.agent.manifest
         named = [record for name in record_names(manifest, pattern) for record in manifest.versions(name)[:1]]

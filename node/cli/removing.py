@@ -103,13 +103,16 @@ def _expire(client: Client, glob: str, older_seconds: float, options: _Options) 
     if not (options.dry_run or options.asks):
         _report(client.ask("expire", glob=glob, older_seconds=older_seconds), age, glob, options)
         return
-    selected = list(client.rows("matching", pattern=glob, older_seconds=older_seconds))
+    rows = list(client.rows("matching", pattern=glob, older_seconds=older_seconds))
+    selected, kept = [row for row in rows if row["match"] == "glob"], [r["name"] for r in rows if r["match"] != "glob"]
     if options.dry_run:
+        if not options.as_json:
+            _print_kept(kept)
         _print_dry_run(selected, options)
         return
     if selected:  # even for one name: the user typed an age, and may have left out its unit
         _confirm(selected, age)
-    _report(_remove_listed(client, selected), age, glob, options)
+    _report(_remove_listed(client, selected) | ({"kept": kept} if kept else {}), age, glob, options)
 
 
 def _remove_version(client: Client, name: str, version: str, options: _Options) -> None:
@@ -184,12 +187,20 @@ def _report(facts: Fields, age: str, pattern: str, options: _Options) -> None:
         print_json(facts)
     else:
         print(f"{counted(facts['removed'], 'artifact')}{age} deleted, on every node")
+        _print_kept(facts.get("kept", []))
         if facts["removed"]:
             _print_way_back(pattern)
         if facts["refused"]:
             print_table(["kept", "why"], [(kept["name"], kept["why"]) for kept in facts["refused"][:LISTED_MAX]])
     if facts["refused"]:
         raise CommandFailed(f"{counted(len(facts['refused']), 'artifact')} could not be deleted")
+
+
+def _print_kept(names: list[str]) -> None:
+    for name in names[:LISTED_MAX]:
+        print(plain(f"kept {name}, the newest checkpoint of its series; `spore rm` without --expire deletes it"))
+    if len(names) > LISTED_MAX:
+        print(f"kept {counted(len(names) - LISTED_MAX, 'more newest checkpoint')}")
 
 
 def _print_way_back(pattern: str) -> None:

@@ -26,6 +26,7 @@ from heapq import nsmallest
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from protocol.copies.deletion import ROOM_MARK
 from protocol.multimap import Multimap
 from protocol.names import is_folder
 from protocol.values import SNAPSHOT_MARK, Digest, Record, State
@@ -75,7 +76,8 @@ class Dropped(NamedTuple):
     def of(cls, record: Record, remaining: Sequence[Record]) -> Dropped:
         """Derive the reason from the records that remain under the same name."""
         newer = [version for version in remaining if version.order > record.order]
-        if any(version.state is State.DELETED or version.deletes(record.digest) for version in newer):
+        by_users = (version for version in newer if ROOM_MARK not in version.meta)
+        if any(version.state is State.DELETED or version.deletes(record.digest) for version in by_users):
             return cls(record, Reason.DELETED)
         return cls(record, Reason.SUPERSEDED if newer else Reason.EXPIRED)
 
