@@ -348,10 +348,6 @@ class Context:
             record.digest == digest and record.name == (name or record.name) for record in self._logging.values()
         )
 
-    def still_unneeded(self, places: tuple[Place, ...]) -> tuple[Place, ...]:
-        """Of places that were to be removed, those whose bytes no version has come to need meanwhile."""
-        return tuple(p for p in places if p.digest not in self._coming and not self.catalogue.sharers(p.digest))
-
     def holding(self, digest: Digest, present: bool) -> Holding:
         """Our own statement about a digest, with the next number of our own sequence."""
         return Holding(self.node, self.store, digest, self.clock.stamp(self.now_ms), present)

@@ -9,6 +9,7 @@ from protocol import events as e
 from protocol.fleet import Fleet, Host, Kind
 from protocol.values import OPEN_MARK, Place, Record
 from tests.replicas import NOW, Bench, digest, fleet, holding, only, place, private, record, store_of
+from tests.test_replica_series import asked, holder, step, swept
 
 KINDS = (Kind("one", versions=1), Kind("brief", expire_after_seconds=60))
 ALONE = Fleet("test", hosts={"alpha": Host("alpha")}, kinds=KINDS)
@@ -37,6 +38,11 @@ def removed_on_a_lone_node(**facts: object) -> tuple[Bench, Record]:
     made = alpha.accepted(NAME, 5, **facts)
     alpha.done(e.Withdrawn(place("x", 5), "it was removed", removed=True))
     return alpha, made
+
+
+def test_only_the_gate_emits_unlink() -> None:
+    emitting = [path.name for path in PROTOCOL.rglob("*.py") if "Unlink(" in path.read_text()]
+    assert emitting == ["deletion.py"]
 
 
 def test_a_deleted_original_goes_to_the_trash_with_a_warning() -> None:
@@ -126,3 +132,10 @@ def test_a_restart_reports_a_removed_file_as_lost_unless_a_bucket_has_it(backed_
     backups = (e.BackupVerified("bucket", (made.key,)),) * backed_up
     out = Bench(of=ALONE).has(made).done(e.Boot((f.Entry(made, f.Referenced(place("x", 5))),), 0, backups))
     assert ("lost" in [report.event for report in only(out, f.Report)]) is not backed_up
+
+
+@pytest.mark.parametrize("audited", [False, True])
+def test_old_checkpoints_are_not_thinned_for_newer_copies_on_a_node_that_may_end(audited: bool) -> None:
+    alpha = holder(step(1), step(2), step(3))
+    alpha.replica.members.expect_end(["gamma"] * audited)
+    assert bool(asked(swept(alpha))) is not audited

@@ -13,7 +13,8 @@ from protocol.copies.lineage import lineage_fields
 from protocol.copies.rotation import ON_DISK
 from protocol.fleet import Kind
 from protocol.values import COPIES_ASKED, ROTATED_MARK, Record, State
-from tests.replicas import NOW, Bench, fleet, holding, member, offered_to, only, place, record, transfer_to
+from storage.depot.room import DiskUsage, Room, RoomLimits
+from tests.replicas import NOW, Bench, digest, fleet, holding, member, offered_to, only, place, record, transfer_to
 
 FULL = "this node holds its limit of 42000000 bytes for others"
 PEERS = ("beta", "gamma")
@@ -98,6 +99,17 @@ def test_a_kind_without_keep_gives_nothing_up() -> None:
     alpha = trainer(keep=None)
     save(alpha, 7)
     assert deleted(alpha) == []
+
+
+@pytest.mark.parametrize(
+    "limits",
+    [RoomLimits(50.0, 0, None), RoomLimits(99.0, 59 << 20, None), RoomLimits(99.0, 0, 1 << 20)],
+    ids=["disk cap", "min_free_bytes", "max_bytes"],
+)
+def test_each_refusal_that_a_full_disk_sends_makes_room(limits: RoomLimits) -> None:
+    alpha, room = trainer(), Room(limits, lambda: DiskUsage(40 << 20, 60 << 20))
+    save(alpha, 7, why=room.reserve(1, digest(7), 20 << 20))
+    assert deleted(alpha) == [1]
 
 
 def test_a_refusal_for_another_reason_deletes_nothing() -> None:

@@ -305,6 +305,11 @@ class Debts:
     def enough(self, record: Record, copies: int, domains: int) -> bool:
         return self._is_durable(record, self.receipts(record), copies, domains)
 
+    def stays_durable(self, record: Record) -> bool:
+        """Whether a version is durable without the nodes that may end because they were just audited."""
+        receipts = {store: seat for store, seat in self.receipts(record).items() if not self.members.may_end(seat.node)}
+        return self._is_durable(record, receipts, 0, 0)
+
     def _is_durable(self, record: Record, receipts: dict[StoreId, Seat], copies: int, domains: int) -> bool:
         """K over d, the cheap parts of the question first: most are asked while receipts are still missing, or when
         there are so many, so far apart, that no other store can make a difference."""

@@ -62,7 +62,7 @@ class Deletions:
 
         def done() -> None:
             ended()
-            for key in dropped:  # a repair may have begun meanwhile, and would be offered for ever
+            for key in dropped:  # a repair that began during the commit would otherwise never end
                 self.debts.drop(key)
                 self.debts.backups.forget(key)
             self.tell(rows)

@@ -24,6 +24,7 @@ from protocol.copies.debts import Debt, Debts
 from protocol.copies.deletion import ROOM_MARK, is_ours
 from protocol.copies.lineage import LINEAGE
 from protocol.copies.series import Series, series_of
+from protocol.copies.user_files import IN_ROOT_MARK
 from protocol.gossip.members import Membership
 from protocol.names import called
 from protocol.values import LINK_MARK, OPEN_MARK, ROTATED_MARK, SNAPSHOT_MARK, Digest, NodeId, Record, State, text_in
@@ -225,7 +226,7 @@ class Rotation:
         if on_disk is None or self._has_original(record):
             return False
         if debt := self.debts.open.get(record.key):
-            return debt.removed is not None
+            return debt.removed is not None or IN_ROOT_MARK in record.meta
         if self.ctx.excluded:  # it states no holdings
             return bool(lineage) and lineage == text_in(on_disk.meta, LINEAGE)
         return self._origin_says(record) is False

@@ -163,7 +163,7 @@ class Series:
         record = self.ctx.catalogue.record(member.key)
         if record is None or record.state is not State.LIVE or self.ctx.deleted(record):
             return False
-        return self.debts.enough(record, 0, 0)
+        return self.debts.stays_durable(record)
 
     def _place_of(self, record: Record) -> tuple[SeriesKey, Order] | None:
         """Its series, and what sorts it there; None where its kind keeps all."""
