@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from node import supervisor
 from node.admin.server import AdminRefused, AdminServer
 from node.admin.service import Service
 from node.agent import Agent
@@ -30,6 +31,7 @@ from node.loading import StartRefused, load_node
 from node.network.listener import ListenError
 from node.notices.announced import Announced
 from node.notify import Notifier
+from node.own_host import root_of
 from node.priority import go_first
 from node.restart import Restarts
 from node.safety import group
@@ -39,10 +41,10 @@ from node.trust.secret_files import open_lock
 from node.tuning import tune
 from protocol.departure.shutdown import farewell_sentence, unsafe_sentence
 from protocol.effects import Exit, Report
-from protocol.fleet import Fleet
+from protocol.fleet import Fleet, Host
 from protocol.verdict import Verdict
 from storage.manifest.file import ManifestRefused
-from storage.mounts import network_file_system
+from storage.mounts import is_on_fuse, network_file_system
 from storage.refusals import StoreError
 
 EXIT_UNSAFE = 1
@@ -63,7 +65,15 @@ def run(directory: Path, starting: Starting | None = None) -> int:
         with _lock(directory):
             identity, fleet = load_node(directory)
             restarts = Restarts.inherited(os.environ)
-            return asyncio.run(_serve(directory, identity, fleet, logger, starting or Starting(directory), restarts))
+            starting = starting or Starting(directory)
+            supervised = supervisor.is_supervised(os.environ)
+            if not (supervised or restarts.count) and _needs_supervisor(directory, fleet.host(identity.node)):
+                starting.end()  # its thread would not survive the fork
+                supervisor.fork_agent(os.environ)
+                starting, supervised = Starting(directory), True
+            if supervised:
+                supervisor.die_with_supervisor(os.environ)
+            return asyncio.run(_serve(directory, identity, fleet, logger, starting, restarts))
     except (
         AdminRefused,
         StartRefused,
@@ -78,6 +88,11 @@ def run(directory: Path, starting: Starting | None = None) -> int:
     except (OSError, sqlite3.Error) as problem:
         print(f"spore agent: {directory} cannot be used: {problem}; check the disk and its rights", file=sys.stderr)
         return EXIT_USAGE
+
+
+def _needs_supervisor(directory: Path, host: Host) -> bool:
+    """systemd accepts notifications only from the process that it started, and has a stop timeout of its own."""
+    return "NOTIFY_SOCKET" not in os.environ and is_on_fuse(root_of(host, directory))
 
 
 def _logger() -> logging.Logger:
@@ -154,7 +169,11 @@ async def _serve(
         try:
             starting.phase = Phases(agent)
             await agent.start()
-            return await process.run(starting)
+            code = await process.run(starting)
+            if agent.store_monitor.hangs() and not process.restarting:  # closing the store would block
+                logging.shutdown()
+                os._exit(EXIT_UNSAFE)
+            return code
         finally:
             try:
                 await agent.stop()

@@ -25,13 +25,21 @@ _NETWORK_TYPE = re.compile(
 
 def network_file_system(path: Path) -> str | None:
     """The type of the network file system that `path` (which need not exist yet) is on; None when it is local."""
+    found = _type_at(path)
+    return found if _NETWORK_TYPE.fullmatch(found) else None
+
+
+def is_on_fuse(path: Path) -> bool:
+    return _type_at(path).partition(".")[0] in ("fuse", "fuseblk")
+
+
+def _type_at(path: Path) -> str:
     try:
         with MOUNTS_FILE.open("rb") as mounts:
             text = mounts.read(MOUNTS_BYTES_MAX)
     except OSError:
-        return None
-    found = file_system_type(os.path.realpath(path), text.decode(errors="surrogateescape"))
-    return found if _NETWORK_TYPE.fullmatch(found) else None
+        return ""
+    return file_system_type(os.path.realpath(path), text.decode(errors="surrogateescape"))
 
 
 def file_system_type(real_path: str, mountinfo: str) -> str:
