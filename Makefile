@@ -4,12 +4,14 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 TRAINERS := $(VENV)/trainers/.installed
+CONDA_ENV := $(VENV)/conda
+CONDA  ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 # More than a small machine has cores: many tests wait for agents, not for the processor.
 WORKERS ?= 5
 # The tests start hundreds of agents; with this set, each would compile every module anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test lint lint-deploy types bench bench-targets bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors mutants soak nightly bundle fleet-test fleet-test-short clean
+.PHONY: help demo demo-conda test lint lint-deploy types bench bench-targets bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors mutants soak nightly bundle fleet-test fleet-test-short clean
 
 help:            ## what there is
 	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 12
@@ -28,6 +30,17 @@ $(STAMP): pyproject.toml
 $(TRAINERS): tests/setup/trainers.sh | $(STAMP)
 	PYTHON=$(PYTHON) sh $< $(@D)
 	@touch $@
+
+$(CONDA_ENV)/.installed: pyproject.toml | $(STAMP)
+	@test -n "$(CONDA)" || { echo "this needs micromamba, mamba or conda; install one, or set CONDA=/path/to/it"; exit 2; }
+	rm -rf $(CONDA_ENV)
+	$(CONDA) create --quiet --yes --prefix $(CURDIR)/$(CONDA_ENV) --override-channels --channel conda-forge python=3.12 pip
+	@PYTHONWARNINGS=ignore $(CONDA_ENV)/bin/python -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-compile --editable .
+	@touch $@
+
+demo-conda: $(CONDA_ENV)/.installed ## the demo on conda-forge's Python, which lacks some system calls
+	$(CONDA_ENV)/bin/python tests/optional_features.py
+	$(CONDA_ENV)/bin/spore demo
 
 demo: $(STAMP)   ## six real agents, killed and restarted; every promise checked from outside
 	$(BIN)/spore demo

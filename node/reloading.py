@@ -11,7 +11,8 @@ from protocol.fleet import Fleet, split_address
 def needing_restart(started: Fleet, reloaded: Fleet, node: str) -> list[str]:
     """The settings that differ from those at the start and that the agent reads only then."""
     before, after = _read_at_start(started, node), _read_at_start(reloaded, node)
-    return [name for name in before if before[name] != after[name]]
+    changed = [name for name in before if before[name] != after[name]]
+    return [name for name in changed if name != "address" or "listen" not in changed]
 
 
 def _read_at_start(fleet: Fleet, node: str) -> dict[str, object]:
@@ -19,7 +20,7 @@ def _read_at_start(fleet: Fleet, node: str) -> dict[str, object]:
     return {
         "root": host.root or "files",
         "listen": host.listen,
-        "address": None if host.listen else split_address(host.listen_address)[1],  # the port that the agent binds
+        "address": split_address(host.listen_address)[1],  # the port that the agent binds
         "provider": host.provider,  # decides which preemption notices the agent polls
         "nfs_sharing_groups": bool(fleet.nfs_members(node)),
         "metrics_port": routing.metrics_port,
