@@ -53,6 +53,7 @@ DISK_SECONDS = 2.0  # between looks whether the manifest has been unreadable for
 TOGETHER_SECONDS = 1.0  # signals within this are one: a whole process group is signalled, and a parent in it forwards
 END_SHARE, END_SECONDS_MIN, END_SECONDS_MAX = 0.05, 0.25, 1.0  # before the budget is over the process ends regardless
 CLOSE_SECONDS = 3.0  # for a halted agent to close its connections and end its child processes before it restarts
+RECONNECT_SECONDS = 3.0  # between a restart and its final flush, which gives up at once if no peer is connected
 RESTART_SECONDS = 5.0  # with less of the grace period left, a restart would not get to the final flush
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
@@ -218,7 +219,8 @@ class _Process:
             signal.signal(number, lambda *_: self._signalled(loop))
         self.started.set()
         if self.restarts.over_at:
-            self._stop()
+            self._count_down()
+            loop.call_later(min(RECONNECT_SECONDS, self.budget_seconds / 3), self._stop)
         loop.add_signal_handler(signal.SIGHUP, self._reload)
         loop.add_signal_handler(signal.SIGUSR1, self.announced.signalled)
         self.announced.start()
