@@ -1,4 +1,4 @@
-"""The local socket refuses unfinished lines, and answers nothing from a halted core."""
+"""The local socket refuses unfinished lines and absurd sizes, and answers nothing from a halted core."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from node.admin import connection
+from node.cli.failures import CommandFailed
 from tests.admin_world import World, run
+from tests.agents import running
 
 
 def test_an_overlong_line_is_refused_before_its_end_arrives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,3 +50,11 @@ def test_no_answer_is_sent_from_a_halted_core(tmp_path: Path, command: str) -> N
         assert await talk.ask(id=1, do=command) == {"id": 1, "error": "it has halted", "exit": 1}
 
     run(tmp_path, story, halted=lambda: "it has halted")
+
+
+@pytest.mark.processes
+def test_a_put_larger_than_the_disk_is_refused_before_its_bytes_arrive() -> None:
+    with running({"a": {}}) as fleet:
+        for size, why in ((1 << 49, "more than the whole disk"), (1 << 60, "'size' must be between")):
+            with pytest.raises(CommandFailed, match=why):
+                fleet.ask("a", "put", kind="model", name="huge", size=size)
