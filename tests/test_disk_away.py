@@ -45,6 +45,7 @@ def test_a_deleted_file_is_missing_and_withdrawn_while_the_disk_is_there(tmp_pat
     record = bench.arrive(CONTENT)
     [(_, place)] = bench.publish(record).done
     assert bench.depot.missing([place]) == []
+    bench.depot.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
     (bench.root / PATH).unlink()
     assert bench.depot.missing([place]) == [place]
     (bench.root / "models").rmdir()

@@ -157,6 +157,7 @@ def test_other_bytes_of_the_same_size_withdraw_the_copy_and_the_file_stays(
     tmp_path: Path, content: bytes, least: int
 ) -> None:
     story = Story(tmp_path, content)
+    story.depot.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
     other = changed_in_the_middle(content)
     story.replaced(other, NEW_YEAR_NS + least)
     assert not story.held()
