@@ -28,7 +28,7 @@ class StoreMonitor:
         self._root, self._check = root, check
         self._loop = asyncio.get_running_loop()
         self._running: asyncio.Future[None] | None = None
-        self._began = 0.0  # of the running probe, by the monotonic clock
+        self._began = 0.0  # when the running probe began, by the monotonic clock
         self._health = Health()
 
     def hangs(self) -> bool:

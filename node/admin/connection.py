@@ -45,7 +45,7 @@ class Connection:
         door: Door,
         *,
         user: int,
-        halted: Callable[[], str],
+        halted: Callable[[], str] = str,
     ) -> None:
         self._halted = halted
         self._reader, self._writer, self._door, self._user = reader, writer, door, user
