@@ -1,5 +1,6 @@
 """A log or a wandb run is ingested as soon as its writer closes it, however long the sync interval is."""
 
+import time
 from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO
@@ -7,7 +8,7 @@ from typing import BinaryIO
 import pytest
 
 from protocol.effects import PrivateCopy
-from protocol.fleet import Fleet
+from protocol.fleet import Fleet, Host
 from protocol.names import folder_name
 from protocol.values import OPEN_MARK
 from tests.checkpoints import COMPLETE, EXIT, wandb_log
@@ -20,14 +21,19 @@ BEGUN, ENDED = wandb_log(b"\x08\x01"), wandb_log(b"\x08\x01", EXIT)
 
 
 def hourly(fleet: Fleet) -> Fleet:
-    return replace(fleet, routing=replace(fleet.routing, auto_sync_interval_seconds=3600))
+    """Return the fleet with the node listed as persistent: an ephemeral one syncs every few seconds."""
+    routing = replace(fleet.routing, auto_sync_interval_seconds=3600)
+    return replace(fleet, routing=routing, hosts={"here": Host("here")})
 
 
 def close_after_first_copy(node: Node, name: str, log: BinaryIO, last: bytes) -> None:
     """Run the intake until it has copied the open log, then close the log, and run until there is another version."""
 
     def has_second_version() -> bool:
-        if not log.closed:
+        assert node.intake is not None
+        folders = node.intake.folders
+        is_idle = not folders._busy and all(each.due > time.monotonic() + 600 for each in folders._waiting.values())
+        if is_idle and not log.closed:  # only the close can cause another look now
             log.write(last)
             log.close()
         return len(node.memory.versions(name)) == 2

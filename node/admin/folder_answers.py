@@ -198,7 +198,7 @@ class Copy:
     """This node's bytes of an artifact, for one answer. Reading never returns wrong bytes.
 
     If the copy is deleted or changed meanwhile, another takes its place. Chunks that are damaged or unreadable come
-    from other holders, and the depot then checks the copy, which withdraws it and starts a repair.
+    from other holders, and the agent then verifies the copy, which withdraws it and starts a repair.
     """
 
     def __init__(self, answers: FolderAnswers, record: Record, blob: Blob, staged: bool) -> None:

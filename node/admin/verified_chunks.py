@@ -35,6 +35,6 @@ class VerifiedChunks:
             return root_digest(record.size, (leaf,)) == record.digest
         if self._leaves is None:
             self._leaves = self._depot.leaves(record.digest) or ()
-        if not self._leaves:  # the depot hashed the copy to rebuild the list and found it damaged, or holds no copy
+        if not self._leaves:  # rebuilding the chunk list found the copy damaged, or this node holds no copy
             return self._staged
         return self._leaves[index] == leaf
