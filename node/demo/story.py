@@ -302,8 +302,8 @@ def _finished_files(root: Path) -> list[Path]:
 
 
 def _keeps_content(path: Path) -> bool:
-    """In our own folder, only what lies in these two is a copy of anything; the rest is what agents note."""
-    return path.parts[0] != ".spore" or path.parts[1] in ("versions", "quarantine")
+    """Below `.spore`, only these directories hold copies; the rest is bookkeeping."""
+    return path.parts[0] != ".spore" or path.parts[1] in ("versions", "quarantine", "removed")
 
 
 def _hashes(files: list[Path]) -> list[str]:
