@@ -168,7 +168,7 @@ def test_what_is_written_while_it_is_read_is_not_kept(fleet: LocalFleet, as_fold
     assert spore.ls("npz/moving") == []
 
 
-def test_bytes_that_rotted_on_the_agent_s_disk_get_no_name(fleet: LocalFleet) -> None:
+def test_bytes_that_rotted_on_the_agent_s_disk_come_from_another_holder(fleet: LocalFleet) -> None:
     content = os.urandom(200_000)
     name = spore.put(content, kind="npz", name="rot.npz", wait=2).name
     holds(fleet, "b", "rot.npz", content)
@@ -177,9 +177,7 @@ def test_bytes_that_rotted_on_the_agent_s_disk_get_no_name(fleet: LocalFleet) ->
     with stopped(fleet, "b"):
         copy.write_bytes(b"x" + content[1:-1] + b"y")
         os.utime(copy, ns=(before.st_atime_ns, before.st_mtime_ns))
-    with pytest.raises(spore.Damaged, match="spore verify"):
-        spore.get(name, directory=there)
-    assert os.listdir() == []
+    assert spore.get(name, directory=there).path.read_bytes() == content
 
 
 def test_a_configuration_and_given_models_are_brought_to_given_nodes() -> None:

@@ -319,6 +319,8 @@ class WholeFolders:
             for inside in tree.left_out.keys() - OWN_LINKS:
                 watcher.unprotected.count.pass_link(f"{path}/{inside}")
         known = self._intake.depot.place_at(f"{path}/")
+        if known is None:
+            self._intake.depot.recognition.links.wait_for_record(f"{path}/", tree.mtime_ns)
         watched = watcher is not None and bool(watcher.units.found.get(path))
         known = self._intake.depot.recognition.revalidate_folder(known, tree, watched)
         is_same = known is not None and known.inode == mark
