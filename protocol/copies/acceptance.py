@@ -348,8 +348,12 @@ class Acceptance:
     def delete(self, request: int, current: Record, *marks: tuple[str, int]) -> None:
         """Commit a tombstone for the newest version of a name, with these additional meta fields."""
         hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc)
-        meant = ((DELETED_BYTES, current.digest.hex()), (DELETED_ORIGIN, current.origin), (DELETED_STAMP, current.hlc))
-        meta = tuple(sorted((*meant, *lineage_fields(current), *marks)))
+        meant: tuple[tuple[str, str | int], ...] = (
+            (DELETED_BYTES, current.digest.hex()),
+            (DELETED_ORIGIN, current.origin),
+            (DELETED_STAMP, current.hlc),
+        )
+        meta = tuple(sorted([*lineage_fields(current), *meant, *marks]))
         tombstone = Record(current.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
         siblings = lacking(self.ctx, self.ctx.versions(current.name))  # what others wrote was not meant
         self._commit_bare(request, tombstone, siblings)
