@@ -243,7 +243,10 @@ class Replica:
         if known and not private:
             self._restored(record, Rows(), kept)
             return
-        holdings = (self.ctx.holding(record.digest, True),) if private and not self.ctx.excluded else ()
+        # If an earlier run found the file missing, it is tried again, but this node does not claim to hold it.
+        missed = any(h.node == self.ctx.node and not h.present for h in self.ctx.catalogue.statements(record.digest))
+        states = private and not (self.ctx.excluded or (known and missed))
+        holdings = (self.ctx.holding(record.digest, True),) if states else ()
         rows = Rows(() if known else (record,), holdings)
         self.ctx.commit(
             Batch(rows, private if known else places),

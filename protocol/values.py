@@ -30,6 +30,7 @@ MODIFIED = "mtime"  # a meta field: see `clock.modified_ns`
 STAND_IN = "rank"  # a meta field: see `Record.ranked_by`
 SAVED = "saved"  # a meta field: see `clock.saved_stamp`
 SAVED_NS = "saved_ns"  # a meta field of a put, never stored: the save time, where it is not the modification time
+ROOM_MARK = ("room", 1)  # in a tombstone's meta: a full fleet deleted the checkpoint (see copies/rotation.py)
 DELETED_BYTES = "bytes"  # a meta field of a tombstone: see `Record.deletes`
 DELETED_ORIGIN, DELETED_STAMP = "origin", "stamp"  # likewise: see `Record.deleted_version`
 FAILED_STORE = (0, 1)  # as a member's capacity and use, which no disk reports: older releases store and forward it

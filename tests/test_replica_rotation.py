@@ -8,11 +8,10 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.copies.deletion import ROOM_MARK
 from protocol.copies.lineage import lineage_fields
 from protocol.copies.rotation import ON_DISK
-from protocol.fleet import Kind
-from protocol.values import COPIES_ASKED, ROTATED_MARK, Record, State
+from protocol.fleet import Host, Kind
+from protocol.values import COPIES_ASKED, ROOM_MARK, ROTATED_MARK, Record, State
 from storage.depot.room import DiskUsage, Room, RoomLimits
 from tests.replicas import NOW, Bench, digest, fleet, holding, member, offered_to, only, place, record, transfer_to
 
@@ -29,7 +28,11 @@ def saved(step: int, origin: str = "alpha", **facts: Any) -> Record:
 
 
 def trainer(
-    steps: list[Record] | None = None, on_disk: tuple[int, ...] = (5, 6), keep: int | None = 2, **facts: Any
+    steps: list[Record] | None = None,
+    on_disk: tuple[int, ...] = (5, 6),
+    keep: int | None = 2,
+    spot: tuple[str, ...] = (),
+    **facts: Any,
 ) -> Bench:
     """Steps 1 to 6 are on both peers. Their origin has deleted all but those `on_disk`."""
     steps = steps or [saved(step) for step in range(1, 7)]
@@ -37,7 +40,8 @@ def trainer(
     rows = [holding(node, step) for node in PEERS for step in range(1, 7)]
     rows += [holding(origin, step, present=step in on_disk) for step in range(1, 7)]
     files = [place(f"a/step-{step}", step) for step in on_disk if origin == "alpha"]
-    bench = Bench(of=fleet(kinds=(Kind("run", keep=keep),))).has(*steps, *rows, places=files)
+    hosts = (Host(node, address=f"{node}:7946", ephemeral=True) for node in spot)
+    bench = Bench(of=fleet(*hosts, kinds=(Kind("run", keep=keep),))).has(*steps, *rows, places=files)
     return bench.boot().connect(*PEERS, **facts)
 
 
@@ -170,3 +174,26 @@ def test_making_room_deletes_replicas_but_no_file_of_a_user(published: bool) -> 
     beta = Bench("beta", alpha.fleet).has(saved(1), holding("beta", 1), places=[file]).boot().connect("alpha")
     out = beta.told("alpha", tombstone) + beta.tick()
     assert [gone for unlink in only(out, f.Unlink) for gone in unlink.places] == [file] * published
+
+
+@pytest.mark.parametrize("writer", ["alpha", "delta"])
+def test_peers_accept_that_a_spot_node_makes_room_with_checkpoints_of_spot_nodes(writer: str) -> None:
+    alpha = trainer([saved(step, writer) for step in range(1, 7)], spot=("alpha", "delta"))
+    save(alpha, 7)
+    assert deleted(alpha) == [1]
+    (tombstone,) = alpha.catalogue.versions(name(1))
+    beta = Bench("beta", alpha.fleet).has(saved(1, writer)).boot().connect("alpha", ephemeral=True)
+    beta.told("alpha", tombstone)
+    beta.tick()
+    assert beta.catalogue.versions(name(1)) == (tombstone,)
+
+
+def test_a_spot_node_cannot_make_room_with_checkpoints_of_a_persistent_node() -> None:
+    steps = [saved(step, "delta") for step in range(1, 7)]
+    alpha, persistent = trainer(steps, spot=("alpha",)), trainer(steps)
+    for bench in (alpha, persistent):
+        save(bench, 7)
+    assert (deleted(alpha), deleted(persistent)) == ([], [1])
+    beta = Bench("beta", alpha.fleet).has(steps[0]).boot().connect("alpha", ephemeral=True)
+    out = beta.told("alpha", *persistent.catalogue.versions(name(1)))
+    assert [report.event for report in only(out, f.Report)] == ["delete_refused"]

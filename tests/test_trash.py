@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from protocol.copies.deletion import ROOM_MARK
-from protocol.values import DELETED_BYTES, NO_DIGEST, SNAPSHOT_MARK, Parcel, Place, Record, State
+from protocol.values import DELETED_BYTES, NO_DIGEST, ROOM_MARK, SNAPSHOT_MARK, Parcel, Place, Record, State
 from storage.depot import trash as trash_module
 from storage.depot.blobs import whole
 from storage.depot.room import DiskUsage, RoomLimits

@@ -86,9 +86,12 @@ def put(
         asked = {"kind": named["kind"], "name": named["name"], "wait_copies": wait, "domains": domains}
         with _opened(given) as content:
             meta = [("mtime", content.mtime_ns or time.time_ns())] + [("rotated", 1)] * rotated
-            stated = [*meta, ("source", _stated_path(given))] if isinstance(given, Path) else meta
+            stated: list[tuple[str, object]] = (
+                [*meta, ("source", _stated_path(given))] if isinstance(given, Path) else [*meta]
+            )
             if rotated and isinstance(given, Path) and (numbers := _numbers_beside(given, named["name"])):
-                stated += [("on_disk", numbers)] * (len(_stated_path(given)) + len(numbers) <= STATED_PATH_MAX)
+                fits = len(_stated_path(given)) + len(numbers) <= STATED_PATH_MAX
+                stated += [("on_disk", numbers)] if fits else []
             return _saved(_send(agent, {**asked, "meta": json.dumps(stated)}, content, limit, progress))
 
     return call(directory, work, limit)

@@ -23,9 +23,8 @@ from protocol.copies.debts import Debts
 from protocol.copies.removals import removed_of
 from protocol.effects import Release, Unlink
 from protocol.names import PEERS_FOLDER, called, folder_name, is_folder_path, publication_path, publishable
-from protocol.values import NO_DIGEST, Batch, Digest, Place, Record, RecordKey, Rows, State, StoreId
+from protocol.values import NO_DIGEST, ROOM_MARK, Batch, Digest, Place, Record, RecordKey, Rows, State, StoreId
 
-ROOM_MARK = ("room", 1)  # in a tombstone's meta: `rotation` wrote it, not a user, so it deletes no user's own file
 BACKED_UP_MS = 2_000  # between checks for removed files that a bucket has: the trainer needs that disk space soon
 
 

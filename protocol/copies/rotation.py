@@ -7,8 +7,9 @@ checkpoint of the same series only if all of these hold:
 - `keep` newer checkpoints of the same writer are durable now.
 - No user pinned it, broadcast it or asked for its copies.
 
-The oldest are deleted first, and only as many as the pending checkpoints need. A deletion is an ordinary tombstone, so
-older releases apply it too. The origin then waits until the holders have freed the space before it deletes more.
+The oldest are deleted first, and only as many as the pending checkpoints need. A deletion is a tombstone with
+`ROOM_MARK`. The origin then waits until the holders have freed the space before it deletes more. An older release
+applies such a tombstone only from a persistent node, and otherwise keeps its copy until it is upgraded.
 """
 
 from __future__ import annotations
@@ -21,13 +22,24 @@ from itertools import islice
 from protocol.context import Context
 from protocol.copies.acceptance import Acceptance
 from protocol.copies.debts import Debt, Debts
-from protocol.copies.deletion import ROOM_MARK, is_ours
+from protocol.copies.deletion import is_ours
 from protocol.copies.lineage import LINEAGE
 from protocol.copies.series import Series, series_of
 from protocol.copies.user_files import IN_ROOT_MARK
 from protocol.gossip.members import Membership
 from protocol.names import called
-from protocol.values import LINK_MARK, OPEN_MARK, ROTATED_MARK, SNAPSHOT_MARK, Digest, NodeId, Record, State, text_in
+from protocol.values import (
+    LINK_MARK,
+    OPEN_MARK,
+    ROOM_MARK,
+    ROTATED_MARK,
+    SNAPSHOT_MARK,
+    Digest,
+    NodeId,
+    Record,
+    State,
+    text_in,
+)
 
 ON_DISK = "on_disk"  # a meta field of a rotated put: the numbers in the names beside the original, joined by commas
 ON_DISK_MAX = 400  # bytes of that field; the record's other fields need the rest
@@ -202,6 +214,9 @@ class Rotation:
         versions, keep = self.ctx.versions(record.name), self.series.kept(record)
         if not keep or record.sibling_of or not versions or versions[0].key != record.key:
             return False
+        ephemeral = self.members.own.ephemeral or self.members.is_ephemeral(self.ctx.node)
+        if ephemeral and record.origin != self.ctx.node and not self.members.is_ephemeral(record.origin):
+            return False  # peers would refuse the tombstone (see gossip/news.py)
         if any(self.series.is_requested(version) for version in versions if version.state is State.LIVE):
             return False
         if not self._was_deleted_by_trainer(record):

@@ -23,7 +23,7 @@ from protocol.copies.removals import removed_of
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.names import name_apart
-from protocol.values import SIBLING_OF, Batch, Record, RecordKey, Rows, State
+from protocol.values import ROOM_MARK, SIBLING_OF, Batch, Record, RecordKey, Rows, State
 
 WRITER_MS = 10_000  # a writer that has heard of the newer version has named its own by then
 LABELS_MAX = 9  # numbered names for a writer's versions of one name; further ones are named by their stamps
@@ -85,7 +85,7 @@ def is_meant(ctx: Context, versions: Sequence[Record], version: Record) -> bool:
 
 
 def _means(ctx: Context, grave: Record, versions: Sequence[Record], version: Record) -> bool:
-    if grave.deletes(version.digest):
+    if grave.deletes(version.digest) and ROOM_MARK not in grave.meta:
         return True
     if grave.deleted_version is None:  # then it means all, unless what it names is known, and is another
         return not any(grave.deletes(known.digest) for known in versions)

@@ -13,7 +13,7 @@ from protocol.context import Context
 from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.members import Membership
 from protocol.names import publishable
-from protocol.values import Batch, Holding, Member, NodeId, Record, Rows, State, joined, newer
+from protocol.values import ROOM_MARK, Batch, Holding, Member, NodeId, Record, Rows, State, joined, newer
 
 PAGE_ROWS = 1_000  # rows in one message: about 200 kB of records
 DIRECT_MAX = 2  # others that an author tells by itself: its two ring neighbours
@@ -87,8 +87,11 @@ class News:
         return not self.ctx.knows_among(record, versions) and not self.beyond(record, versions)
 
     def _may_delete(self, tombstone: Record) -> bool:
-        """Deletes count from a persistent origin, or within the writer's own namespace."""
-        kind = self.ctx.kind(tombstone.name)
+        """Deletes count from a persistent origin, or within the writer's own namespace. An ephemeral node may also
+        make room with a checkpoint that it or another ephemeral node wrote."""
+        kind, meant = self.ctx.kind(tombstone.name), tombstone.deleted_version
+        if ROOM_MARK in tombstone.meta and kind and kind.newest_kept and meant and self.members.is_ephemeral(meant[1]):
+            return True
         own = kind is not None and kind.namespace == "node" and publishable(tombstone.name, tombstone.origin, True)
         return own or not self.members.is_ephemeral(tombstone.origin)
 

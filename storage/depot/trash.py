@@ -26,10 +26,9 @@ from heapq import nsmallest
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from protocol.copies.deletion import ROOM_MARK
 from protocol.multimap import Multimap
 from protocol.names import is_folder
-from protocol.values import SNAPSHOT_MARK, Digest, Record, State
+from protocol.values import ROOM_MARK, SNAPSHOT_MARK, Digest, Record, State
 from protocol.wire.rows import pack_record, unpack_record
 from storage.archive.tree import read_tree, remove_tree
 from storage.depot.blobs import Blob, FileBlob, write_blob
