@@ -102,8 +102,10 @@ def test_the_router_view_says_how_old_the_newest_is_and_where_it_is_missing(flee
 def test_expiry_removes_what_matches_and_is_old_and_nothing_else(fleet: LocalFleet) -> None:
     put(fleet, "a", "checkpoint", "old-1", 2)
     put(fleet, "a", "checkpoint", "old-2", 2)
+    put(fleet, "a", "checkpoint", "old-3", 2)
     assert fleet.ask("a", "expire", glob="checkpoint/*", older_seconds=3600.0)["removed"] == 0
-    assert fleet.ask("a", "expire", glob="checkpoint/old-*", older_seconds=0.001) == {"removed": 2, "refused": []}
+    expired = fleet.ask("a", "expire", glob="checkpoint/old-*", older_seconds=0.001)
+    assert expired == {"removed": 2, "refused": [], "kept": ["checkpoint/old-3"]}
     fleet.until(
         lambda: not fleet.where("c", "checkpoint/old-1") and not fleet.where("c", "checkpoint/old-2"),
         "the deletes are heard of",
