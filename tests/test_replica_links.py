@@ -294,3 +294,11 @@ def test_a_replica_without_a_place_waits_for_its_record_only_shortly_after_the_s
     assert [place.published for place in scan(bench, record, watched=True).values()] == [True]
     monkeypatch.setattr(replica_links, "RECORDS_SECONDS", 0.0)
     assert bench.depot.accept_file(PATH, stamp).digest == record.digest
+
+
+def test_removing_a_replica_that_a_user_already_deleted_removes_its_link(tmp_path: Path) -> None:
+    bench = Holder(tmp_path)
+    bench.replica()
+    shutil.rmtree(bench.root / "models")
+    assert bench.depot.unlink([bench.manifest.places[PATH]]) == ()
+    assert bench.links() == []

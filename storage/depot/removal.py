@@ -57,6 +57,7 @@ class Removal:
             try:
                 if self._unlink_or_copy(place, wanted):
                     folders.add(place.path.rstrip("/").rpartition("/")[0])
+                self.recognition.links.release(place.path)  # also if a user had deleted the replica already
             except StoreError as error:
                 stayed.append(str(error))
         for folder in sorted(folders):
