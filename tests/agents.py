@@ -103,7 +103,8 @@ def holds(fleet: LocalFleet, node: str, path: str, content: bytes) -> None:
 def copies_below(fleet: LocalFleet, node: str, *contents: bytes) -> list[Path]:
     """The files below a node's root that have one of these contents, whatever comes and goes meanwhile.
 
-    The trash is left out: it keeps deleted data on purpose.
+    The trash is left out: it keeps deleted data on purpose. A replica's protective hard link is listed only if no
+    other copy exists.
     """
     sizes = {len(content) for content in contents}
 
@@ -115,7 +116,8 @@ def copies_below(fleet: LocalFleet, node: str, *contents: bytes) -> list[Path]:
         return False
 
     folders = os.walk(fleet.nodes[node].root)
-    return [path for folder, _, names in folders for path in (Path(folder, name) for name in names) if is_copy(path)]
+    found = [path for folder, _, names in folders for path in (Path(folder, name) for name in names) if is_copy(path)]
+    return [path for path in found if "/.spore/links/" not in str(path)] or found
 
 
 def plain(content: bytes) -> str:
