@@ -101,7 +101,7 @@ class BucketMounts:
         """A file or a folder of this machine that has what the bucket has now. Only what has changed is read."""
         from node.buckets.transfer.alone import download
 
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+        cache = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"))
         mark = sha256(f"{location.endpoint} {location.url(location.folder)}".encode()).hexdigest()[:12]
         folder = cache / "spore/buckets" / f"{location.bucket}-{mark}"
         self._note(f"{location} is fetched once, to {folder}")
