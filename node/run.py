@@ -169,7 +169,14 @@ async def _serve(
             restarts.pause(agent.fleet.flush_seconds(agent.node))
         try:
             starting.phase = Phases(agent)
-            await agent.start()
+            try:
+                await agent.start()
+            except (StoreError, OSError) as problem:
+                # A network mount caches a removed store's directories for up to a minute, so a restart keeps trying.
+                process.restarting = bool(restarts.count and not restarts.over_at)
+                if process.restarting:
+                    report(Report("error", "restarting", f"the restart failed and will be repeated: {problem}"))
+                raise
             code = await process.run(starting)
             if agent.store_monitor.hangs() and not process.restarting:  # closing the store would block
                 logging.shutdown()
@@ -277,7 +284,7 @@ class _Process:
         late.start()
 
     def restart(self) -> None:
-        self.restarts.following(self.over_at).execute(self.agent.directory)
+        self.restarts.following(self.over_at or self.restarts.over_at).execute(self.agent.directory)
 
     def _signalled(self, loop: asyncio.AbstractEventLoop) -> None:
         """The first signal begins the final flush, the second means now. The time that is left runs from here, however

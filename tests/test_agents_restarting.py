@@ -74,7 +74,11 @@ def test_sigterm_during_a_restart_still_runs_the_final_flush() -> None:
 def test_an_agent_whose_store_was_removed_returns_with_a_new_store() -> None:
     with running({"a": {}}) as fleet:
         before = fleet.ask("a", "status")["store"]["uuid"]
-        shutil.rmtree(fleet.nodes["a"].root)
+        root = fleet.nodes["a"].root
+        shutil.rmtree(root)
+        root.symlink_to("nowhere")
+        logged(fleet, "a", "the restart failed and will be repeated")
+        root.unlink()
         restarted(fleet, "a")
         status = fleet.ask("a", "status")
         assert (status["store"]["uuid"] != before, status["disk"]["trouble"]) == (True, "")
