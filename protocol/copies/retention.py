@@ -147,7 +147,8 @@ class Retention:
         for what was accepted and is nowhere else yet is dropped by nobody but its user."""
         if version.state is not State.LIVE or not self.series.expired(version) or not self.members.policies_agree():
             return False
-        return not any(debt.own for debt in self.debts.of(version.digest))
+        # A repair does not count: the peers refuse an expired version, so it would never end.
+        return not any(debt.own and debt.knowing is not None for debt in self.debts.of(version.digest))
 
     def _to_drop(self, versions: list[Record]) -> list[Record]:
         removed = removed_of(versions)
