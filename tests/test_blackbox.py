@@ -4,10 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from tests.blackbox.scenario import random_plan, run
+from tests.blackbox.scenario import SHORT_PLAN, random_plan, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.root]
 SOAK_ROUNDS = 20
+
+
+def test_a_partition_a_full_disk_and_a_destroyed_machine_lose_no_acknowledged_data() -> None:
+    outcome = run(1, SHORT_PLAN)
+    assert not outcome.violations, str(outcome)
+    assert [outcome.counts[fault] for fault in ("isolate", "fill_disk", "destroy")] == [1, 1, 1]
+    assert outcome.counts["artifacts"] >= 10  # each of the five machines had a database and a log
 
 
 @pytest.mark.soak

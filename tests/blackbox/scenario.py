@@ -29,7 +29,7 @@ class Round:
     """Faults that overlap. The amount of work depends on `seconds`, and not on the speed of the test machine."""
 
     faults: Sequence[tuple[Fault, str]] = ()  # each with the slot of its machine
-    seconds: float = 3
+    seconds: float = 2
     destroy: str = ""  # the slot whose machine is destroyed as soon as `safe` allows it
     keep_name: bool = True  # whether the replacement joins under the same node name
 
@@ -53,10 +53,9 @@ class Outcome:
 SHORT_PLAN = (
     Round(),
     Round([(faults.fill_disk, "c"), (faults.pause, "a")]),
-    Round([(faults.damage_replica, "a"), (faults.kill, "d")]),
+    Round([(faults.damage_replica, "a"), (faults.terminate, "d")]),
     Round([(faults.isolate, "b")], destroy="b"),
-    Round([(faults.damage_manifest, "c"), (faults.terminate, "a")]),
-    Round([(faults.damage_log, "d"), (faults.split, "a")]),
+    Round([(faults.damage_manifest, "c"), (faults.damage_log, "d")]),
 )
 
 
@@ -118,7 +117,7 @@ class _Scenario:
         return differences
 
     def _play_round(self, planned: Round) -> None:
-        operations = round(planned.seconds / PAUSE_SECONDS / 2) + 2
+        operations = round(planned.seconds / PAUSE_SECONDS / 2) + 3
         victim = self._users.get(planned.destroy)
         with ThreadPoolExecutor(len(SLOTS)) as pool:
             work = [pool.submit(user.work, operations) for user in self._users.values()]

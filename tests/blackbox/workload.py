@@ -27,7 +27,7 @@ KINDS = {"checkpoints": "checkpoint", "data": "npz", "logs": "log", "models": "m
 SHARED_MODEL = "models/best.pth"  # every user saves this path
 CHECKPOINTS_KEPT = 2
 LINE_BYTES = 64  # divides the page size, so that a full disk never cuts a line of the log
-WAIT_SECONDS = 3  # short, because a refusal during a fault is a valid answer
+WAIT_SECONDS = 2  # short, because a refusal during a fault is a valid answer
 PAUSE_SECONDS = 0.5  # the mean time between two operations
 SQLITE_WITHOUT_SPACE = ("SQLITE_FULL", "SQLITE_IOERR")
 
