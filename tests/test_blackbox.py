@@ -10,6 +10,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.root]
 SOAK_ROUNDS = 20
 
 
+@pytest.mark.timeout(1800)
 def test_a_partition_a_full_disk_and_a_destroyed_machine_lose_no_acknowledged_data() -> None:
     outcome = run(1, SHORT_PLAN)
     assert not outcome.violations, str(outcome)

@@ -73,6 +73,16 @@ def test_a_version_of_another_writer_must_leave_a_conflict_copy(oracle: Oracle) 
     assert judged(oracle, {NAME: "foreign", f"{NAME}~a": "second"}) == []
 
 
+def test_a_lost_manifest_allows_a_conflict_copy_only_of_a_version_that_was_not_yet_acknowledged(oracle: Oracle) -> None:
+    oracle.history_lost(oracle.required())
+    assert judged(oracle, {NAME: "first", f"{NAME}~a": "second"}) == [Rule.STALE]
+    fourth = oracle.wrote(NAME, "a", "fourth")
+    oracle.history_lost([fourth])
+    oracle.acknowledged([fourth], "safe")
+    assert judged(oracle, {NAME: "second", f"{NAME}~a": "fourth"}) == []
+    assert judged(oracle, {NAME: "second"}) == [Rule.STALE]
+
+
 def test_one_copy_is_too_few(oracle: Oracle) -> None:
     assert judged(oracle, {NAME: "second"}, copies=1) == [Rule.UNDER_REPLICATED]
 

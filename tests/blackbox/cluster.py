@@ -32,7 +32,7 @@ PORT = 7946
 DISK_SIZE = "256m"
 HOSTS_FILE = "distributed_hosts.yaml"
 DATABASE_DIRECTORY = "games"
-PATIENCE_SECONDS = 180.0  # a healthy cluster needs a fraction of this, even on a loaded machine
+PATIENCE_SECONDS = 300.0  # a push that a partition interrupted can take over two minutes to time out
 SPORE = (sys.executable, "-m", "node.cli")
 
 log = logging.getLogger("blackbox")

@@ -143,8 +143,9 @@ def _flip_bit(path: Path) -> None:
 
 @contextmanager
 def damage_manifest(cluster: Cluster, user: User, random: Random) -> Iterator[bool]:
-    damaged = _damage_state(user, "manifest.db*", random)
-    user.machine.manifest_damaged = True
+    with user.lock:
+        damaged = _damage_state(user, "manifest.db*", random)
+        user.manifest_lost = user.machine.manifest_damaged = True
     yield damaged
     user.machine.launch()
 

@@ -75,6 +75,7 @@ class Oracle:
         self._acknowledged: dict[tuple[str, str], Version] = {}  # the newest for each name and writer
         self._optional: set[str] = set()  # names that the cluster may have or lack
         self._deleted: set[str] = set()
+        self._unordered: set[Version] = set()
         self._reads: set[tuple[str, str]] = set()
         self._reported: list[Violation] = []
         self.acknowledgements = Counter[str]()  # by command
@@ -106,6 +107,15 @@ class Oracle:
         with self._lock:
             self._deleted.discard(name)
             self._optional.add(name)
+
+    def history_lost(self, versions: Iterable[Version]) -> None:
+        """Record that an agent may find these versions with an empty manifest.
+
+        It cannot know then that they are the newest, so it may keep them as conflict copies. That does not apply to a
+        version that is already acknowledged, because other nodes have its record.
+        """
+        with self._lock:
+            self._unordered |= set(versions) - set(self._acknowledged.values())
 
     def disk_was_full(self) -> None:
         """Accept that spore may have evicted the checkpoints that are superseded by now, to store newer ones."""
@@ -164,11 +174,11 @@ class Oracle:
         history = [other for other in self._versions if other.name == version.name]
         own = [other for other in history if other.writer == version.writer]
         current = {other.fingerprint for other in own if other.serial >= version.serial}
-        # A conflict copy is an acceptable place for a version only if another writer used the same name.
+        may_conflict = len(own) < len(history) or version in self._unordered
         fetched = {
             fingerprint
             for name, fingerprint in seen.fetched.items()
-            if base_name(name) == version.name and ("~" not in name or len(own) < len(history))
+            if base_name(name) == version.name and ("~" not in name or may_conflict)
         }
         holders = sorted(machine for machine, disk in seen.disks.items() if not current.isdisjoint(disk))
         if fetched.isdisjoint(current):

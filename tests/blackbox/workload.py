@@ -51,6 +51,7 @@ class User:
         self.machine = machine
         self.lock = threading.RLock()
         self.failed_writes = 0
+        self.manifest_lost = False  # from the damage until the next yes of `safe`
         self._cluster, self._oracle = cluster, cluster.oracle
         self._random = Random(f"{seed}/{machine.label}")
         self._numbers = itertools.count(1)
@@ -300,7 +301,11 @@ class User:
         """Run `spore safe`. A yes acknowledges everything that this user has on the machine."""
         result = self.machine.spore("safe", "--deadline", deadline_seconds)
         if result.ok:
-            self._acknowledge([*self._files.values(), *self._streams.values(), *self._unconfirmed_puts], "safe")
+            written = [*self._files.values(), *self._streams.values()]
+            if self.manifest_lost:
+                self._oracle.history_lost(written)
+                self.manifest_lost = False
+            self._acknowledge([*written, *self._unconfirmed_puts], "safe")
             self._unconfirmed_puts, self._unconfirmed_removals = [], []
         return result
 
