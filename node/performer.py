@@ -243,11 +243,10 @@ class Performer:
             await asyncio.sleep(self._rest_seconds)
         begun = time.monotonic()
         try:
-            page, last = await self.core.manifest.scan(effect.after, effect.limit, effect.local)
+            page, last = await self.core.manifest.scan(effect.after, effect.limit)
         except Exception as problem:
             self._reason("read the manifest", problem)
-            self.core.post(e.Scanned(effect.op, (), last=True, failed=True))
-            return
+            page, last = (), True
         self.core.post(e.Scanned(effect.op, tuple(page), last))
         self._rest_seconds = min(time.monotonic() - begun, REST_SECONDS_MAX)
 

@@ -7,15 +7,24 @@ The core asks through `recent`, which remembers.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from protocol.sketch.sketch import Sketch
-from protocol.values import Digest, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey
+from protocol.values import Digest, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey, StoreId
 
 VERSIONS_MAX = 256  # versions of one name looked at at once; retention keeps far fewer
 SHARERS_MAX = 256  # records looked at that share one digest
 MANY_ROWS_MAX = 20_000  # rows of one look-up for many keys: 100 ms of work; a message names 2,000 keys at most
 HOLDERS_MAX = 4096  # holdings looked at for one digest: more than any fleet has stores
+
+Holders = tuple[tuple[NodeId, StoreId], ...]  # of present holdings, sorted
+
+
+class StoredPage(NamedTuple):
+    """Contents of our own store. A content has one row for each origin and kind among its live records."""
+
+    rows: list[tuple[Digest, NodeId, str, Holders]]  # sorted
+    last: Digest | None  # where the next page begins; None at the end
 
 
 class Catalogue(Protocol):
@@ -67,6 +76,14 @@ class Catalogue(Protocol):
 
     def places_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Place, ...]] | None:
         """`places` of many digests at once; None where that is more than `MANY_ROWS_MAX` rows."""
+        ...
+
+    def stored(self, after: Digest, limit: int) -> StoredPage:
+        """The next `limit` digests that have a place here. Begin with b""."""
+        ...
+
+    def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
+        """Those of the digests of which a store has a present holding, sorted."""
         ...
 
     def place(self, path: str) -> Place | None: ...

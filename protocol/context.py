@@ -8,7 +8,7 @@ told to nobody; when it fails they are forgotten, as if never heard.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import takewhile
 
@@ -315,6 +315,11 @@ class Context:
         if started is not None:
             return started.present
         return any(holding.store == self.store for holding in self.catalogue.holdings(digest))
+
+    def held_among(self, digests: Collection[Digest]) -> tuple[Digest, ...]:
+        """Those that our store holds by a committed statement which we are not withdrawing. One look-up for all."""
+        withdrawing = {holding.digest for holding in self._holdings.values() if not holding.present}
+        return tuple([each for each in self.catalogue.held_in(self.store, digests) if each not in withdrawing])
 
     def states(self, digest: Digest) -> bool:
         """Whether we say ourselves that our store holds a digest (committed or on its way)."""

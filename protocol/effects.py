@@ -321,15 +321,13 @@ class Answer:
 class Scan:
     """Read a page of records with their holdings, in key order after `after`. Answered by `Scanned`.
 
-    What is `unhurried` leaves half of the time to others. With `local`, the driver may leave out the records whose
-    bytes have no place in our store.
+    What is `unhurried` leaves half of the time to others.
     """
 
     op: int
     after: tuple[str, int, str]
     limit: int
     unhurried: bool = False
-    local: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -352,12 +352,11 @@ class Timer:
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """Answers `Scan`: records with their holdings; `last` when there are no more, or when the read `failed`."""
+    """Answers `Scan`: records with their holdings; `last` when there are no more."""
 
     op: int
     page: tuple[tuple[Record, tuple[Holding, ...]], ...]
     last: bool
-    failed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

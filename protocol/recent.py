@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Generic, TypeVar
 
-from protocol.catalogue import Catalogue
+from protocol.catalogue import Catalogue, StoredPage
 from protocol.sketch.sketch import Sketch
 from protocol.values import (
     Batch,
@@ -32,6 +32,7 @@ from protocol.values import (
     Record,
     RecordKey,
     State,
+    StoreId,
     newer,
 )
 
@@ -124,6 +125,12 @@ class Recent:
 
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
         return self._catalogue.below(prefix, limit)
+
+    def stored(self, after: Digest, limit: int) -> StoredPage:
+        return self._catalogue.stored(after, limit)
+
+    def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
+        return self._catalogue.held_in(store, digests)
 
     def member(self, node: NodeId) -> Member | None:
         return self._catalogue.member(node)

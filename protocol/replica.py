@@ -530,10 +530,9 @@ class Replica:
     # --- flushing and leaving ---
 
     def _on_scanned(self, event: e.Scanned) -> None:
-        """A page for the sweep, a drain or an audit: their numbers never meet."""
+        """A page for the sweep, or for a drain: their numbers never meet."""
         if event.op > 0:
             withdraw_former(self.ctx, self.members, (h for _, held in event.page for h in held), self._tell)
-        self.audits.on_scanned(event)
         self.sweep.on_scanned(event)
         self.drain.on_scanned(event)
 

@@ -14,7 +14,7 @@ from functools import lru_cache
 from itertools import chain
 from typing import TypeVar
 
-from protocol.catalogue import HOLDERS_MAX, MANY_ROWS_MAX, SHARERS_MAX, VERSIONS_MAX
+from protocol.catalogue import HOLDERS_MAX, MANY_ROWS_MAX, SHARERS_MAX, VERSIONS_MAX, StoredPage
 from protocol.messages import Prints
 from protocol.sketch.cells import places_of, seed_of, tag_of
 from protocol.sketch.fingerprints import PREFIX_BYTES, PREFIXES
@@ -32,6 +32,7 @@ from protocol.values import (
     RecordKey,
     Rows,
     State,
+    StoreId,
     newer,
 )
 from simulations.fingerprints import Fingerprints, Row
@@ -166,6 +167,16 @@ class MemoryCatalogue:
 
     def places_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Place, ...]] | None:
         return _bounded({digest: self.places(digest) for digest in digests})
+
+    def stored(self, after: Digest, limit: int) -> StoredPage:
+        digests = sorted({place.digest for place in self._tables.places.values() if place.digest > after})[:limit]
+        holders = {digest: tuple(sorted((h.node, h.store) for h in self._present(digest))) for digest in digests}
+        records = (self._tables.records[key] for digest in digests for key in self._tables.sharers.get(digest, ()))
+        rows = sorted({(r.digest, r.origin, r.kind, holders[r.digest]) for r in records})
+        return StoredPage(rows, digests[-1] if len(digests) == limit else None)
+
+    def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
+        return sorted({digest for digest in digests if any(h.store == store for h in self._present(digest))})
 
     def places_at(self, paths: Collection[str]) -> dict[str, Place]:
         return {path: self._tables.places[path] for path in paths if path in self._tables.places}

@@ -175,6 +175,9 @@ def answers(catalogue: Catalogue) -> list[object]:
     found += [catalogue.versions(name) for name in all_names]
     found += [catalogue.versions_of(all_names), catalogue.statements_of([D1, D2, D3]), catalogue.places_at(["a", "b"])]
     found.append(catalogue.places_among([D1, D2, D3]))
+    found += [catalogue.stored(after, limit) for after in (b"", D1) for limit in (1, 100)]
+    stores = sorted({holding.store for digest in (D1, D2, D3) for holding in catalogue.statements(digest)})
+    found += [catalogue.held_in(store, [D1, D2, D3]) for store in stores]
     found += [catalogue.below(prefix, limit) for prefix in ("model", "model/a", "game") for limit in (1, 100)]
     found += [catalogue.place(path) for path in ("a", "a/b", "b")]
     for digest in (NO_DIGEST, D1, D2):

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -32,6 +31,7 @@ from tests.agents import (
     stopped,
     written,
 )
+from tests.loop_disks import small_disk
 
 pytestmark = pytest.mark.processes
 MIB = 1 << 20
@@ -199,23 +199,6 @@ def test_a_file_that_changes_while_it_is_served_is_a_new_version_and_never_wrong
 
 
 # --- disks ---
-
-
-@contextmanager
-def small_disk(folder: Path, size_mib: int) -> Iterator[Path]:
-    """A file system of its own, in memory."""
-    if os.geteuid():
-        pytest.skip("mounting a small disk needs root")
-    folder.mkdir()
-    done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={size_mib}m", "tmpfs", str(folder)], capture_output=True, check=False
-    )
-    if done.returncode:
-        pytest.skip(f"mounting is not allowed here: {done.stderr.decode(errors='replace').strip()}")
-    try:
-        yield folder
-    finally:
-        subprocess.run(["umount", str(folder)], check=True)
 
 
 @pytest.mark.root

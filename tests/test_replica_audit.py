@@ -59,8 +59,6 @@ class Auditing:
         match effect:
             case f.Answer(request=7):
                 self.answer = effect
-            case f.Scan():
-                alpha.done(e.Scanned(effect.op, *alpha.catalogue.scan(effect.after, effect.limit)))
             case f.Send(peer, m.Confirm() as asked) if peer not in self.silent:
                 held = asked.digests if peer in self.having else ()
                 alpha.hears(peer, m.Confirmed(asked.digests, held, audit=asked.audit))
@@ -177,11 +175,15 @@ def test_a_holder_that_gets_a_notice_during_a_long_audit_stops_counting():
     assert made in [each.record for each in auditing.run().shortfalls]
 
 
-def test_a_manifest_that_cannot_be_read_proves_nothing():
+@pytest.mark.parametrize(("seconds", "complete"), [(20, True), (0, False)])
+def test_a_large_store_is_confirmed_in_batches_and_an_unfinished_listing_proves_nothing(seconds, complete):
     alpha, _ = holding_node(THREE)
-    (scan,) = only(alpha.handle(e.Audit(7, alpha.now_ms + 1_000)), f.Scan)
-    (answer,) = only(alpha.handle(e.Scanned(scan.op, (), last=True, failed=True)), f.Answer)
-    assert (answer.durable, answer.audit.complete) == (False, False)
+    for number in range(2, 3_501):
+        rows = (record(f"npz/{number}", number), holding("alpha", number), holding("gamma", number))
+        alpha.has(*rows, places=[place(str(number), number)])
+    report = Auditing(alpha, having=["beta", "gamma"], seconds=seconds).run()
+    assert (report.complete, report.confirmed == 3_500) == (complete, complete)
+    assert len(sent(alpha.effects, m.Confirm)) <= 5
 
 
 # --- the holder's side ---

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.cli.failures import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
-from node.cli.options import SECONDS, json_option
+from node.cli.options import SECONDS, UserPath, json_option
 from node.cli.output import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
 from node.cli.progress import Position, ProgressLine
 
@@ -36,7 +36,7 @@ EXPLAIN_SECONDS = 60.0
 @click.argument("scenario", required=False)
 @click.option("--nodes", metavar="N", type=click.IntRange(min=1), help="How many nodes (default: drawn from the seed).")
 @click.option("--seed", metavar="S", type=int, default=1, help="The seed that everything follows from (default 1).")
-@click.option("--hosts", metavar="FILE", type=click.Path(path_type=Path), help="Simulate the fleet of this hosts file.")
+@click.option("--hosts", metavar="FILE", type=UserPath(), help="Simulate the fleet of this hosts file.")
 @click.option(
     "--kill", metavar="GLOB:SECONDS", multiple=True, help="These hosts and their disks are gone from then on."
 )
@@ -54,7 +54,7 @@ EXPLAIN_SECONDS = 60.0
     default=EXPLAIN_SECONDS,
     help="Look so long for what would have lost less (default 1m).",
 )
-@click.option("--plot", metavar="FILE", type=click.Path(path_type=Path), help="Draw the run into this SVG file.")
+@click.option("--plot", metavar="FILE", type=UserPath(), help="Draw the run into this SVG file.")
 @json_option
 def simulate(
     scenario: str | None,

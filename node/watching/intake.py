@@ -152,6 +152,8 @@ class Intake:
             on_gone=self.gone,
             is_known=self.is_known,
             on_scanned=self._scanned,
+            stats_at=self.manifest.shelf.stats_at,
+            on_unchanged=self.latecomers.taken_in,
             is_own_link=self.depot.is_own_link,
             snapshot_kinds=frozenset(kind.name for kind in fleet.kinds if kind.snapshot),
             units=self.folders.units(),

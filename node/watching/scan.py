@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -68,6 +68,7 @@ class Refused:
     sentence: str
 
 
+StatsAt = Callable[[Sequence[str]], Collection[tuple[str, int, int, int]]]  # recorded path, inode, size and mtime
 Entry = FileSeen | FolderSeen | UnitSeen | FolderUnread | Refused
 
 
@@ -160,9 +161,14 @@ def examine(root: str, path: str, unit: str | None = None) -> State | Gone | Ref
         return Refused(path, f"{path[:80]!r} cannot be read ({error.strerror}); {_advice(error)}")
 
 
-def next_batch(entries: Iterator[Entry]) -> list[Entry]:
-    """As many as one hop to a thread reads."""
-    return list(islice(entries, BATCH_ENTRIES))
+def next_batch(entries: Iterator[Entry], stats_at: StatsAt) -> tuple[list[Entry], set[str]]:
+    """As many entries as one hop to a thread reads, and the paths of those files among them that are unchanged since
+    they were recorded. One look-up for the batch replaces one per file on the event loop."""
+    batch = list(islice(entries, BATCH_ENTRIES))
+    files = [entry for entry in batch if isinstance(entry, FileSeen) and not entry.logged]
+    recorded = stats_at([file.path for file in files]) if files else ()
+    stats = ((file.path, file.status.st_ino, file.status.st_size, file.status.st_mtime_ns) for file in files)
+    return batch, {each[0] for each in stats if each in recorded}
 
 
 def examine_all(root: str, paths: Sequence[str], units: Units) -> list[State | Gone | Refused | InUnit]:

@@ -39,6 +39,7 @@ from node.watching.scan import (
     InUnit,
     Refused,
     State,
+    StatsAt,
     UnitSeen,
     examine_all,
     folder_seen,
@@ -75,6 +76,7 @@ class Watcher:
     `is_known(path, status)` is asked before each report and, from other threads, of files that no kind takes. It must
     answer quickly: true for what is already kept, is being accepted, or was published by us. `on_gone(path)` names a
     file below the root that was deleted or moved away, or a folder that was moved away with all that is in it.
+    `stats_at` spares scans most of those calls: a file that matches its recorded stat goes to `on_unchanged` instead.
     `units` tells which folders are one artifact each; `on_folder` that one changed, `on_open` that a file has a writer.
     `on_scanned()` follows each scan of the whole root; `liveness` then has what lay there before and is not known yet.
     """
@@ -91,6 +93,8 @@ class Watcher:
         on_gone: Callable[[Path], None],
         is_known: Callable[[str, os.stat_result], bool],
         on_scanned: Callable[[], None] = lambda: None,
+        stats_at: StatsAt = lambda paths: (),
+        on_unchanged: Callable[[str], None] = lambda path: None,
         is_own_link: Callable[[str], bool] = lambda path: False,
         snapshot_kinds: frozenset[str] = frozenset(),
         units: Units | None = None,
@@ -105,6 +109,7 @@ class Watcher:
         )
         self._rescan_seconds, self._settle_seconds = rescan_seconds, settle_seconds
         self._on_found, self._on_gone, self._on_scanned = on_found, on_gone, on_scanned
+        self._stats_at, self._on_unchanged = stats_at, on_unchanged
         self._is_known, self._snapshot_kinds, self._clock = is_known, snapshot_kinds, clock
         self.units, self._on_folder, self._on_open = units or Units(self._root), on_folder, on_open
         self._in_use: set[str] = set()  # databases, and their folders: each write there may be a commit
@@ -294,13 +299,24 @@ class Watcher:
             folder = waiting.pop()
             self._watches.watch(folder, modifications=self._databases.may_hold(folder) or folder in self._in_use)
             entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.units)
-            while batch := await self._in_thread(next_batch, entries):
+            while True:
+                batch, unchanged = await self._in_thread(next_batch, entries, self._stats_at)
                 for entry in batch:
-                    self._tell(self._enter, entry, waiting, live)
+                    if not (isinstance(entry, FileSeen) and entry.path in unchanged and self._skip(entry)):
+                        self._tell(self._enter, entry, waiting, live)
                 await self._candidates.room()
                 if len(batch) < BATCH_ENTRIES:
                     break
         return top not in self.liveness.unread
+
+    def _skip(self, unchanged: FileSeen) -> bool:
+        """Note that a file is still known. Returns False for a database, whose log may have changed."""
+        if unchanged.logged or unchanged.kind in self._snapshot_kinds:
+            return False
+        self.liveness.known(unchanged.path)
+        self.unprotected.known(unchanged.path)
+        self._on_unchanged(unchanged.path)
+        return True
 
     def _enter(self, entry: Entry, waiting: list[str], live: bool) -> None:
         match entry:

@@ -11,16 +11,18 @@ answer and have room.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable, Iterator
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from protocol.catalogue import Holders
 from protocol.copies.policy import Policy
 from protocol.copies.retention import Retention
+from protocol.departure.bulk_checks import BulkChecks
 from protocol.departure.confirmations import Confirmations
 from protocol.events import Audit
-from protocol.fleet import RESERVED_KIND, matches_any
+from protocol.fleet import RESERVED_KIND, ExternalStorage, matches_any
 from protocol.messages import BUSY, HAVE, Confirmed
 from protocol.placement.outside import path_in
 from protocol.placement.ranking import Seat, seat_of, weight
@@ -28,6 +30,7 @@ from protocol.transfers.outbound import Outbound
 from protocol.values import Digest, Holding, NodeId, Record, State, StoreId
 from protocol.verdict import CopyReport, Shortfall, survives
 
+PAGE = 1_000  # contents listed per timer event: one full question to each holder
 REVIEWS_MAX = 500  # unconfirmed contents examined per timer event: about 20 ms of work
 RETRY_MS = 2_000  # a node that denied or refused a copy is tried again after this
 FRESH_MS = 2_000  # when the audit ends, every node that it counts on must have answered this recently
@@ -57,7 +60,7 @@ class Item:
 
 
 class AuditRun:
-    """One attempt at an audit. `Audits` feeds it pages of records, answers and timer events."""
+    """One attempt at an audit. `Audits` feeds it answers and timer events."""
 
     def __init__(self, event: Audit, number: int, policy: Policy, retention: Retention, outbound: Outbound) -> None:
         self.event, self.policy, self.retention, self.outbound = event, policy, retention, outbound
@@ -70,8 +73,9 @@ class AuditRun:
         self.void = False  # a node that it counted on has gone: the audit must start again
         self._items: dict[Digest, Item] = {}
         self._turns: deque[Digest] = deque()
-        self._proven: set[Digest] = set()
-        self._ephemeral_only = 0
+        self._bulk = BulkChecks(self.questions)
+        self._proven = self._bulk.proven
+        self._listed_upto = b""
         self._for_bucket: list[Shortfall] = []
         self._witnesses: dict[NodeId, tuple[Digest, int]] = {}  # the last content that each node confirmed, and when
         self._closing: dict[NodeId, Digest] | None = None  # the nodes that are asked once more at the end
@@ -79,6 +83,44 @@ class AuditRun:
         self._ending_stores = {row.store for node in group if (row := self.members.row(node))} | {self.ctx.store}
 
     # --- scope ---
+
+    def list_page(self) -> None:
+        """Take the next contents of our store into scope. Those with the same origin, kind and holders go together."""
+        page = self.ctx.catalogue.stored(self._listed_upto, PAGE)
+        self.listed = page.last is None
+        self._listed_upto = page.last or b""
+        rows = Counter(row[0] for row in page.rows)
+        alike: dict[tuple[NodeId, str, Holders], list[Digest]] = {}
+        special: dict[Digest, None] = {}
+        for digest, origin, kind, holders in page.rows:
+            if rows[digest] > 1 or digest in self._items or self.debts.awaits(digest):
+                special[digest] = None
+            else:
+                alike.setdefault((origin, kind, holders), []).append(digest)
+        for (_, _, holders), digests in alike.items():
+            if seats := self._sufficient(digests[0], holders):
+                self._bulk.add(digests, seats)
+            else:
+                special |= dict.fromkeys(digests)
+        self._add_contents(special)
+
+    def _sufficient(self, sample: Digest, holders: Holders) -> list[Seat]:
+        """The holders whose confirmations would prove contents like this one; none if the recorded ones are too few."""
+        record = self.ctx.catalogue.sharers(sample)[0]
+        if record.kind == RESERVED_KIND or (self.event.drain and self.members.has_mates()):
+            return []
+        wanted = self.event.copies or (self.ctx.min_copies(record) if record.origin == self.ctx.node else 1)
+        seats = self._ranked(Holding(node, store, sample, 0) for node, store in holders)
+        chosen = [seat for seat in seats if not self.questions.is_silent(seat.node)][:wanted]
+        needs_persistent = self._needs_persistent(record) or bool(self._buckets())
+        return chosen if len(chosen) == wanted and survives(chosen, needs_persistent) else []
+
+    def _add_contents(self, digests: Collection[Digest]) -> None:
+        catalogue = self.ctx.catalogue
+        catalogue.expect(digests=digests)
+        for digest in digests:
+            for record in catalogue.sharers(digest):
+                self.add(record, catalogue.holdings(digest))
 
     def add(self, record: Record, holdings: Iterable[Holding]) -> None:
         """Take a version into scope if its bytes are here, and ask its holders."""
@@ -147,10 +189,12 @@ class AuditRun:
 
     def _needs_bucket(self, record: Record) -> bool:
         kind = self.ctx.kind(record.name)
-        buckets = [each for each in self.ctx.routing.allowed_external_storage if each.url]
         if kind is None or self.event.drain or self._needs_persistent(record):
             return False
-        return any(path_in(each, record, kind.namespace == "node") is not None for each in buckets)
+        return any(path_in(each, record, kind.namespace == "node") is not None for each in self._buckets())
+
+    def _buckets(self) -> list[ExternalStorage]:
+        return [storage for storage in self.ctx.routing.allowed_external_storage if storage.url]
 
     def _counts(self, node: NodeId) -> Seat | None:
         """The store of a node whose confirmation would count."""
@@ -173,18 +217,20 @@ class AuditRun:
         return [*item.confirmed.values(), *(seat for seat in waiting if seat is not None)]
 
     def _ask_holders(self, item: Item, holdings: Iterable[Holding]) -> None:
-        """Ask just enough of the recorded holders, persistent and connected ones first."""
-        expected = self._expected(item) if item.asked or item.confirmed else []
-        seats = [seat for holding in holdings if (seat := self._holder(holding)) is not None]
-        if len(seats) > item.wanted:
-            seats.sort(key=lambda seat: (seat.ephemeral, seat.node not in self.members.sessions))
-        for seat in seats:
+        """Ask just enough of the recorded holders."""
+        expected = self._expected(item)
+        for seat in self._ranked(holdings):
             if seat.node in item.asked or not self._may_retry(item, seat.node) or seat in expected:
                 continue
-            count, minimum = self._lacks(item, expected) if expected else (1, True)
+            count, minimum = self._lacks(item, expected)
             if count > 0 or (minimum and not seat.ephemeral):
                 self._ask(item, seat.node)
                 expected += [] if self.questions.is_silent(seat.node) else [seat]
+
+    def _ranked(self, holdings: Iterable[Holding]) -> list[Seat]:
+        """One node to ask for each store that counts: persistent and connected ones first."""
+        seats = {seat.store: seat for holding in holdings if (seat := self._holder(holding)) is not None}
+        return sorted(seats.values(), key=lambda seat: (seat.ephemeral, seat.node not in self.members.sessions))
 
     def _holder(self, holding: Holding) -> Seat | None:
         """The node to ask about a holding: its author or, if that is down, a node that shares its root."""
@@ -213,7 +259,8 @@ class AuditRun:
             self._witnesses[node] = (answer.held[-1], self.ctx.now_ms)
         if self._closing and self._closing.get(node) in answer.asked:
             self.void |= self._closing.pop(node) not in held
-        for digest in answer.asked:
+        self._add_contents(self._bulk.on_answer(node, answer.asked, held))
+        for digest in answer.asked if self._items else ():
             item = self._items.get(digest)
             if item is None or node not in item.asked:
                 continue
@@ -238,15 +285,15 @@ class AuditRun:
         lasting = survives(seats, needs_persistent=True)
         if not lasting and self._needs_bucket(record):
             self._for_bucket.append(Shortfall(record, "only ephemeral nodes hold it", needs_bucket=True))
-        elif record.digest not in self._proven:
-            self._proven.add(record.digest)
-            self._ephemeral_only += not lasting
+        else:
+            self._proven[record.digest] = lasting
         return True
 
     # --- sending copies ---
 
     def review(self) -> None:
         """Examine some of the unconfirmed contents: ask further holders, or send a copy."""
+        self._add_contents(self._bulk.take_unanswered(REVIEWS_MAX, only_silent=True))
         offered = self.outbound.open_offers()
         offers: dict[NodeId, list[Record]] = {}
         for _ in range(min(REVIEWS_MAX, len(self._items))):
@@ -320,7 +367,7 @@ class AuditRun:
     def is_finished(self) -> bool:
         """Whether everything is proven. If that took long, the holders are first asked once more: a node may have died
         or received a preemption notice since it answered."""
-        if not self.listed or self._items:
+        if not self.listed or self._items or self._bulk:
             return False
         if self._closing is None:
             stale = {n: digest for n, (digest, ms) in self._witnesses.items() if self.ctx.now_ms - ms > FRESH_MS}
@@ -333,9 +380,10 @@ class AuditRun:
 
     def report(self, finished: bool) -> CopyReport:
         """What is known now. Unless `finished`, the report never amounts to a yes."""
+        self._add_contents(self._bulk.take_unanswered(EXPLAINED_MAX, only_silent=False))
         shortfalls = (*self._shortfalls(), *self._for_bucket)
-        complete = finished or (self.listed and bool(self._items) and not self.void)
-        return CopyReport(complete, len(self._proven), self._ephemeral_only, shortfalls)
+        complete = finished or (self.listed and bool(self._items) and not (self._bulk or self.void))
+        return CopyReport(complete, len(self._proven), len(self._proven) - sum(self._proven.values()), shortfalls)
 
     def _shortfalls(self) -> Iterator[Shortfall]:
         for index, item in enumerate(self._items.values()):

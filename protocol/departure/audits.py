@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from protocol.copies.policy import Policy
 from protocol.copies.retention import Retention
 from protocol.departure.audit import AuditRun
-from protocol.effects import Answer, CheckHeld, Scan, SetTimer
-from protocol.events import Audit, HeldChecked, Scanned
+from protocol.effects import Answer, CheckHeld, SetTimer
+from protocol.events import Audit, HeldChecked
 from protocol.messages import Confirm, Confirmed
 from protocol.transfers.inbound import Inbound
 from protocol.transfers.outbound import Outbound
@@ -16,17 +16,13 @@ from protocol.values import NodeId, Record
 
 AUDIT = "audit"  # the token of the timer
 REVIEW_MS = 50  # between reviews of what is not confirmed yet
-PAGE = 1_000  # records per event: one full question to each holder
 AUDITS_MAX = 32  # at a time; each holds a few hundred bytes per artifact on this node
-FIRST_OP = -(1 << 40)  # scans of the sweep have positive numbers, those of a drain small negative ones
-START = ("", 0, "")
 
 
 @dataclass(slots=True)
 class _Running:
     run: AuditRun
-    op: int  # of its scan
-    after_commit: int | None  # the scan starts once this commit is on disk; None when it has started
+    after_commit: int | None  # the listing starts once this commit is on disk; None when it has started
 
 
 class Audits:
@@ -37,7 +33,7 @@ class Audits:
         self.policy, self.retention, self.outbound, self.inbound = policy, retention, outbound, inbound
         self._running: dict[int, _Running] = {}  # by request
         self._count = 0
-        self._timer_ms = 0
+        self._timer_set = False
         outbound.when_refused(self._on_refused)
 
     # --- our own audits ---
@@ -49,25 +45,12 @@ class Audits:
         self._count += 1
         number = self.ctx.now_ms + self._count  # differs from the numbers of an earlier process
         run = AuditRun(event, number, self.policy, self.retention, self.outbound)
-        self._running[event.request] = _Running(run, FIRST_OP - self._count, self.ctx.last_commit)
+        self._running[event.request] = _Running(run, self.ctx.last_commit)
         self.members.expect_end(run.ending)
         self.outbound.replan_all()
 
     def cancel(self, request: int) -> None:
         self._running.pop(request, None)
-
-    def on_scanned(self, event: Scanned) -> None:
-        for request, running in list(self._running.items()):
-            if running.op != event.op:
-                continue
-            if event.failed:
-                self._answer(request, finished=False)
-                continue
-            if event.page and not event.last:
-                self.ctx.emit(Scan(event.op, event.page[-1][0].key, PAGE, local=True))
-            for record, holdings in event.page:
-                running.run.add(record, holdings)
-            running.run.listed = event.last or not event.page
 
     def on_confirmed(self, peer: NodeId, message: Confirmed) -> None:
         for running in self._running.values():
@@ -82,10 +65,13 @@ class Audits:
             running.run.on_refused(peer, record, why)
 
     def on_timer(self) -> None:
-        self._timer_ms = 0
+        self._timer_set = False
         for request, running in list(self._running.items()):
             run = running.run
-            run.review()
+            if running.after_commit is None and not run.listed:
+                run.list_page()
+            else:
+                run.review()
             alone = run.listed and not (self.members.sessions or self.members.alive)
             if (alone or self.ctx.now_ms >= run.event.deadline_ms) and not run.is_finished():
                 self._answer(request, finished=False)
@@ -104,16 +90,18 @@ class Audits:
                 self.start(run.event)
             else:
                 run.questions.send()
-        if self._running and self.ctx.now_ms >= self._timer_ms:
-            self._timer_ms = self.ctx.now_ms + REVIEW_MS + 1
-            self.ctx.emit(SetTimer(AUDIT, self.ctx.now_ms + REVIEW_MS))
+        if self._running and not self._timer_set:
+            listing = any(each.after_commit is None and not each.run.listed for each in self._running.values())
+            due_ms = self.ctx.now_ms + (1 if listing else REVIEW_MS)
+            self._timer_set = True
+            self.ctx.emit(SetTimer(AUDIT, due_ms))
 
     def _begin_listing(self, running: _Running) -> None:
-        """Small artifacts that exist only in the log have no file, so the scan would not list them."""
+        """Small artifacts that exist only in the log have no file, so the store does not list them."""
         running.after_commit = None
         for debt in self.debts.own_open():
             running.run.add(debt.record, ())
-        self.ctx.emit(Scan(running.op, START, PAGE, local=True))
+        running.run.list_page()
 
     def _answer(self, request: int, *, finished: bool) -> None:
         run = self._running.pop(request).run
@@ -126,8 +114,7 @@ class Audits:
     def on_confirm(self, peer: NodeId, message: Confirm) -> None:
         """Have the driver check our files, and stop relying on the nodes that may be destroyed after the answer."""
         self.members.expect_end(message.ending)
-        self.ctx.catalogue.expect(digests=message.digests)
-        held = tuple(filter(self.ctx.holds, message.digests)) if self._is_reliable() else ()
+        held = self.ctx.held_among(message.digests) if self._is_reliable() else ()
         self.ctx.emit(CheckHeld(peer, message.digests, held, message.audit))
 
     def on_held_checked(self, event: HeldChecked) -> None:

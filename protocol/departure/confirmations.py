@@ -13,6 +13,7 @@ from protocol.values import Digest, NodeId
 BATCH_MAX = 1_000  # digests in one question: the limit of the wire format
 IN_FLIGHT_MAX = 4  # unanswered questions per peer: enough to keep it busy, too few to fill the session's queue
 SILENT_MS = 5_000  # a peer that has not answered for this long is no longer waited for
+UNCONNECTED_MS = 2_000  # the same for a peer without a session: a dial and a handshake take less
 
 
 @dataclass(slots=True)
@@ -29,17 +30,17 @@ class Confirmations:
         self.ctx, self.members, self.number, self.ending = ctx, members, number, ending
         self._peers: dict[NodeId, _Peer] = {}
 
-    def ask(self, node: NodeId, digest: Digest) -> None:
-        """Queue a question; `send` sends it."""
+    def ask(self, node: NodeId, *digests: Digest) -> None:
+        """Queue questions; `send` sends them."""
         peer = self._peers.get(node) or self._peers.setdefault(node, _Peer())
-        peer.queued.append(digest)
+        peer.queued.extend(digests)
         peer.waiting_since_ms = peer.waiting_since_ms or self.ctx.now_ms
 
     def send(self) -> None:
         """Send queued questions, and dial the peers that have no session."""
         for node, peer in self._peers.items():
             while peer.queued and len(peer.in_flight) < IN_FLIGHT_MAX and self.members.connect(node):
-                batch = tuple(peer.queued.popleft() for _ in range(min(BATCH_MAX, len(peer.queued))))
+                batch = tuple([peer.queued.popleft() for _ in range(min(BATCH_MAX, len(peer.queued)))])
                 peer.in_flight.append(batch)
                 self.ctx.send(node, Confirm(batch, self.number, self.ending))
 
@@ -62,4 +63,5 @@ class Confirmations:
         """Whether a peer is down or has left our questions unanswered for too long. A late answer still counts."""
         peer = self._peers.get(node)
         since_ms = peer.waiting_since_ms if peer is not None else 0
-        return node not in self.members.alive or (since_ms > 0 and self.ctx.now_ms - since_ms >= SILENT_MS)
+        patience_ms = SILENT_MS if node in self.members.sessions else UNCONNECTED_MS
+        return node not in self.members.alive or (since_ms > 0 and self.ctx.now_ms - since_ms >= patience_ms)

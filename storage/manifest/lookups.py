@@ -11,11 +11,13 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Callable, Collection, Iterator
+from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
-from protocol.catalogue import HOLDERS_MAX, MANY_ROWS_MAX, SHARERS_MAX, VERSIONS_MAX
-from protocol.values import Digest, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey
+from protocol.catalogue import HOLDERS_MAX, MANY_ROWS_MAX, SHARERS_MAX, VERSIONS_MAX, Holders, StoredPage
+from protocol.names import FOLDER_KIND
+from protocol.values import Digest, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey, StoreId
 from storage.manifest.rows import (
     HOLDING_COLUMNS,
     MEMBER_COLUMNS,
@@ -59,6 +61,19 @@ _MEMBER = f"SELECT {MEMBER_COLUMNS} FROM members WHERE node = ?"
 _MEMBERS = f"SELECT {MEMBER_COLUMNS} FROM members ORDER BY node"
 _PLACES = f"SELECT {PLACE_COLUMNS} FROM places WHERE digest = ? ORDER BY path"
 _PLACE = f"SELECT {PLACE_COLUMNS} FROM places WHERE path = ?"
+_CALLED = f"substr(r.name, CASE WHEN r.name GLOB '{FOLDER_KIND}/*' THEN {len(FOLDER_KIND) + 2} ELSE 1 END)"
+_HELD_IN = "SELECT DISTINCT digest FROM holdings WHERE digest IN (%s) AND present = 1 AND store = X'{}' LIMIT %d"
+_STATS_OF = "SELECT digest, path, inode, size, mtime_ns FROM places WHERE digest IN (%s) LIMIT %d"
+_STATS_AT = "SELECT path, inode, size, mtime_ns FROM places WHERE path IN (%s) LIMIT %d"
+_STORED_END = (
+    "SELECT count(*), max(digest) FROM (SELECT DISTINCT digest FROM places WHERE digest > ? ORDER BY digest LIMIT ?)"
+)
+_STORED = (
+    f"SELECT DISTINCT p.digest, r.origin, substr({_CALLED}, 1, instr({_CALLED} || '/', '/') - 1), "
+    "(SELECT group_concat(node || ':' || hex(store), '/') FROM holdings WHERE digest = p.digest AND present = 1) "
+    "FROM (SELECT DISTINCT digest FROM places WHERE digest > ? AND digest <= ?) AS p "
+    f"CROSS JOIN records AS r WHERE {same_digest('r.digest', 'p.digest')} AND r.state = 0"
+)
 _FACT = "SELECT value FROM facts WHERE key = ?"
 _LEAVES = "SELECT leaves FROM chunks WHERE digest = ?"
 _LEAVES_PAGE = "SELECT digest, leaves FROM chunks WHERE digest > ? ORDER BY digest LIMIT 16"  # 3.2 MB for 100 GiB each
@@ -76,6 +91,12 @@ def connect_reader(path: Path, *, any_thread: bool = False) -> sqlite3.Connectio
     connection.execute("PRAGMA query_only=1")
     connection.execute(f"PRAGMA cache_size=-{READER_CACHE_KIB}")
     return connection
+
+
+@lru_cache(maxsize=4096)  # most contents have one of a few sets of holders
+def _holders(listed: str | None) -> Holders:
+    pairs = (each.rpartition(":") for each in listed.split("/")) if listed else ()
+    return tuple(sorted((node, bytes.fromhex(store)) for node, _, store in pairs))
 
 
 class ManifestReader:
@@ -128,6 +149,23 @@ class ManifestReader:
 
     def places_at(self, paths: Collection[str]) -> dict[str, Place]:
         return {place.path: place for place in map(place_of, self._many(_PLACES_AT, paths))}
+
+    def stored(self, after: Digest, limit: int) -> StoredPage:
+        count, last = self._rows(_STORED_END, after, limit)[0]
+        end = last if count == limit else None
+        found = self._rows(_STORED, after, last or b"")
+        return StoredPage(sorted([(digest, origin, kind, _holders(held)) for digest, origin, kind, held in found]), end)
+
+    def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
+        return sorted({row[0] for row in self._many(_HELD_IN.format(store.hex()), digests)})
+
+    def stats_of(self, digests: Collection[Digest]) -> list[tuple[Digest, str, int, int, int]]:
+        """Digest, path, inode, size and mtime of their places. Cheaper than `places_among`, and possibly incomplete."""
+        return list(self._many(_STATS_OF, digests))
+
+    def stats_at(self, paths: Collection[str]) -> set[tuple[str, int, int, int]]:
+        """Path, inode, size and mtime of the places at these paths. An inode above 2**63 is negative here."""
+        return set(self._many(_STATS_AT, paths))
 
     def _any_between(self, statement: str, keys: Collection[Key]) -> bool:
         """One look instead of one for each key: what a newcomer hears comes in order, and none of it is known; nor are

@@ -66,7 +66,6 @@ _SCAN = (
     "LEFT JOIN holdings AS held ON held.digest = page.digest AND held.present = 1 "
     "ORDER BY page.name, page.hlc, page.origin, held.node, held.store"
 )
-_SCAN_LOCAL = _SCAN.replace("ORDER BY", "AND EXISTS (SELECT 1 FROM places WHERE digest = records.digest) ORDER BY", 1)
 _RECORD_PAGE = (
     f"SELECT {RECORD_COLUMNS} FROM records WHERE (name, hlc, origin) > (?, ?, ?) ORDER BY name, hlc, origin LIMIT ?"
 )
@@ -197,13 +196,12 @@ class Manifest(ManifestReader):
 
     # Pages
 
-    async def scan(self, after: tuple[str, int, str], limit: int, local: bool = False) -> tuple[Page, bool]:
+    async def scan(self, after: tuple[str, int, str], limit: int) -> tuple[Page, bool]:
         """At most `limit` records after a key, in key order, with their present holdings; True when none follow.
 
-        Begin with `START`. With `local`, only records whose bytes have a place here.
-        Raises `ManifestFailed` when the file cannot be read.
+        Begin with `START`. Raises `ManifestFailed` when the file cannot be read.
         """
-        rows = await self._all(_SCAN_LOCAL if local else _SCAN, (*after, limit + 1))
+        rows = await self._all(_SCAN, (*after, limit + 1))
         page: list[tuple[Record, list[Holding]]] = []
         key: Row | None = None
         for row in rows:

@@ -1,0 +1,134 @@
+"""`spore safe` and the exit code on real agents, in situations where the manifest alone would say yes."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sqlite3
+import subprocess
+from contextlib import closing
+
+import pytest
+
+from node.local_fleet import LocalFleet
+from node.safety.files import UNRECORDED
+from tests.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    ROUTING,
+    copies_below,
+    durable,
+    lines,
+    running,
+    signalled,
+    started,
+    stopped,
+    written,
+)
+from tests.loop_disks import small_disk
+
+pytestmark = pytest.mark.processes
+
+PATH = "checkpoints/last.ckpt"
+NAME = f"checkpoint/{PATH}"
+QUIET = {"auto_sync_interval_seconds": 3600}  # no scan or sweep notices anything by itself
+
+
+def verdict(fleet, node, *options):
+    said = fleet.spore(node, "safe", "--json", *options, check=False)
+    facts = json.loads(said.stdout)
+    assert said.returncode == (0 if facts["safe"] else 1)
+    return facts
+
+
+def test_only_copies_that_their_holders_confirm_count_and_a_last_copy_is_moved():
+    with running(**QUIET) as fleet:
+        own = written(fleet, "a", PATH, content := os.urandom(200_000))
+        facts = verdict(fleet, "a")
+        assert (facts["safe"], facts["confirmed"], facts["directories"]) == (True, 1, [str(fleet.nodes["a"].root)])
+
+        with stopped(fleet, "b", "c"):
+            facts = verdict(fleet, "a", "--deadline", "2")
+        assert [row["name"] for row in facts["lost"]] == [NAME]
+
+        own.unlink()
+        for copy in copies_below(fleet, "c", content):
+            copy.unlink()
+        assert verdict(fleet, "b")["safe"]
+        assert copies_below(fleet, "c", content) or copies_below(fleet, "a", content)
+        assert not own.exists()
+
+
+def test_a_file_that_the_manifest_knows_without_a_version_is_not_safe():
+    with running(**QUIET) as fleet:
+        written(fleet, "a", PATH, os.urandom(200_000))
+        assert verdict(fleet, "a")["safe"]
+        assert fleet.terminate("a") == 0
+        fleet.kill("b")
+        fleet.kill("c")
+        with closing(sqlite3.connect(fleet.nodes["a"].folder / "manifest.db")) as manifest, manifest:
+            manifest.execute("DELETE FROM records WHERE name = ?", (NAME,))
+        shutil.rmtree(fleet.nodes["a"].folder / "wal")
+        fleet.start("a")
+        (group,) = verdict(fleet, "a")["unprotected"]
+    assert (group["example"], group["why"]) == (PATH, UNRECORDED)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("path", [PATH, "games/live.db"])
+def test_what_a_full_disk_cannot_record_is_not_safe_until_there_is_room(tmp_path, path):
+    with LocalFleet(tmp_path / "fleet", HOSTS, {**ROUTING, "min_free_bytes": "1 MiB"}) as fleet:
+        folder = fleet.nodes["b"].folder
+        folder.rename(tmp_path / "b")
+        with small_disk(folder, 60):
+            shutil.copytree(tmp_path / "b", folder, dirs_exist_ok=True)
+            try:
+                started(fleet)
+                with stopped(fleet, "b"):
+                    with closing(sqlite3.connect(written(fleet, "b", path, b""))) as database:
+                        database.executescript("CREATE TABLE games (moves); INSERT INTO games VALUES (1)")
+                    subprocess.run(["dd", "if=/dev/zero", f"of={folder}/ballast", "status=none"], check=False)
+                assert not any(verdict(fleet, "b", "--deadline", "2")["safe"] for _ in range(3))
+                (folder / "ballast").unlink()
+                fleet.until(lambda: verdict(fleet, "b")["safe"], "b is safe again", GENEROUS_SECONDS)
+                assert any(row["name"].endswith(path) for row in fleet.rows("a", "ls"))
+            finally:
+                fleet.stop()
+
+
+def test_a_group_needs_a_copy_outside_it_and_every_member_is_checked():
+    hosts = {"a": {}, "gpu-1": {"ephemeral": True}, "gpu-2": {"ephemeral": True}}
+    with running(hosts) as fleet:
+        written(fleet, "gpu-1", PATH, os.urandom(200_000))
+        stray = written(fleet, "gpu-2", "notes.txt", b"not of any kind")
+        (row,) = verdict(fleet, "gpu-1", "--with", "gpu-*")["lost"]
+        assert (row["name"], "notes.txt" in row["why"]) == ("gpu-2", True)
+        assert verdict(fleet, "gpu-1", "--with", "gpu-*", "--local")["safe"]
+        stray.unlink()
+        facts = verdict(fleet, "gpu-1", "--with", "gpu-*")
+        assert (facts["safe"], facts["group"], facts["ephemeral_only"]) == (True, ["gpu-2"], 0)
+
+        assert fleet.spore("gpu-1", "safe", "--with", "gup-*", check=False).returncode == 2
+        assert not verdict(fleet, "gpu-1", "--with", "*", "--deadline", "2")["safe"]
+        assert "on ephemeral nodes only" in fleet.spore("a", "safe").stdout
+
+        fleet.kill("a")
+        (row,) = verdict(fleet, "gpu-1", "--deadline", "8")["lost"]
+        assert "only ephemeral nodes confirm a copy" in row["why"]
+        assert fleet.terminate("gpu-1") == 1
+        assert any("unsafe" in line and NAME in line for line in lines(fleet, "gpu-1"))
+
+
+def test_a_fleet_of_two_is_safe_with_one_other_copy_and_says_so():
+    with running({"a": {}, "b": {}}) as fleet:
+        written(fleet, "a", PATH, os.urandom(200_000))
+        assert "one other copy is enough" in fleet.spore("a", "safe").stdout
+        assert durable(fleet, "b", NAME)["copies"] == 2
+        signalled(fleet, "a", signal.SIGTERM)
+        assert fleet.wait_end("a") == 0
+        started(fleet, "a")
+        with stopped(fleet, "a"):
+            said = fleet.spore("a", "safe", "--deadline", "0.1", check=False)
+        assert (said.returncode, "did not answer in time" in said.stderr) == (1, True)
