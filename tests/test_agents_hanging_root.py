@@ -63,10 +63,12 @@ def test_status_safe_and_sigterm_answer_while_the_root_hangs_and_peers_send_else
         sshfs(tmp_path / "export", root) as server,
         running({**HOSTS, "d": {"provider": "four", "root": str(root)}}) as fleet,
     ):
+        fleet.until(lambda: accepts(fleet), "a learns that d accepts copies", GENEROUS_SECONDS)
         with stalled(server):
             disk = fleet.ask("d", "status")["disk"]
             assert (disk["accepting"], disk["trouble"]) == (False, hangs)
             fleet.until(lambda: not accepts(fleet), "a stops sending to d", GENEROUS_SECONDS)
+            logged(fleet, "d", "store_failed", hangs)
             signalled(fleet, "d", signal.SIGHUP)
             logged(fleet, "d", "reloaded")
             written(fleet, "a", "models/during.pth", os.urandom(2 << 20))
