@@ -341,6 +341,7 @@ class Replica:
         self._expect_settled(concerned)
         for holding in concerned:
             self.swarms.on_holding(holding)
+            self.outbound.on_holding(holding)
             for debt in self.debts.on_holding(holding):
                 self.outbound.plan(debt)
                 self.evacuation.on_more_copies(debt)

@@ -12,6 +12,7 @@ from protocol import messages as m
 from protocol.departure.audits import AUDIT
 from protocol.fleet import ExternalStorage, Fleet, Host, Routing
 from protocol.gossip.members import MAY_END_MS, STORE_FAILED_MS
+from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import FAILED_STORE
 from tests.replicas import Bench, digest, fleet, holding, member, offers, only, place, record, sent, store_of
 
@@ -273,3 +274,17 @@ def test_a_third_node_that_joins_restores_the_default():
     alpha, made = Bench(of=small_fleet("alpha", min_copies_stated=False)).boot(), record(NAME, 1, "alpha")
     assert alpha.connect("beta").replica.ctx.min_copies(made) == 1
     assert alpha.connect("gamma").replica.ctx.min_copies(made) == 2
+
+
+# --- replication that an audit waits for ---
+
+
+def test_a_peer_that_holds_a_copy_without_sending_its_receipt_is_offered_it_again_soon():
+    alpha = Bench(of=THREE).boot().connect("beta")
+    alpha.done(replace(alpha.put(NAME, 1), size=SMALL_BYTES + 1))
+    ((_, first),) = sent(alpha.effects, m.Offer)
+    alpha.hears("beta", m.Take(first.transfer, (m.FETCHING,), ((),)))
+    alpha.told("beta", holding("beta", 1))
+    for _ in range(20):
+        alpha.tick()
+    assert len(sent(alpha.effects, m.Offer)) == 2

@@ -35,7 +35,7 @@ from protocol.transfers.inquiries import Inquiries
 from protocol.transfers.outlets import Outlets
 from protocol.transfers.pieces import Layout
 from protocol.transfers.uplink import Uplink
-from protocol.values import Digest, NodeId, Parcel, Record, RecordKey
+from protocol.values import Digest, Holding, NodeId, Parcel, Record, RecordKey
 
 SMALL_BYTES = 1 << 20  # up to one chunk an artifact travels in a batch
 BATCH_BYTES = 8 << 20  # of small artifacts in one offer: 0.2 s at 400 Mbit/s, so that receipts keep flowing
@@ -46,6 +46,7 @@ ASKED_PER_PEER = 64  # offers under way at which asks go unanswered: what a rece
 TAKE_MS_MAX = 30_000  # an offer unanswered for this long was lost
 PULL_MS_MAX = 60_000  # who fetches what it was offered, and says nothing of it for this long, does not any more
 RECEIPT_MS_MAX = 120_000  # from the last byte to the receipt: fsync of a large file on a slow disk
+RECEIPT_DUE_MS = 5_000  # from the news of a holding to its receipt, which is sent first
 BUSY_MS = 500  # a busy receiver is asked again after this
 REFUSED_MS = 10_000  # any other refusal or failure
 DOUBT_MS = 600_000  # our files are read again so often at most: a receiver may be the one whose memory is bad
@@ -379,6 +380,13 @@ class Outbound:
             if offer.fetching and offer.records[0].digest == pieces.digest:
                 whole = pieces.have == Layout(offer.records[0].size).full
                 offer.deadline_ms = self.ctx.now_ms + (RECEIPT_MS_MAX if whole else PULL_MS_MAX)
+
+    def on_holding(self, holding: Holding) -> None:
+        """A peer has committed a copy, so its receipt is due. It may have fetched the copy outside our offer."""
+        lane = self.lanes.get(holding.node) if holding.present else None
+        for offer in lane.offers.values() if lane else ():
+            if offer.fetching and offer.records[0].digest == holding.digest:
+                offer.deadline_ms = min(offer.deadline_ms, self.ctx.now_ms + RECEIPT_DUE_MS)
 
     def on_uploaded(self, transfer: int, error: str, unreachable: bool = False) -> None:
         """The stream ended. After an error nothing is assumed: what arrived shows as receipts."""
