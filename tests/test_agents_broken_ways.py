@@ -144,6 +144,7 @@ def test_rotten_bytes_are_believed_from_nobody(world: World) -> None:
 def rot(root: Path, content: bytes) -> list[Path]:
     """Turn a byte in every file with this content, as a disk does: no time changes."""
     found = [path for path in root.rglob("*") if path.is_file() and _is_like(path, content)]
+    found = [path for path in found if path.parent.name != "links"]  # a hard link: a second flip would undo the first
     for path in found:
         before = path.stat()
         with path.open("r+b") as file:
