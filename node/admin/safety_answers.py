@@ -126,7 +126,7 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         ctx = agent.replica.ctx
         return {
             "safe": verdict.safe,
-            "lost": [self._lost_row(obstacle) for obstacle in verdict.obstacles],
+            "lost": [self._lost_row(obstacle, inspection.files.sizes) for obstacle in verdict.obstacles],
             "unprotected": self.with_groups({}, groups[:ROWS_MAX])["groups"],
             "complete": inspection.files.complete,
             "seconds": round(time.monotonic() - began, 1),
@@ -156,8 +156,9 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         unchecked = {"artifacts": 0, "missing": [row], "missing_count": 1, "unconfirmed": 0, "replaced": []}
         return found or {"buckets": urls, **unchecked}
 
-    def _lost_row(self, obstacle: Obstacle) -> Facts:
-        row = {"name": obstacle.name or str(self.agent.store.root), "size": obstacle.size, "why": obstacle.why}
+    def _lost_row(self, obstacle: Obstacle, sizes: dict[str, int]) -> Facts:
+        size = obstacle.size or sizes.get(obstacle.name, 0)
+        row = {"name": obstacle.name or str(self.agent.store.root), "size": size, "why": obstacle.why}
         return row | {"general": True} if obstacle.general else row
 
     async def _flush(self, seconds: float) -> tuple[dict[str, str], Answer]:

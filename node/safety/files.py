@@ -32,6 +32,7 @@ class FileCheck:
         self._asked_ns = time.time_ns()
         self.pending: dict[str, str] = {}
         self.groups: list[Group] = []
+        self.sizes: dict[str, int] = {}  # of what is pending, where known
         self.complete = False
         self.directories: list[str] = []  # that the check covers
         self._failed: dict[str, str] = {}
@@ -63,6 +64,7 @@ class FileCheck:
         in_workspace = await agent.in_thread(self._in_workspace, until) if everywhere else []
         fresh = await watcher.unprotected.read_all(until - time.monotonic(), everywhere=everywhere)
         found = [*watcher.unprotected.groups, *(in_workspace or ()), *(await self._unrecorded() if everywhere else ())]
+        self.sizes = {group.example: group.size_bytes for group in found if group.whole or group.files == 1}
         found = [group for group in found if group.reason not in IN_PROGRESS]  # `pending` has those that matter
         named = {group.folder for group in found if group.reason in ("refused", "unreadable")}
         found += [_alone(path, why, 0) for path, why in self._failed.items() if path.rpartition("/")[0] not in named]
