@@ -219,6 +219,9 @@ def durable(receipts: Mapping[StoreId, Seat], around: Pool, seats: Seats, explic
     """Whether these receipts (the origin's store left out) make K over d; `around` is the pool of eligible seats."""
     counting = counted(receipts, around, seats)
     needed = explicit_domains or around.domains
+    if not explicit_domains and len(seats.persistent) < around.copies and not any(seat.ephemeral for seat in counting):
+        # Full persistent stores make up K, so ephemeral receipts do not count. Then their domains are not required.
+        needed = min(needed, len({seat.domain for seat in (*counting, *seats.persistent)}))
     return len(counting) >= around.copies and len({seat.domain for seat in counting}) >= needed
 
 
