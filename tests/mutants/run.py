@@ -36,6 +36,7 @@ from guesses import GUESS_BREAKAGES
 from losing import LOSING_BREAKAGES
 from mirroring import MIRROR_BREAKAGES
 from rollout import ROLLOUT_BREAKAGES
+from safety import SAFETY_BREAKAGES
 from shortcuts import SHORTCUT_BREAKAGES
 from spot import SPOT_BREAKAGES
 from swarms import SWARM_BREAKAGES
@@ -58,6 +59,7 @@ ALL = (
     *EDGE_BREAKAGES,
     *MIRROR_BREAKAGES,
     *TRANSPORT_BREAKAGES,
+    *SAFETY_BREAKAGES,
 )
 ROOT = Path(__file__).resolve().parents[2]
 COPIED = ("protocol", "storage", "node", "simulations", "tests", "pyproject.toml", "distributed_hosts.yaml")
