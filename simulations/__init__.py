@@ -9,6 +9,9 @@ performs the core's effects on `disks`, `depot`, `network` and `streams`) → `c
 `faults` and `script` strike → `oracle` listens all the while → `verdict` looks at the end → `report` says what it was.
 `losses` and `remedies` explain a rehearsal, `samples` keeps its course, `shrink` makes a failing one smaller.
 
+In the scenario `safety`, `operators` run the other commands: `departures` drains nodes, and `destruction` destroys them
+after a yes of `safe`. `buckets` uploads to a bucket, and `tables` serves nodes that lack many rows.
+
 Only the files of `savers` have chunks (`contents`). They travel by `guessing` and `differences`; `shortcuts` has the
 rules for both.
 """

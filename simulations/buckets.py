@@ -6,9 +6,11 @@ upload: it hears of the result through `BackupVerified` and `BackupLost`.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from protocol.events import BackupLost, BackupVerified
+from protocol.fleet import LIVE, ExternalStorage, Fleet
 from protocol.values import Record, RecordKey
 from simulations.chance import between
 
@@ -18,6 +20,11 @@ if TYPE_CHECKING:
 BUCKET = "s3://simulated"
 UPLOAD_MS = (50, 4_000)
 FAILURE_CHANCE = 0.2  # of one upload; it is tried again
+
+
+def with_bucket(fleet: Fleet) -> Fleet:
+    """Return the fleet with one live bucket for all kinds as its external storage."""
+    return replace(fleet, routing=replace(fleet.routing, allowed_external_storage=(ExternalStorage(BUCKET, "", LIVE),)))
 
 
 class Uploader:

@@ -55,6 +55,8 @@ class Clients:
     def schedule(self) -> None:
         for _ in range(self.options.operations):
             self.around.schedule.after(self.random.randint(500, self.options.busy_ms), self._operate)
+        if self.options.checkpoint_bytes:
+            self._fill_fleet()
         self.trainers.schedule()
         self.savers.schedule()
 
@@ -192,6 +194,12 @@ class Clients:
         size = self.random.choice((1 << 10, 1 << 20, 4 << 20))
         for save in range(SAVES):
             self.around.schedule.after(save * self.random.randint(500, SAVE_MS_MAX), self._save, node, run, save, size)
+
+    def _fill_fleet(self) -> None:
+        """One trainer saves large checkpoints at an even pace."""
+        node, gap_ms = self._machine(), self.options.busy_ms // (SAVES + 1)
+        for save in range(SAVES):
+            self.around.schedule.after((save + 1) * gap_ms, self._save, node, RUNS, save, self.options.checkpoint_bytes)
 
     def _save(self, node: SimNode, run: int, save: int, size: int) -> None:
         path = f"checkpoints/run{run}/step-{save}"

@@ -7,9 +7,8 @@ from random import Random
 
 from protocol.effects import Answer
 from protocol.events import Drain, Notice
-from protocol.values import NodeId, Record
+from protocol.values import Record
 from simulations.driver import SimNode
-from simulations.options import Options
 from simulations.oracle import Request
 from simulations.surroundings import Surroundings
 
@@ -21,11 +20,9 @@ UNDO_MS = (0, 5_000)  # from the answer to a drain until its operator undoes it
 class Departures:
     """Drains nodes and gives them preemption notices."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], options: Options, random: Random) -> None:
+    def __init__(self, around: Surroundings, random: Random) -> None:
         self.around = around
         self.oracle = around.oracle
-        self.nodes = nodes
-        self.options = options
         self.random = random
 
     # --- drain ---

@@ -117,7 +117,7 @@ class SimDepot:
         self.waste.setdefault(key[0], Waste()).add(size_bytes, self.seconds())
 
     def _has_trouble(self, knob: str) -> bool:
-        bites = self.random.random() < self.trouble
+        bites = self.store.gone or self.random.random() < self.trouble
         if bites:
             self.on_trouble(knob)
         return bites
@@ -144,7 +144,7 @@ class SimDepot:
         if not self.has_room(more):
             self.on_trouble("disk_full")
             self.on_full()
-            return f"the disk of {self.node} is at its cap"
+            return f"the disk of {self.node} has {self.store.used_bytes()} bytes used and its cap is {self.cap_bytes()}"
         if len(self.staged) >= STAGED_MAX:
             return f"{self.node} has {STAGED_MAX} partial artifacts already"
         staged = self.staged.setdefault(record.digest, Staged(record))

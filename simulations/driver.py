@@ -196,15 +196,37 @@ class SimNode:
 
     def replace_machine(self) -> None:
         """A new machine with an empty root and an empty manifest takes over the name of one that is gone."""
-        store = self.random.randbytes(STORE_BYTES)
-        self.store = StoreDisk(store, False, self.store.capacity_bytes, ephemeral=self.store.ephemeral)
         self.disk = LocalDisk(MemoryCatalogue(self.around.fleet.cluster, self.name))
-        self.depot = self._new_depot()
+        self._mount_empty_root()
         self.uploader = Uploader(self)
-        self.gone, self.away, self._image = False, False, None
+        self.gone = self.away = False
         self.around.oracle.replaced(self.name, self.store, self.disk)
         self.bite("machine_replaced")
         self.start()
+
+    def lose_root(self) -> None:
+        """The root is removed while the agent runs. The manifest and the WAL are on another disk and survive."""
+        self.around.oracle.lost_root(self.name)
+        self.store.set_back({})
+        self.store.gone = True
+        self.bite("root_lost")
+        self._tell_room()
+
+    def renew_root(self) -> None:
+        """The agent is restarted on an empty root, which gets a new UUID."""
+        if self.gone or not self.store.gone:
+            return
+        self.crash(power=False)
+        self.around.oracle.lost_root(self.name)  # what it was accepting when the root was removed
+        self._mount_empty_root()
+        self.around.oracle.renewed(self.name, self.store, self.disk)
+        self.start()
+
+    def _mount_empty_root(self) -> None:
+        uuid = self.random.randbytes(STORE_BYTES)
+        self.store = StoreDisk(uuid, False, self.store.capacity_bytes, ephemeral=self.store.ephemeral)
+        self.depot = self._new_depot()
+        self._image = None
 
     def stall(self, duration_ms: int, clock_too: bool) -> None:
         """Stand still: swapped out or stopped; with `clock_too` the machine was suspended, and its clock with it."""
@@ -228,12 +250,12 @@ class SimNode:
 
     def take_image(self) -> None:
         """Remember this machine as it is now; a store that others share is not one machine's to set back."""
-        if not self.store.shared and not self.gone:
+        if not self.store.shared and not self.store.gone:
             self._image = (self.store.image(), self.disk.image())
 
     def set_back(self) -> bool:
         """The machine is restored from its old image, and has forgotten all that came after."""
-        if self._image is None or self.gone:
+        if self._image is None or self.store.gone:
             return False
         self.crash(power=True)
         files, local = self._image
@@ -243,6 +265,10 @@ class SimNode:
         self.around.oracle.set_back(self.name, held)
         self.bite("set_back")
         return True
+
+    def is_ready(self) -> bool:
+        """Whether it runs today's core and would handle an event at once."""
+        return self.up and self.is_recent and not self.stalled
 
     def lives(self, life: int) -> bool:
         return self.up and self.life == life
@@ -455,7 +481,7 @@ class SimNode:
 
     def _held_checked(self, effect: f.CheckHeld) -> None:
         held = tuple(digest for digest in effect.stays if self.reads(digest))
-        self.handle(HeldChecked(effect.peer, effect.asked, held))
+        self.handle(HeldChecked(effect.peer, effect.asked, held, effect.audit))
 
     def _set_timer(self, effect: f.SetTimer) -> None:
         self._timers[effect.token] = effect.at_ms
@@ -489,6 +515,14 @@ class SimNode:
     # --- the disk, seen from the process ---
 
     def _look_at_room(self) -> None:
+        self._tell_room()
+        self.later(ROOM_MS, self._look_at_room)
+
+    def _tell_room(self) -> None:
+        if self.store.gone:
+            self._told_room = (False, False)
+            self.handle(DiskChanged(False, False, 0, 0, trouble=True))
+            return
         now = self.around.schedule.now_ms
         room, excess = (self.depot.look(), self.depot.local_room()), self.depot.excess_bytes()
         if excess or not all(room):
@@ -498,7 +532,6 @@ class SimNode:
                 self.bite("cap_reached")
             self._told_room, self._told_room_ms = room, now
             self.handle(DiskChanged(*room, self.store.capacity_bytes, self.store.used_bytes(), excess))
-        self.later(ROOM_MS, self._look_at_room)
 
     def reads(self, digest: Digest) -> bool:
         """Whether this node can serve a digest now; places that are no longer true are withdrawn."""

@@ -19,6 +19,7 @@ FUSE_MAX = 60  # effects and steps a doomed process still gets through
 TROUBLE_MS = (2_000, 12_000)  # how long a disk fails or is full
 PARTED_MS = (4_000, 20_000)  # how long a partition lasts: most outlast the heartbeat, so that both sides dial in vain
 STALL_MS = (500, 12_000)  # a garbage collection, to a laptop's lid; most end before the heartbeat is missed
+WIPED_MS = (1_000, 45_000)  # from the removal of a root to the restart; a store stops counting after 30 s
 CLOG_MS = (1_000, 8_000)
 IMAGE_AGE_MS = (2_000, 10_000)  # how old an image is when a machine is set back to it
 STORM_MS = (5_000, 20_000)  # when the storm comes
@@ -130,6 +131,12 @@ class Faults:
             node.vanish()
             node.away = True
             self._later(AWAY_MS, node.replace_machine)
+
+    def _wipe(self, node: SimNode) -> None:
+        """Remove the root of a running agent. Somebody restarts it later, sometimes after its peers have given up."""
+        if node.is_ready() and not (node.store.shared or node.store.gone):
+            node.lose_root()
+            self._later(WIPED_MS, node.renew_root)
 
     def _lose_backup(self, node: SimNode) -> None:
         node.uploader.lose(everything=self.random.random() < 0.2)

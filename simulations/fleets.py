@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from random import Random
 
-from protocol.fleet import MIB, PRIORITIES, Bandwidth, Fleet, Host, Routing
+from protocol.fleet import DEFAULT_KINDS, MIB, PRIORITIES, Bandwidth, Fleet, Host, Kind, Routing
 
 ROUTING = Routing(
     auto_sync_interval_seconds=10.0,  # shorter than in a real fleet, so that a run is short
@@ -24,6 +24,8 @@ class Shape:
     domains: int = 2
     priorities: bool = False  # hosts of all four, and narrow budgets towards some
     uplinks: tuple[int, ...] = ()  # megabytes per second, one drawn for each host; none: as the provider has it
+    expire_seconds: int = 0  # `expire_after` of checkpoints; 0: they never expire
+    default_copies: bool = False  # the hosts file does not state `min_copies`, so a fleet of two needs one copy
 
 
 USUAL = Shape()
@@ -51,7 +53,14 @@ def invent_fleet(random: Random, count: int, shape: Shape = USUAL) -> Fleet:
     _more_ephemeral(hosts, names, shape)
     _more_shared(hosts, names, shape)
     _more_priorities(hosts, names, shape)
-    return Fleet("simulated", _routing(shape), hosts=hosts)
+    return Fleet(
+        "simulated", _routing(shape), kinds=_kinds(shape), hosts=hosts, min_copies_stated=not shape.default_copies
+    )
+
+
+def _kinds(shape: Shape) -> tuple[Kind, ...]:
+    seconds = shape.expire_seconds or None
+    return tuple(replace(k, expire_after_seconds=seconds) if k.name == "checkpoint" else k for k in DEFAULT_KINDS)
 
 
 def _routing(shape: Shape) -> Routing:

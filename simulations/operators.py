@@ -1,7 +1,7 @@
 """Simulated operators: they run `get`, `get --here`, `sync` and `adopt`, give up on requests, and edit the hosts file.
 
 Each command is followed by a check of what its answer promises, against the simulated disks. The commands that take a
-node out of service are in `departures`.
+node out of service are in `departures` and `destruction`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from protocol.effects import Answer, Inline, PrivateCopy, Source
 from protocol.events import Adopt, Await, Cancel, FleetChanged, Follow, Sync, Want
 from protocol.values import NO_DIGEST, NodeId, Record, State
 from simulations.departures import Departures
+from simulations.destruction import Destruction
 from simulations.driver import SimNode
 from simulations.options import Options
 from simulations.oracle import Request
@@ -38,7 +39,8 @@ class Operators:
         self.nodes = nodes
         self.options = options
         self.random = Random(f"{seed}/operators")
-        self.departures = Departures(around, nodes, options, self.random)
+        self.departures = Departures(around, self.random)
+        self.destruction = Destruction(around, nodes, options.busy_ms, self.random)
 
     def schedule(self) -> None:
         for _ in range(self.options.commands):
@@ -54,8 +56,9 @@ class Operators:
             (self._edit_hosts_file, 1),
             (self.departures.drain, 2),
             (self.departures.notice, 2),
+            (self.destruction.ask, 3),
         )
-        ready = [node for _, node in sorted(self.nodes.items()) if node.up and not node.stalled and node.is_recent]
+        ready = [node for _, node in sorted(self.nodes.items()) if node.is_ready()]
         if ready:
             (command, _), *_ = self.random.choices(commands, weights=[weight for _, weight in commands])
             command(self.random.choice(ready))

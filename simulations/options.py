@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
+from protocol.fleet import MIB
 from simulations.fleets import USUAL, Shape
 from simulations.script import Action
 
@@ -27,6 +28,7 @@ class Options:
     many_rows: int = 0  # a node that lacks this many rows reads a peer's tables; 0: nobody serves tables
     trainers: int = 0  # who save whole checkpoint folders, beside these
     hooks: int = 0  # trainers whose checkpoints are put, as rotated ones
+    checkpoint_bytes: int = 0  # of each checkpoint of one more trainer, whose run fills the fleet
     savers: int = 0  # programs that save weights for seconds, again and again
     broadcasts: bool = True  # users write kinds that go to every node, too
     large_share: float = 0.15  # of new artifacts are large; one in five of these is accepted by reference
@@ -223,7 +225,7 @@ SWARM_WEIGHTS = (
 )
 
 
-STORE_FAULTS = ("replace", "lose_backup")  # they destroy persistent copies; only `safety` draws them
+STORE_FAULTS = ("replace", "wipe", "lose_backup")  # they destroy persistent copies; only `safety` draws them
 
 
 def swarm(random: Random, nodes: int | None) -> Options:
@@ -275,7 +277,7 @@ def safety(random: Random, nodes: int | None) -> Options:
     options = swarm(random, nodes or random.choice((1, 2, None, None, None, None, None, None)))
     bucket = options.nodes == 1 or random.random() < 0.3
     faults = [kind for kind in STORE_FAULTS if random.random() < 0.5]
-    return replace(
+    options = replace(
         options,
         commands=random.randint(15, 30),
         many_rows=random.choice((0, 20)),
@@ -285,7 +287,20 @@ def safety(random: Random, nodes: int | None) -> Options:
         weights=(*options.weights, *((kind, 1) for kind in faults)),
         bucket=bucket,
         faults_per_second=options.faults_per_second or 0.1,
+        shape=replace(options.shape, default_copies=options.nodes == 2 and random.random() < 0.7),
     )
+    variant = random.choice((_with_expiry, _with_full_disks, None, None, None))
+    return variant(options) if variant else options
+
+
+def _with_expiry(options: Options) -> Options:
+    """Checkpoints expire within the run. The clocks agree, so that the oracle knows the age of a version."""
+    return replace(options, shape=replace(options.shape, expire_seconds=15), clock_ms_max=0, skew_ms_max=0)
+
+
+def _with_full_disks(options: Options) -> Options:
+    """Each store has room for four checkpoints of a run that saves eight."""
+    return replace(options, capacity_bytes=288 * MIB, checkpoint_bytes=40 * MIB, large_share=0.0, trainers=0)
 
 
 def weights(random: Random, nodes: int | None) -> Options:

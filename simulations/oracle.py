@@ -8,7 +8,7 @@ Convergence alone would pass vacuously: the oracle also counts what was accepted
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from protocol import messages as m
@@ -19,6 +19,7 @@ from protocol.messages import Message
 from protocol.names import OWN_FOLDER
 from protocol.values import (
     NO_DIGEST,
+    ROOM_MARK,
     ROTATED_MARK,
     Batch,
     Digest,
@@ -103,6 +104,8 @@ class Oracle:
         self.bucket: dict[RecordKey, Record] = {}  # the versions that the fleet's bucket has now
         self.lost_backups: dict[Digest, int] = {}  # when somebody last deleted these bytes from the bucket
         self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
+        self._destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault took these bytes from a store
+        self._written_on: dict[tuple[int, NodeId], StoreDisk] = {}  # by stamp and origin, which a sibling shares
         self._request = 0
         self._promised: dict[Digest, list[tuple[str, Digest]]] = {}  # the keys of `promises`, by digest
         self._distinct: list[StoreDisk] = []
@@ -111,7 +114,7 @@ class Oracle:
     def join(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
         self.stores[node] = store
         self.disks[node] = disk
-        self._committed[node] = {}
+        self._committed.setdefault(node, {})
         if all(known is not store for known in self._distinct):  # a copied root has the UUID of another
             self._distinct.append(store)
 
@@ -183,12 +186,28 @@ class Oracle:
         return self._committed[node]
 
     def _know(self, record: Record) -> None:
+        if ROOM_MARK in record.meta and record.key not in self.records:
+            self._making_room(record)
         known = self.records.setdefault(record.key, record)
+        self._written_on.setdefault((record.hlc, record.origin), self.stores[record.origin])
         self.by_name.setdefault(record.name, {})[record.key] = record
         if record.sibling_of:
             self.siblings[RecordKey(record.sibling_of, record.hlc, record.origin)] = record
         if known.digest != record.digest:
             self.violation(f"the stamp {record.hlc} of {record.origin} stands for two digests of {record.name}")
+
+    def written_on(self, record: Record) -> StoreDisk:
+        """The store that the origin of a version had when it accepted that version."""
+        return self._written_on.get((record.hlc, record.origin)) or self.stores[record.origin]
+
+    def _making_room(self, tombstone: Record) -> None:
+        """A node deletes a checkpoint by itself only if its trainer did so, and enough newer ones are durable."""
+        for record in [r for r in self.by_name[tombstone.name].values() if tombstone.deletes(r.digest)][-1:]:
+            store = self.stores[record.origin]
+            if not succession.is_outgrown(self, record):
+                self.violation(f"{tombstone.origin} deleted {record.name} to make room, and too few newer are durable")
+            if any(store.files[path].users for path in store.paths_of(record.digest)):
+                self.violation(f"{tombstone.origin} deleted {record.name} to make room, and its trainer still has it")
 
     def _state(self, holding: Holding) -> None:
         self._authored[holding.key, holding.seq] = None
@@ -234,8 +253,9 @@ class Oracle:
             self.violation(f"{node} told a holding of {holding.node} that {holding.node} never committed")
         if self.fleet.host(holding.node).excluded and holding.present:
             self.violation(f"{holding.node} is excluded from sync and states that it holds something")
-        if holding.node == node and holding.present and self._is_newest(node, holding):
-            store = self.stores[node]
+        store = self.stores[node]
+        current = holding.node == node and holding.store == store.store and not store.gone
+        if current and holding.present and self._is_newest(node, holding):
             unaware = holding.digest in store.by_user or (
                 store.shared and store.by_mate.get(holding.digest, node) != node
             )
@@ -286,7 +306,8 @@ class Oracle:
     def needed(self, record: Record) -> int:
         kind = self.kind(record.name)
         policy = self.fleet.min_copies(kind, record.origin) if kind else self.fleet.routing.min_copies
-        return max(policy, record.copies_asked)
+        pair = len(self.stores) == 2 and not self.fleet.states_min_copies(kind, record.origin)
+        return max(1 if pair else policy, record.copies_asked)
 
     def kind(self, name: str) -> Kind | None:
         return self.fleet.kind_of(name)
@@ -294,8 +315,8 @@ class Oracle:
     def copies(self, record: Record) -> int:
         """Distinct stores, the origin's left out, that have or once had these bytes verified and synced."""
         own = self.stores[record.origin].store
-        stores = self.distinct_stores()
-        return sum(record.digest in store.held_since for store in stores if store.store != own)
+        former = self.former.get(record.origin, ())
+        return sum(record.digest in s.held_since for s in self._distinct if s.store != own and s not in former)
 
     def in_bucket(self, digest: Digest) -> bool:
         return any(record.digest == digest for record in self.bucket.values())
@@ -332,12 +353,18 @@ class Oracle:
 
     def was_destroyed(self, digest: Digest) -> bool:
         """Whether a user or a fault has destroyed a copy of these bytes, which the other nodes may not know yet."""
-        restored = any(digest in self.stores[node].held_since for node in self.were_set_back)
-        return (
-            restored
-            or digest in self.lost_backups
-            or any(digest in s.by_user or (s.gone and digest in s.held_since) for s in self._distinct)
-        )
+        return self.destroyed_since(digest, 0, ())
+
+    def destroyed_since(self, digest: Digest, since_ms: int, but: Sequence[StoreDisk]) -> bool:
+        """Whether a user has destroyed any copy since then, or a fault has destroyed one outside these stores."""
+        if any(store.by_user.get(digest, -1) >= since_ms for store in self._distinct):
+            return True
+        faults = [at_ms for at_ms, store in self._destroyed.get(digest, ()) if store not in but]
+        return max((self.lost_backups.get(digest, -1), *faults)) >= since_ms
+
+    def _note_destroyed(self, store: StoreDisk, digests: Iterable[Digest]) -> None:
+        for digest in digests:
+            self._destroyed.setdefault(digest, []).append((self.schedule.now_ms, store))
 
     def names_with(self, digest: Digest) -> list[str]:
         """Every name under which these bytes were ever accepted."""
@@ -355,10 +382,15 @@ class Oracle:
             return
         if self.rests_in_bucket(record.digest):
             return
-        broken = record.digest in self.stores[node].by_user
+        broken = record.digest in self.stores[node].by_user or self.lost_with_root(node, record.digest)
         if self.kept(record) < self.needed(record) and not self.superseded(record) and not broken:
             have = f"{self.kept(record)} receipts of {self.needed(record)}"
             self.violation(f"{node} released {record.name} from its WAL with {have}")
+
+    def lost_with_root(self, node: NodeId, digest: Digest) -> bool:
+        """Whether a node had these bytes in a store that is gone, and does not have them now."""
+        lost = any(store.gone and digest in store.held_since for store in self.stores_of(node))
+        return lost and not self.stores[node].holds(digest) and not self.has_inline(self.disks[node], digest)
 
     def kept(self, record: Record) -> int:
         """As `copies`, of stores that know what they hold the bytes for: others drop them with what they know.
@@ -367,11 +399,12 @@ class Oracle:
         """
         own, have, know = self.stores[record.origin].store, set[StoreId](), set[StoreId]()
         keys = {record.key, self.siblings.get(record.key, record).key}  # either name keeps the bytes
-        for node, store in self.stores.items():
-            if record.digest in store.held_since:
-                have.add(store.store)
-            if keys & self._committed[node].keys() or node in self.were_set_back:  # then what it knew is not told
-                know.add(store.store)
+        for node in self.stores:
+            for store in self.stores_of(node) if node != record.origin else (self.stores[node],):
+                if record.digest in store.held_since:
+                    have.add(store.store)
+                if keys & self._committed[node].keys() or self.has_forgotten(node):  # then what it knew is not told
+                    know.add(store.store)
         return len(have & know - {own})
 
     def superseded(self, record: Record, but: Digest = NO_DIGEST) -> bool:
@@ -486,15 +519,31 @@ class Oracle:
         self.gone[node] = self.schedule.now_ms
         self._outlive()
         disk, store = self.disks[node], self.stores[node]
+        self._note_destroyed(store, [file.digest for file in store.files.values()])
         listed = [record for _, record in sorted(disk.catalogue.tables.records.items()) if record.state is State.LIVE]
         records = dict.fromkeys([*(entry.record for entry in disk.pending()), *listed])
         self.salvage.append([r for r in records if store.paths_of(r.digest) or self.has_inline(disk, r.digest)])
         self._salvaged |= dict.fromkeys((record.hlc, record.origin) for record in self.salvage[-1])
 
-    def replaced(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
-        """A new machine takes the name of one that is gone. It has made none of that machine's promises."""
+    def lost_root(self, node: NodeId) -> None:
+        """A node loses its root and keeps its WAL. From now on it answers only for bytes that are in the WAL itself."""
+        store, disk = self.stores[node], self.disks[node]
+        self._note_destroyed(store, store.held())
+        store.gone = True
+        for promise in self.promises.values():
+            if node in promise.guarantors and not self.has_inline(disk, promise.record.digest):
+                del promise.guarantors[node]
+        self._outlive()
+
+    def renewed(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
+        """A node has a new, empty store."""
         self.former.setdefault(node, []).append(self.stores[node])
         self.join(node, store, disk)
+
+    def replaced(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
+        """A new machine takes the name of one that is gone. It has made none of that machine's promises."""
+        self.renewed(node, store, disk)
+        self._committed[node] = {}
         del self.gone[node]
         for promise in self.promises.values():
             if (accepted := promise.guarantors.pop(node, None)) is not None:
@@ -531,6 +580,7 @@ class Oracle:
                 self._unlearn(accepted)
                 self.excuse(promise)
         lacks = [digest for digest in held if not store.holds(digest)]
+        self._note_destroyed(store, lacks)
         self.forgotten.setdefault(node, {}).update(dict.fromkeys(lacks))
         for digest in lacks:
             self._excuse_forgotten(digest)

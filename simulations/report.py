@@ -81,13 +81,13 @@ def report(world: World, scenario: str, command: str) -> Report:
 def _coverage(world: World) -> float:
     """Tables are compared as sets of keys: a thousand nodes with a million pairs take a second. Where users have
     deleted all that there was, nobody lacks anything."""
-    living = world.verdict.living()
+    living, may_differ = world.verdict.living(), world.verdict.may_differ()
     tables = [node.disk.catalogue.tables.records for node in living]
     live = {
         key
         for node, records in zip(living, tables, strict=True)
         for key, record in records.items()
-        if record.state is State.LIVE and not (record.sibling_of and world.verdict.is_left_over(node, record))
+        if record.state is State.LIVE and not (may_differ and world.verdict.is_left_over(node, record))
     }
     if tables and world.oracle.records and not live:
         return 1.0

@@ -9,6 +9,7 @@ from shlex import quote
 
 from protocol.fleet import Fleet
 from simulations import options as o
+from simulations.buckets import with_bucket
 from simulations.fleets import invent_fleet
 from simulations.options import FAULT_NAMES, Options
 from simulations.report import Report, report
@@ -152,6 +153,8 @@ def build_case(case: Case, keep_trace: int = 0) -> World:
     options = _OPTIONS[case.scenario](random, case.nodes)
     fleet = case.fleet or invent_fleet(random, options.nodes, options.shape)
     options = replace(options, nodes=len(fleet.hosts))
+    if options.bucket:
+        fleet = with_bucket(fleet)
     return World(_as_asked(options, case, fleet), fleet, case.seed, keep_trace)
 
 

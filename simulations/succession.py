@@ -9,13 +9,14 @@ bytes under it, or a user removed the version that it has.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from protocol.clock import SCANNED_MAX, modified_ns, saved_stamp
+from protocol.clock import SCANNED_MAX, age_ms, modified_ns, saved_stamp
 from protocol.copies.series import WHOLE_SHARE, series_of
 from protocol.upkeep.eviction import ASK_MS
 from protocol.values import Digest, NodeId, Record, State
-from simulations.disks import SimFile
+from simulations.disks import EPOCH_MS, SimFile
 
 if TYPE_CHECKING:
     from simulations.oracle import Oracle
@@ -25,7 +26,7 @@ def superseded(oracle: Oracle, record: Record, but: Digest) -> bool:
     """What has a name of its own goes by the rules of that name, unless its writer had gone on under the first one:
     then somebody named it who had not heard of that."""
     known = oracle.by_name.get(record.name, {}).values()
-    if any(r.order > record.order and r.deletes(record.digest) for r in known):
+    if has_expired(oracle, record) or any(r.order > record.order and r.deletes(record.digest) for r in known):
         return True
     newer = [r for r in known if r.order > record.order and (r.digest != but or r.state is State.DELETED)]
     kind = oracle.kind(record.name)
@@ -44,8 +45,39 @@ def superseded(oracle: Oracle, record: Record, but: Digest) -> bool:
 
 def _succeeds(oracle: Oracle, newer: Record, record: Record) -> bool:
     """Whether a newer version has the same bytes, or is a durable one of the same writer."""
-    same = oracle.stores[newer.origin].store == oracle.stores[record.origin].store
-    return newer.digest == record.digest or (same and oracle.copies(newer) >= oracle.needed(newer))
+    if newer.digest == record.digest:
+        return True
+    safe = oracle.copies(newer) >= oracle.needed(newer)
+    return safe and _is_same_writer(oracle, newer, record)
+
+
+def _is_same_writer(oracle: Oracle, newer: Record, record: Record) -> bool:
+    """A machine that took over a node's name is the same writer only once it has had one of that writer's versions."""
+    store, before = oracle.written_on(newer), oracle.written_on(record)
+    if store.store == before.store:
+        return True
+    named = oracle.by_name[record.name].values()
+    later = (each for each in named if each.order >= record.order and oracle.written_on(each) is not store)
+    return newer.origin == record.origin and any(each.digest in store.held_since for each in later)
+
+
+def has_expired(oracle: Oracle, record: Record) -> bool:
+    """Whether a version is older than its kind allows. The newest checkpoint of a series never expires."""
+    kind = oracle.kind(record.name)
+    if kind is None or kind.expire_after_seconds is None or record.state is not State.LIVE:
+        return False
+    if age_ms(record.hlc, EPOCH_MS + oracle.schedule.now_ms) <= kind.expire_after_seconds * 1000:
+        return False
+    name = record.sibling_of or record.name
+    later = (r for each in _series_names(oracle, name) for r in oracle.by_name[each].values())
+    copied = (r for r in later if oracle.copies(r) or len(oracle.stores) == 1)
+    return series_of(name) is None or any(_follows(oracle, r, replace(record, name=name)) for r in copied)
+
+
+def _series_names(oracle: Oracle, name: str) -> list[str]:
+    series, folder = series_of(name), name.rpartition("/")[0] + "/"
+    near = [other for other in oracle.by_name if other.startswith(folder)]
+    return [other for other in near if series is not None and (series_of(other) or ("",))[0] == series[0]]
 
 
 def copies_kept(oracle: Oracle, record: Record) -> int:
@@ -59,21 +91,24 @@ def is_outgrown(oracle: Oracle, record: Record) -> bool:
     kind, series = oracle.kind(record.name), series_of(record.name)
     if kind is None or series is None or not kind.newest_kept or record.copies_asked:
         return False
-    folder = record.name.rpartition("/")[0] + "/"
-    near = [name for name in oracle.by_name if name.startswith(folder)]
-    names = [name for name in near if (series_of(name) or ("",))[0] == series[0]]
+    names = _series_names(oracle, record.name)
     newer = [name for name in names if any(_outgrows(oracle, r, record) for r in oracle.by_name[name].values())]
     return len(newer) >= kind.newest_kept
 
 
 def _outgrows(oracle: Oracle, newer: Record, record: Record) -> bool:
+    return _follows(oracle, newer, record) and oracle.copies(newer) >= oracle.needed(newer)
+
+
+def _follows(oracle: Oracle, newer: Record, record: Record) -> bool:
+    """Whether this is a later, complete checkpoint of the same node or NFS group."""
     if newer.state is not State.LIVE or newer.size * WHOLE_SHARE < record.size:
         return False
     if oracle.stores[newer.origin].store != oracle.stores[record.origin].store:
         return False
     if newer.hlc < SCANNED_MAX and _rank(newer)[2] <= _rank(record)[2]:  # it may be a fresh copy of an old checkpoint
         return False
-    return _rank(newer) > _rank(record) and oracle.copies(newer) >= oracle.needed(newer)
+    return _rank(newer) > _rank(record)
 
 
 def _rank(record: Record) -> tuple[int, int, int, int]:

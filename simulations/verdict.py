@@ -8,7 +8,7 @@ from protocol.names import publication_path, publishable
 from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, NodeId, Record, RecordKey, State, StoreId
 from simulations.driver import SimNode
 from simulations.oracle import Promise
-from simulations.succession import is_outgrown
+from simulations.succession import has_expired, is_outgrown
 from simulations.surroundings import Surroundings
 
 
@@ -29,11 +29,12 @@ class Verdict:
     def open_matters(self) -> list[str]:
         """What is not settled yet, cheapest questions first; empty when all is well."""
         absent = [f"{node.name} has not come back yet" for node in self.nodes.values() if node.away]
+        absent += [f"{node.name} has no root yet" for node in self.nodes.values() if node.store.gone and not node.gone]
         if absent:
             return absent
         living = self.living()
         folds = {node.disk.catalogue.sketch().fold(): node.name for node in living}
-        if len(folds) > 1 and not (self.oracle.old_nodes and len({self._prints(node) for node in living}) == 1):
+        if len(folds) > 1 and not (self.may_differ() and len({self._prints(node) for node in living}) == 1):
             return [f"{' and '.join(sorted(folds.values()))} do not have the same rows"]
         matters = [matter for node in living for matter in self._open_in(node)]
         return matters or (self._few_copies() + self._undeleted(living[0]) if living else [])
@@ -45,12 +46,25 @@ class Verdict:
         risen = [version for versions in named for version in versions if self._is_risen(version, versions)]
         return [f"on {node.name} a deleted version of {version.name} is still listed" for version in risen]
 
+    def may_differ(self) -> bool:
+        """Whether the manifests of this fleet can end with the differences that `is_left_over` describes."""
+        return bool(self.oracle.old_nodes) or any(kind.expire_after_seconds for kind in self.oracle.fleet.kinds)
+
+    def offers_expired(self) -> bool:
+        """Whether an origin still offers a version that expired before it was replicated."""
+        return any(has_expired(self.oracle, entry.record) for node in self.living() for entry in node.disk.pending())
+
     def _prints(self, node: SimNode) -> frozenset[int]:
         rows = node.disk.catalogue.tables.prints.items()
         return frozenset(key for key, row in rows if not (isinstance(row, Record) and self.is_left_over(node, row)))
 
     def is_left_over(self, node: SimNode, record: Record) -> bool:
-        """The released core does not know that a sibling can be void, and lists it until its node is upgraded."""
+        """The released core does not know that a sibling can be void, and lists it until its node is upgraded.
+
+        A version that expires before it is replicated stays on its origin alone: the peers refuse it.
+        """
+        if node.disk.protects(record.digest) and has_expired(self.oracle, record):
+            return True
         return node.name in self.oracle.old_nodes and bool(record.sibling_of) and self._is_void(record)
 
     def _open_in(self, node: SimNode) -> list[str]:
@@ -64,13 +78,29 @@ class Verdict:
             ("commits under way", len(replica.ctx._started)),
             ("rows shown before they are durable", len(replica.ctx._records) + len(replica.ctx._holdings)),
             ("entries in its WAL", len([e for e in node.disk.pending() if not self._hopeless(e.record)])),
+            ("holdings of a former store", self._former_holdings(node)),
             ("requests waiting", replica.debts.waiting()),
         )
         matters = [f"{node.name} still has {count} {what}" for what, count in counts if count]
         return matters + self.around.shortcuts.left_behind(node)
 
+    def _former_holdings(self, node: SimNode) -> int:
+        """How many holdings of a lost store the node still states for versions that exist."""
+        former = [store.store for store in self.oracle.former.get(node.name, ()) if self._is_unused(store.store)]
+        tables = node.disk.catalogue.tables
+        stated = (h for h in tables.holdings.values() if h.node == node.name and h.present) if former else ()
+        return sum(holding.store in former and holding.digest in tables.sharers for holding in stated)
+
+    def _is_unused(self, store: StoreId) -> bool:
+        return all(node.store.store != store for node in self.living())
+
     def _hopeless(self, record: Record) -> bool:
-        """Fewer stores or domains have room for it than it needs receipts from: it stays at risk, and says so."""
+        """Fewer stores or domains have room for it than it needs receipts from: it stays at risk, and says so.
+
+        So does a version whose only copy was lost with a root, or that has expired before it was replicated.
+        """
+        if self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record):
+            return True
         taking, eligible, needed = self._taking(record), self._eligible(record), self._needed(record)
         domains = {node.store.store: self.around.fleet.domain(node.name) for node in self.living()}
         domains_needed = min(needed, len({domains[store] for store in taking}))
@@ -78,8 +108,9 @@ class Verdict:
 
     def _needed(self, record: Record) -> int:
         """The copies that the latest hosts file asks for. Promises go by the first one, which asks for no more."""
-        kind = self.oracle.kind(record.name)
-        return max(self.oracle.needed(record), self.around.fleet.min_copies(kind, record.origin) if kind else 0)
+        kind, fleet = self.oracle.kind(record.name), self.around.fleet
+        stated = fleet.min_copies(kind, record.origin) if kind and fleet.min_copies_stated else 0
+        return max(self.oracle.needed(record), stated)
 
     def _eligible(self, record: Record) -> list[StoreId]:
         return [store for store, room in self._taking(record).items() if room]
@@ -124,7 +155,7 @@ class Verdict:
             kind = self.oracle.kind(name)
             versions = [r for r in catalogue.versions(name) if r.state is State.LIVE and r.digest != NO_DIGEST]
             live += versions[: kind.versions if kind else 1]
-        return live
+        return [record for record in live if not has_expired(self.oracle, record)]
 
     # --- safety, seen at the end ---
 
@@ -187,7 +218,7 @@ class Verdict:
             versions = node.disk.catalogue.versions(name)
             if any(self._is_risen(version, known) for version in versions):
                 self.oracle.violation(f"on {node.name} a deleted version of {name} lives again")
-            gone = [version for version in known if self._outlived(node, version) or self._is_void(version)]
+            gone = [v for v in known if self._outlived(node, v) or self._is_void(v) or has_expired(self.oracle, v)]
             expected = [version for version in known if version in versions or version not in gone]
             if expected and (not versions or versions[0] != expected[-1]):
                 found = f"{versions[0].hlc} of {versions[0].origin}" if versions else "none"
@@ -222,6 +253,7 @@ class Verdict:
         for path in sorted(node.store.files):
             self._judge_path(node, path)
         held = [p for p in catalogue.tables.holdings.values() if p.node == node.name and p.present]
+        held = [holding for holding in held if holding.store == node.store.store]
         if host.excluded and held:
             self.oracle.violation(f"{node.name} is excluded from sync and holds {len(held)} artifacts")
         for digest in (holding.digest for holding in held if node.is_recent and not node.store.shared):

@@ -69,6 +69,8 @@ class Watching:
     # --- what users do ---
 
     def user_writes(self, path: str, digest: Digest, size: int) -> None:
+        if self.node.store.gone:
+            return
         self._user_touched(path)
         file = self.node.store.write(path, digest, size, self.node.around.schedule.now_ms)
         file.users = True
@@ -145,6 +147,8 @@ class Watching:
         self._look(folder)
 
     def _look(self, path: str) -> None:
+        if self.node.store.gone:
+            return
         file = self.node.store.files.get(path)
         place = self.node.disk.catalogue.place(path)
         if self.node.depot.place_at(path) is not None:

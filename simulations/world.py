@@ -155,6 +155,7 @@ class World:
         self.faults.heal()
         self.settle()
         self.verdict.judge()
+        self.operators.destruction.judge()
         if isinstance(self.clients, Broadcast):
             self.clients.judge()
         if isinstance(self.clients, Clients):
@@ -164,7 +165,7 @@ class World:
         self.inspection.judge()
 
     def settle(self) -> None:
-        """Wait until nothing is open any more, and stays so."""
+        """Wait until nothing is open any more, and stays so. Then check the traffic, unless the fleet was not idle."""
         end = self.schedule.now_ms + self.options.heal_ms_max
         steady_since, sent_bytes, given_up = -1, 0, 0
         while self.schedule.now_ms < end:
@@ -176,7 +177,7 @@ class World:
                 given_up = self.oracle.reports.get("copy_given_up", 0)
             elif self.schedule.now_ms - steady_since >= STEADY_MS:
                 self.settled_ms = steady_since
-                if given_up == self.oracle.reports.get("copy_given_up", 0):  # else it was not idle
+                if given_up == self.oracle.reports.get("copy_given_up", 0) and not self.verdict.offers_expired():
                     self.inspection.traffic(self.around.network.bytes - sent_bytes, self.schedule.now_ms - steady_since)
                 return
         for matter in self._open_matters()[:10]:

@@ -1,6 +1,6 @@
 """What is too long for every day: thousands of seeds, and fleets of 1,000 and 10,000 nodes, each run to its end.
 
-    python tests/nightly.py [seeds] [first seed] [--only seeds|large|figures] [--workers N]
+    python tests/nightly.py [seeds] [first seed] [--only seeds|large|figures] [--scenario NAME] [--workers N]
 
 `make nightly` runs it compiled (see compiled.py). All of it side by side, what takes longest begins first. Prints as it
 goes; a seed that breaks a rule is shrunk, and its command printed. Exit 1 if anything was found.
@@ -27,6 +27,7 @@ from tests import bench_agreement, bench_swim
 
 SEEDS, FIRST = 2_000, 100_001  # far from the seeds of every day
 CHUNK = 20  # seeds in one task
+MAIN_SCENARIOS = ("swarm", "safety")  # each runs all the seeds
 SCENARIOS = (
     "partition",
     "spot-storm",
@@ -41,7 +42,7 @@ SCENARIOS = (
     "crash",
     "disk-full",
 )
-SCENARIO_SEEDS = 20  # of each scenario, beside the swarm
+SCENARIO_SEEDS = 20  # of each scenario, beside the main ones
 GIB = 1 << 30
 
 
@@ -57,18 +58,19 @@ def check(scenario: str, first: int, last: int) -> tuple[float, list[tuple[str, 
     return time.process_time() - begun, found
 
 
-def tasks(seeds: int, first: int) -> Iterator[tuple[str, int, int]]:
+def tasks(seeds: int, first: int, only: str | None) -> Iterator[tuple[str, int, int]]:
     for at in range(first, first + seeds, CHUNK):
-        yield "swarm", at, min(at + CHUNK, first + seeds) - 1
-    for scenario in SCENARIOS:
+        for scenario in (only,) if only else MAIN_SCENARIOS:
+            yield scenario, at, min(at + CHUNK, first + seeds) - 1
+    for scenario in () if only else SCENARIOS:
         yield scenario, first, first + SCENARIO_SEEDS - 1
 
 
-def run_seeds(pool: Executor, seeds: int, first: int) -> int:
+def run_seeds(pool: Executor, seeds: int, first: int, only: str | None) -> int:
     """How many seeds break a rule."""
     begun, used, broken, done = time.monotonic(), 0.0, 0, 0
-    checked = pool.map(check, *zip(*tasks(seeds, first), strict=True))
-    for (_, low, high), (took, found) in zip(tasks(seeds, first), checked, strict=True):
+    checked = pool.map(check, *zip(*tasks(seeds, first, only), strict=True))
+    for (_, low, high), (took, found) in zip(tasks(seeds, first, only), checked, strict=True):
         used += took
         done += high - low + 1
         broken += len(found)
@@ -120,11 +122,12 @@ def main() -> int:
     options.add_argument("seeds", nargs="?", type=int, default=SEEDS)
     options.add_argument("first", nargs="?", type=int, default=FIRST)
     options.add_argument("--only", choices=("seeds", "large", "figures"))
+    options.add_argument("--scenario", help="run the seeds of this scenario and of no other")
     options.add_argument("--workers", type=int, default=os.cpu_count() or 1, help="processes that run seeds")
     chosen = options.parse_args()
     with ProcessPoolExecutor(chosen.workers, max_tasks_per_child=1) as pool:
         long = [pool.submit(job) for part, jobs in LONG.items() if chosen.only in (None, part) for job in jobs]
-        broken = run_seeds(pool, chosen.seeds, chosen.first) if chosen.only in (None, "seeds") else 0
+        broken = run_seeds(pool, chosen.seeds, chosen.first, chosen.scenario) if chosen.only in (None, "seeds") else 0
         broken += sum(job.result() or 0 for job in long)
     return 1 if broken else 0
 

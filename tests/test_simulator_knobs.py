@@ -49,6 +49,7 @@ def finished(options: Options, seed: int = 1) -> World:
         ("set_back", "set_back"),
         ("move", "disk_moved"),
         ("replace", "machine_replaced"),
+        ("wipe", "root_lost"),
         ("clog", "link_clogged"),
         ("one_way", "one_way_cut"),
         ("firewall", "port_closed"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from protocol.copies.deletion import Deletions
 from protocol.upkeep.eviction import Candidate, Eviction
 from protocol.values import ROTATED_MARK, Record
 from simulations.scenarios import Case, build_case, run_case
@@ -28,4 +29,5 @@ def test_the_oracle_notices_when_origin_and_holders_give_up_at_once(monkeypatch:
     monkeypatch.setattr(Eviction, "consider", consider)
     monkeypatch.setattr(Eviction, "_is_safe", lambda *_: True)
     monkeypatch.setattr(Eviction, "_stays", lambda *_: False)
+    monkeypatch.setattr(Deletions, "evict", lambda self, digest, confirmed, then: self._withdraw(digest, then))
     assert any("removed the last copy" in each for each in run_case(CASE).violations)

@@ -1,0 +1,48 @@
+"""The scenario `safety`: it hands the core every event that exists, and its commands and faults really take effect."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+
+from protocol.events import Event
+from simulations.scenarios import build
+from simulations.world import World
+
+SEEDS = range(1, 25)
+
+
+@pytest.fixture(scope="module")
+def worlds() -> list[World]:
+    finished = [build("safety", None, seed) for seed in SEEDS]
+    for world in finished:
+        world.run()
+    return finished
+
+
+def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> None:
+    emitted = {event for world in worlds for event in world.around.events}
+    assert [event.__name__ for event in get_args(Event) if event not in emitted] == []
+
+
+def test_every_command_succeeds_in_some_seed(worlds: list[World]) -> None:
+    """The oracle checks a promise only after a successful answer."""
+    answers = {answer for world in worlds for answer in world.oracle.answers}
+    assert {"get:ok", "follow:ok", "safe:ok", "adopt:ok", "drain:ok", "undrain:ok"} - answers == set()
+
+
+def test_every_fault_strikes_in_some_seed(worlds: list[World]) -> None:
+    struck = {fault for world in worlds for fault in world.around.bites}
+    faults = {"machine_replaced", "backed_up", "backup_lost", "hosts_file_edited", "notice_withdrawn", "synced"}
+    assert faults - struck == set()
+
+
+def test_nodes_and_groups_are_destroyed_after_a_yes(worlds: list[World]) -> None:
+    struck = {fault for world in worlds for fault in world.around.bites}
+    assert {"node_destroyed", "group_destroyed", "safe_said_no", "root_lost"} - struck == set()
+
+
+def test_every_rule_of_deletion_deletes_something(worlds: list[World]) -> None:
+    reported = {event for world in worlds for event in world.oracle.reports}
+    assert {"deleted", "expired", "superseded", "copy_given_up", "made_room"} - reported == set()
