@@ -13,7 +13,20 @@ from protocol.copies.rotation import ON_DISK
 from protocol.fleet import Host, Kind
 from protocol.values import COPIES_ASKED, ROOM_MARK, ROTATED_MARK, Record, State
 from storage.depot.room import DiskUsage, Room, RoomLimits
-from tests.replicas import NOW, Bench, digest, fleet, holding, member, offered_to, only, place, record, transfer_to
+from tests.replicas import (
+    NOW,
+    Bench,
+    digest,
+    fleet,
+    holding,
+    member,
+    offered_to,
+    only,
+    place,
+    record,
+    store_of,
+    transfer_to,
+)
 
 FULL = "this node holds its limit of 42000000 bytes for others"
 PEERS = ("beta", "gamma")
@@ -32,6 +45,7 @@ def trainer(
     on_disk: tuple[int, ...] = (5, 6),
     keep: int | None = 2,
     spot: tuple[str, ...] = (),
+    handover: bool = False,
     **facts: Any,
 ) -> Bench:
     """Steps 1 to 6 are on both peers. Their origin has deleted all but those `on_disk`."""
@@ -41,7 +55,7 @@ def trainer(
     rows += [holding(origin, step, present=step in on_disk) for step in range(1, 7)]
     files = [place(f"a/step-{step}", step) for step in on_disk if origin == "alpha"]
     hosts = (Host(node, address=f"{node}:7946", ephemeral=True) for node in spot)
-    bench = Bench(of=fleet(*hosts, kinds=(Kind("run", keep=keep),))).has(*steps, *rows, places=files)
+    bench = Bench(of=fleet(*hosts, kinds=(Kind("run", keep=keep, handover=handover),))).has(*steps, *rows, places=files)
     return bench.boot().connect(*PEERS, **facts)
 
 
@@ -97,6 +111,21 @@ def test_newer_checkpoints_count_only_while_they_are_durable() -> None:
     alpha.told("gamma", *(holding("gamma", step, seq=NOW << 17, present=False) for step in (2, 3, 4, 5)))
     save(alpha, 7)
     assert deleted(alpha) == []
+
+
+def test_several_versions_of_one_newer_checkpoint_count_once() -> None:
+    again = replace(record(name(6), 60, "alpha", NOW - 50_000), size=2_000)
+    alpha = trainer([saved(1), saved(6), again]).has(*(holding(node, 60) for node in PEERS))
+    save(alpha, 7)
+    assert deleted(alpha) == []
+
+
+@pytest.mark.parametrize(("store", "expected"), [("alpha", [1]), ("earlier", [])], ids=["rotated", "replaced"])
+def test_checkpoints_that_were_lost_with_an_earlier_machine_of_this_name_stay(store: str, expected: list[int]) -> None:
+    lineage = lineage_fields(Bench("alpha", trainer().fleet, store_of(store)).boot().accepted(name(9), 9))
+    alpha = trainer([saved(step, meta=lineage) for step in range(1, 7)], on_disk=())
+    save(alpha, 7)
+    assert deleted(alpha) == expected
 
 
 def test_a_kind_without_keep_gives_nothing_up() -> None:
@@ -197,3 +226,10 @@ def test_a_spot_node_cannot_make_room_with_checkpoints_of_a_persistent_node() ->
     beta = Bench("beta", alpha.fleet).has(steps[0]).boot().connect("alpha", ephemeral=True)
     out = beta.told("alpha", *persistent.catalogue.versions(name(1)))
     assert [report.event for report in only(out, f.Report)] == ["delete_refused"]
+
+
+def test_a_spot_node_does_not_delete_the_earlier_version_of_a_persistent_node_in_a_handover() -> None:
+    earlier = replace(record(name(1), 50, "delta", NOW - 90_000), size=2_000)
+    alpha = trainer(spot=("alpha",), handover=True).has(earlier, *(holding(node, 50) for node in PEERS))
+    save(alpha, 7)
+    assert deleted(alpha) == [2]

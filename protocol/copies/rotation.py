@@ -15,7 +15,7 @@ applies such a tombstone only from a persistent node, and otherwise keeps its co
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
@@ -25,6 +25,7 @@ from protocol.copies.debts import Debt, Debts
 from protocol.copies.deletion import is_ours
 from protocol.copies.lineage import LINEAGE
 from protocol.copies.series import Series, series_of
+from protocol.copies.siblings import are_kept
 from protocol.copies.user_files import IN_ROOT_MARK
 from protocol.gossip.members import Membership
 from protocol.names import called
@@ -215,14 +216,24 @@ class Rotation:
         if not keep or record.sibling_of or not versions or versions[0].key != record.key:
             return False
         ephemeral = self.members.own.ephemeral or self.members.is_ephemeral(self.ctx.node)
-        if ephemeral and record.origin != self.ctx.node and not self.members.is_ephemeral(record.origin):
-            return False  # peers would refuse the tombstone (see gossip/news.py)
+        covered = [record] if are_kept(self.ctx, record.name) else versions  # a handover keeps no siblings
+        writers = (each.origin for each in covered if each.state is State.LIVE and each.origin != self.ctx.node)
+        if ephemeral and not all(map(self.members.is_ephemeral, writers)):
+            return False  # it must not delete what a persistent node wrote (see gossip/news.py)
         if any(self.series.is_requested(version) for version in versions if version.state is State.LIVE):
             return False
         if not self._was_deleted_by_trainer(record):
             return False
-        durable = (newer for newer in self.series.successors(record) if self.debts.enough(newer, 0, 0))
+        durable = self._durable_successors(record)
         return len(list(islice(durable, keep))) == keep
+
+    def _durable_successors(self, record: Record) -> Iterator[str]:
+        """Yield the name of each newer durable checkpoint once: several versions of a name are one checkpoint."""
+        names: set[str] = set()
+        for newer in self.series.successors(record):
+            if newer.name not in names and self.debts.enough(newer, 0, 0):
+                names.add(newer.name)
+                yield newer.name
 
     def _was_deleted_by_trainer(self, record: Record) -> bool:
         """Whether the original is gone while a newer one is still there. If all are gone, the disk may have failed."""
@@ -230,20 +241,22 @@ class Rotation:
             return False
         lineage = text_in(record.meta, LINEAGE)
         newer = (each for each in self.series.successors(record) if each.origin == record.origin)
+        same_disk = (each for each in newer if text_in(each.meta, LINEAGE) == lineage)
         if ROTATED_MARK in record.meta:  # the original is outside the root, so only a later put can tell
-            same_disk = (each for each in newer if text_in(each.meta, LINEAGE) == lineage)
             listed = next((text_in(each.meta, ON_DISK) for each in same_disk), "")
             _, number = series_of(record.name) or ("", 0)
             return bool(listed) and str(number) not in listed.split(",")
+        # A replacement machine has the node's name and none of its files, so its saves say nothing about those files.
+        witnesses = same_disk if lineage else newer
         if record.origin != self.ctx.node:
-            return self._origin_says(record) is False and any(map(self._origin_says, newer))
-        on_disk = next((each for each in newer if self._has_original(each)), None)
+            return self._origin_says(record) is False and any(map(self._origin_says, witnesses))
+        on_disk = next((each for each in witnesses if self._has_original(each)), None)
         if on_disk is None or self._has_original(record):
             return False
         if debt := self.debts.open.get(record.key):
             return debt.removed is not None or IN_ROOT_MARK in record.meta
         if self.ctx.excluded:  # it states no holdings
-            return bool(lineage) and lineage == text_in(on_disk.meta, LINEAGE)
+            return bool(lineage)
         return self._origin_says(record) is False
 
     def _has_original(self, record: Record) -> bool:
