@@ -144,6 +144,24 @@ def test_a_link_gives_no_access_that_its_owner_lacks(
         assert resolve(str(tmp_path / "run/link")).mode == mode
 
 
+@pytest.mark.parametrize("owner", [ALICE, BOB])
+def test_a_link_among_the_parent_directories_gives_no_access_either(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: int
+) -> None:
+    """A user can replace a directory with a link between the listing of a checkpoint and the reading of its links."""
+    write_folder(tmp_path, {"data/file": b"weights"})
+    (tmp_path / "data/link").symlink_to("file")
+    (tmp_path / "run").symlink_to("data")
+    for path, bits in (("", 0o755), ("data", 0o755), ("data/file", 0o600)):
+        (tmp_path / path).chmod(bits)
+    owned(monkeypatch, {tmp_path / "run": owner, tmp_path / "data/file": BOB})
+    if owner == BOB:
+        assert resolve(str(tmp_path / "run/link")).path == str(tmp_path / "data/file")
+    else:
+        with pytest.raises(LinkError, match=FORBIDDEN):
+            resolve(str(tmp_path / "run/link"))
+
+
 def test_only_the_file_that_was_checked_is_opened(tmp_path: Path) -> None:
     write_folder(tmp_path, {"file": b"checked", "other": b"private"})
     (tmp_path / "link").symlink_to("file")

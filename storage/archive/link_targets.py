@@ -57,13 +57,13 @@ def resolve(link: str) -> LinkTarget:
     directory = PurePath(os.path.realpath(os.path.dirname(link)))
     try:
         linked_ns = os.lstat(link).st_mtime_ns
-        steps, users = _walk(directory, os.path.basename(link))
+        steps, users, first = _walk(link if os.path.isabs(link) else os.path.join(os.getcwd(), link))
     except PermissionError:
         raise LinkError(FORBIDDEN) from None
     except OSError:
         raise LinkError(DANGLING) from None
     path, status, _ = steps[-1]
-    if not all(_may(user, step) for user in users - {0, os.geteuid()} for step in steps):
+    if not all(_may(user, step) for user in users for step in steps[first:]):
         raise LinkError(FORBIDDEN)
     if not stat.S_ISREG(status.st_mode):
         raise LinkError(LINK_OUT)
@@ -74,14 +74,17 @@ def resolve(link: str) -> LinkTarget:
     return LinkTarget(str(path), status, mode, linked_ns)
 
 
-def _walk(path: PurePath, name: str) -> tuple[list[_Step], set[int]]:
-    """Resolve a name as the kernel does. Return the directories searched, then the target, and the links' owners.
+def _walk(link: str) -> tuple[list[_Step], set[int], int]:
+    """Resolve an absolute path as the kernel does, including any links among its parent directories.
 
-    Each name is opened relative to the previous descriptor, so a concurrent rename cannot redirect the walk.
+    Return the directories searched followed by the target, the other users who control a link on the way, and the index
+    of the step with the first such link. Each name is opened relative to the previous descriptor, so a concurrent
+    rename cannot redirect the walk.
     """
     steps: list[_Step] = []
     users: set[int] = set()
-    names, links = [name], 0
+    path, names = PurePath("/"), list(reversed(PurePath(link).parts))
+    links = first = 0
     with ExitStack() as descriptors:
         here = os.open(path, _HANDLE)
         descriptors.callback(os.close, here)
@@ -97,9 +100,11 @@ def _walk(path: PurePath, name: str) -> tuple[list[_Step], set[int]]:
             links += 1
             if links > LINKS_MAX:
                 raise LinkError(DANGLING)
+            first = first if users else len(steps) - 1
             users |= {status.st_uid, steps[-1].status.st_uid}
+            users -= {0, os.geteuid()}
             names += reversed(PurePath(os.readlink("", dir_fd=found)).parts)
-        return [*steps, _Step(path, os.fstat(here), READ)], users
+        return [*steps, _Step(path, os.fstat(here), READ)], users, first
 
 
 def _may(user: int, step: _Step) -> bool:
