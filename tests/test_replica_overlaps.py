@@ -9,7 +9,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Kind
 from protocol.placement.ranking import Seat, SeatTable, durable, unranked
-from protocol.values import Holding, Parcel
+from protocol.values import SIBLING_OF, Holding, Parcel
 from tests.replicas import (
     NOW,
     Bench,
@@ -135,3 +135,13 @@ def test_the_domain_of_an_ephemeral_store_is_not_required_while_its_receipt_does
     seats = SeatTable([accepting, spot]).without(b"")
     assert durable({seat.store: seat for seat in (accepting, full, spot)}, unranked(seats, 2), seats)
     assert not durable({accepting.store: accepting}, unranked(seats, 2), seats)
+
+
+def test_the_sibling_of_an_expired_version_is_not_replicated_anew() -> None:
+    alpha, own = connected(kinds=(Kind("npz", expire_after_seconds=60),)), record(NAME, 1, origin="alpha")
+    apart = replace(own, name=f"{NAME}~alpha", meta=((SIBLING_OF, NAME),))
+    alpha.has(own, apart, holding("alpha", 1), places=[private(1)])
+    alpha.tick(61_000)
+    alpha.replica.retention.committed(own)
+    alpha.tick()
+    assert (alpha.catalogue.versions(NAME), debt_of(alpha, apart)) == ((), None)

@@ -21,6 +21,10 @@ def worlds() -> list[World]:
     return finished
 
 
+def test_no_seed_breaks_a_rule(worlds: list[World]) -> None:
+    assert {world.seed: world.oracle.violations for world in worlds if world.oracle.violations} == {}
+
+
 def test_the_simulator_emits_every_event_of_the_core(worlds: list[World]) -> None:
     emitted = {event for world in worlds for event in world.around.events}
     assert [event.__name__ for event in get_args(Event) if event not in emitted] == []

@@ -231,7 +231,7 @@ class Retention:
         apart = self._named_apart(record) if self.ctx.accepted_here(record) else None
         if apart is not None and apart.key in self._dropping:
             apart = None  # its user has removed that name, and nobody would take it
-        if apart is not None and here and (owed or not self.debts.enough(apart, 0, 0)):
+        if apart is not None and here and (owed or not (self.debts.enough(apart, 0, 0) or self._is_aged(apart))):
             if record.key in self.ctx.adopted:
                 self.ctx.adopted[apart.key] = None
             self.owe(apart, kept)

@@ -702,4 +702,12 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False and",
         "-x tests/test_replica_overlaps.py",
     ),
+    Breakage(
+        OVERLAPS,
+        "replicates the sibling of an expired version anew",
+        "protocol/copies/retention.py",
+        " or self._is_aged(apart)",
+        "",
+        "-x tests/test_replica_overlaps.py",
+    ),
 )
