@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from node.external.last_uploads import LastUploads
 from node.safety.inspection import Inspection, within
-from node.watching.looks import being_written, last_written
+from node.watching.looks import last_written
 from protocol import effects as f
 from protocol import events as e
 from protocol.values import Record
@@ -75,13 +75,13 @@ class LastFlush:
         deadline, deadline_ms = agent.loop.time() + left, agent.now_ms() + int(left * 1000)
         agent.intake.databases.until_seconds = deadline
         agent.post(e.Notice(deadline_ms, ""))
-        await self._ingest(seconds * LOOK_SHARE, deadline)
+        await self._ingest(seconds * LOOK_SHARE, deadline, final=False)
         last_look = min(LAST_LOOK_SECONDS_MAX, left * LAST_LOOK_SHARE)
         with self._outside.hurrying(machine_goes):
             moving = asyncio.create_task(self._confirm(Inspection(agent), deadline))  # last copies need time to move
             try:
                 await within(agent, deadline, lambda: self._linger(deadline - last_look, machine_goes))
-                await self._ingest(last_look * (1 - SEND_SHARE), deadline)
+                await self._ingest(last_look * (1 - SEND_SHARE), deadline, final=machine_goes)
             finally:
                 moving.cancel()
             await asyncio.gather(
@@ -94,15 +94,16 @@ class LastFlush:
         unsafe = tuple(debt.record for debt in agent.replica.debts.own_open())
         return self._outside.counted_in(agent.exit_report or f.Exit(unsafe))
 
-    async def _ingest(self, seconds: float, deadline: float) -> None:
-        """Begin a new inspection with the files as they are now."""
+    async def _ingest(self, seconds: float, deadline: float, *, final: bool) -> None:
+        """Begin a new inspection with the files as they are now. A `final` one covers all that `spore safe` does."""
         agent, until = self._agent, self._agent.loop.time() + seconds
         self._inspection = inspection = Inspection(agent)
 
         async def work() -> None:
-            if await inspection.ingest(until, unfinished=False):
-                await inspection.files.survey(max(0.0, deadline - agent.loop.time()), everywhere=self._machine_goes)
-                inspection.files.pending |= being_written(agent.intake) if self._machine_goes else {}
+            if final:
+                inspection.files.count_anew(deadline)
+            if await inspection.ingest(until, unfinished=final):
+                await inspection.files.survey(max(0.0, deadline - agent.loop.time()), everywhere=final)
 
         await within(agent, min(deadline, until + seconds), work)
 

@@ -399,6 +399,8 @@ class Audit:
 
     `ending`: patterns of nodes that will be destroyed together with this one. `drain`: only the agent stops, so nodes
     that share its root count. `copies`: for a short stop, so many copies on any nodes are enough.
+    `represented`: contents that stand for users' files here although our store may not hold them, such as the last
+    snapshot of a database. `brief`: nobody asked for this audit, so it does not suspend evictions for minutes.
     """
 
     request: int
@@ -406,6 +408,8 @@ class Audit:
     ending: tuple[str, ...] = ()
     drain: bool = False
     copies: int = 0
+    represented: tuple[Digest, ...] = ()
+    brief: bool = False
 
 
 Event = (

@@ -326,6 +326,7 @@ class FakeDoor:
         ignore: list[Any] | None = None,
         ending: list[Any] | None = None,
         local: bool = False,
+        brief: bool = False,
     ) -> Facts:
         self._enter("safe", deadline_seconds)
         lost = [{"name": name, "size": 10, "why": "no peer has it"} for name in sorted(self.held)]

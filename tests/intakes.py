@@ -65,6 +65,9 @@ class Memory:
     def place(self, path: str) -> Place | None:
         return self.places.get(path)
 
+    def stats_at(self, paths: Sequence[str]) -> set[tuple[str, int, int, int]]:
+        return {(p.path, p.inode, p.size, p.mtime_ns) for path in paths if (p := self.places.get(path))}
+
     def versions(self, name: str) -> Sequence[Record]:
         return self.records.get(name, ())
 

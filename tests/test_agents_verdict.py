@@ -8,12 +8,14 @@ import shutil
 import signal
 import sqlite3
 import subprocess
+import time
 from contextlib import closing
 
 import pytest
 
 from node.local_fleet import LocalFleet
 from node.safety.files import UNRECORDED
+from node.watching.unmatched import TICK_NS
 from tests.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -27,6 +29,7 @@ from tests.agents import (
     stopped,
     written,
 )
+from tests.checkpoints import write_checkpoint
 from tests.loop_disks import small_disk
 
 pytestmark = pytest.mark.processes
@@ -74,6 +77,43 @@ def test_a_file_that_the_manifest_knows_without_a_version_is_not_safe():
         fleet.start("a")
         (group,) = verdict(fleet, "a")["unprotected"]
     assert (group["example"], group["why"]) == (PATH, UNRECORDED)
+
+
+def test_files_that_change_without_a_new_version_are_still_matched():
+    with running(**QUIET) as fleet:
+        root = fleet.nodes["a"].root
+        for name in ("config.json", "optimizer.pt", "model.bin"):
+            written(fleet, "a", f"staging/{name}", b"{}")
+        (root / "checkpoints").mkdir()
+        (root / "staging").rename(root / "checkpoints/step-1")
+        (root / "checkpoints/latest").symlink_to("step-1")
+        with (root / "checkpoints/train.log").open("wb", buffering=0) as log:
+            log.write(content := b"epoch 1\n 40%|####")
+            assert verdict(fleet, "a")["why"] == ""
+            assert copies_below(fleet, "b", content)
+
+        sidecar = written(fleet, "a", "checkpoints/step-1-journal", b"notes")
+        assert [group["example"] for group in verdict(fleet, "a")["unprotected"]] == ["checkpoints/step-1-journal"]
+        assert fleet.spore("a", "drain", "--copies", "1").returncode == 0
+        fleet.spore("a", "drain", "--undo")
+        sidecar.unlink()
+
+        fleet.spore("a", "put", str(written(fleet, "a", "../a.txt", b"put")), "--kind", "checkpoint", "--wait", "2")
+        time.sleep(TICK_NS / 1e9)  # only then is the count of a directory reused
+        assert verdict(fleet, "b")["safe"]
+        with (fleet.nodes["b"].root / "a.txt").open("ab") as replica:
+            replica.write(b" and edited")
+        assert [group["example"] for group in verdict(fleet, "b")["unprotected"]] == ["a.txt"]
+
+
+def test_the_remainder_of_a_pruned_checkpoint_needs_a_confirmed_copy():
+    with running(**QUIET) as fleet:
+        checkpoint = write_checkpoint(fleet.nodes["a"].root, "Accelerate")
+        assert verdict(fleet, "a")["safe"]
+        (checkpoint / "optimizer.bin").unlink()
+        assert verdict(fleet, "a")["safe"]
+        with stopped(fleet, "b", "c"):
+            assert not verdict(fleet, "a", "--deadline", "2")["safe"]
 
 
 @pytest.mark.root

@@ -114,7 +114,7 @@ class SlowDoor:
     async def age(self, glob: None) -> list[Facts]:
         return []
 
-    async def safe(self, seconds: float) -> Facts:
+    async def safe(self, seconds: float, brief: bool) -> Facts:
         if self.asked.is_set():
             await asyncio.Event().wait()
         self.asked.set()

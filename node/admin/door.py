@@ -175,6 +175,7 @@ class Door(Protocol):
         ignore: list[Any] | None = None,
         ending: list[Any] | None = None,
         local: bool = False,
+        brief: bool = False,
     ) -> Facts:
         """Whether this machine may end: `safe`, and `lost`, which names what would be gone with it."""
         ...

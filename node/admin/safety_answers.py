@@ -80,8 +80,9 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         return {"durable": answer.durable and not late, **self._at_risk(late, answer, counted=not answer.durable)}
 
     async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> Facts:
-        """The disk survives a drain, so files that no kind matches do not prevent it."""
-        agent, inspection = self.agent, Inspection(self.agent, ignore=(EVERYTHING,))
+        """The disk survives a drain, so files that no kind matches do not prevent it. Nor do refused files prevent a
+        short stop, for which `copies` is given."""
+        agent, inspection = self.agent, Inspection(self.agent, ignore=[EVERYTHING] if copies else [])
         until = time.monotonic() + deadline_seconds
         if not undo:
             ingested = time.monotonic() + deadline_seconds * LOOK_SHARE
@@ -90,6 +91,9 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         answer = await agent.ask(lambda number: e.Drain(number, copies, deadline_ms, undo))
         if answer.durable:
             await inspection.ask_fleet(max(until, time.monotonic() + CONFIRM_SECONDS_MIN), drain=True, copies=copies)
+            await within(
+                agent, until + 2 * OVERTIME_SECONDS, lambda: inspection.files.survey(OVERTIME_SECONDS, everywhere=False)
+            )
         verdict = inspection.verdict()
         return {
             "safe": answer.durable and verdict.safe,
@@ -105,8 +109,9 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         ignore: list[Any] | None = None,
         ending: list[Any] | None = None,
         local: bool = False,
+        brief: bool = False,
     ) -> Facts:
-        """Whether this machine may end now, together with the nodes that match `ending`.
+        """Whether this machine may end now, together with the nodes that match `ending`. `brief`: see `Audit`.
 
         Released clients derive their answer from `lost`, `unprotected`, `complete` and `outside`, so every reason for a
         no appears in one of them.
@@ -115,7 +120,7 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         until, patterns, group = began + deadline_seconds, _patterns("ignore", ignore), self._group_patterns(ending)
         if outside:
             self.require_bucket()
-        inspection = Inspection(agent, patterns, group)
+        inspection = Inspection(agent, patterns, group, brief)
         asked = ask_members(agent, () if local else group, patterns, until)
         _, members = await asyncio.gather(inspection.run(until), asked)
         there = {"outside": await self._outside_until(until)} if outside else {}

@@ -234,7 +234,7 @@ class Feed:
     async def _check(self, seconds: float) -> bool:
         async with self._checking:
             doubts = self._doubts
-            answer, at = await self._door.safe(seconds), time.time()
+            answer, at = await self._door.safe(seconds, brief=seconds == OWN_CHECK_SECONDS), time.time()
             status = await self._status()
             if doubts == self._doubts or not answer["safe"]:
                 self._evidence.check = Check(answer, at, grounds(status))

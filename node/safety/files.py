@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from contextlib import suppress
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from node.watching.looks import look
 from node.watching.unprotected import IN_PROGRESS, Group
 from protocol.names import NameRefused, folder_name, is_folder_path, name_of
-from protocol.values import Place
+from protocol.values import NO_DIGEST, Digest, Place, Record, State
 
 if TYPE_CHECKING:
     from node.agent import Agent
@@ -33,9 +35,15 @@ class FileCheck:
         self.pending: dict[str, str] = {}
         self.groups: list[Group] = []
         self.sizes: dict[str, int] = {}  # of what is pending, where known
+        self.represented: list[Digest] = []  # contents that stand for files here, and may not be stored here
         self.complete = False
         self.directories: list[str] = []  # that the check covers
         self._failed: dict[str, str] = {}
+
+    def count_anew(self, until: float) -> None:
+        """Have scans ignore what they remember of directories, until a monotonic time."""
+        if (watcher := self._agent.intake.watcher) is not None:
+            watcher.unprotected.count_anew(until)
 
     async def ingest(self, until: float, *, unfinished: bool) -> None:
         """Ingest everything that was written before this check began, and wait for its commit, until a loop time."""
@@ -54,6 +62,16 @@ class FileCheck:
                 break
             await asyncio.sleep(SHARED_ROOT_SECONDS)
         self.pending |= behind if agent.replica.acceptance.healthy else dict.fromkeys(behind, NOT_COMMITTED)
+        self.represented = [*intake.databases.snapshots(), *intake.folders.remainders.values(), *await self._copied()]
+
+    async def _copied(self) -> list[Digest]:
+        """The latest versions written here of the open logs and linked checkpoints, which are ingested as copies."""
+        places = await self._agent.manifest.queries.places_of(NO_DIGEST)
+        node, found = self._agent.node, []
+        for place in places:
+            versions = takewhile(lambda version: version.state is State.LIVE, self._versions_at(place))
+            found += [version.digest for version in versions if version.origin == node][:1]
+        return found
 
     async def survey(self, seconds: float, *, everywhere: bool = True) -> None:
         """List the files that are not artifacts. Unless `everywhere`, only those that a kind matches."""
@@ -95,16 +113,19 @@ class FileCheck:
 
     def _was_forgotten(self, place: Place) -> bool:
         """False if a rule explains why there is no version: the name was deleted or replaced, or its kind expires."""
+        path = place.path.removesuffix("/")
+        matching = self._agent.fleet.kind_of_path(path, f"{path}/file")
+        return not self._versions_at(place) and (matching is None or matching.expire_after_seconds is None)
+
+    def _versions_at(self, place: Place) -> list[Record]:
+        """The versions of the name that a path stands for, newest first."""
         agent, path = self._agent, place.path.removesuffix("/")
         for kind in agent.fleet.kinds:
-            try:
+            with suppress(NameRefused):
                 name = name_of(kind.name, path, agent.node, kind.namespace == "node")
-            except NameRefused:
-                continue
-            if agent.replica.ctx.versions(folder_name(name) if is_folder_path(place.path) else name):
-                return False
-        matching = agent.fleet.kind_of_path(path, f"{path}/file")
-        return matching is None or matching.expire_after_seconds is None
+                if versions := agent.replica.ctx.versions(folder_name(name) if is_folder_path(place.path) else name):
+                    return versions
+        return []
 
 
 def _alone(path: str, why: str, size_bytes: int) -> Group:

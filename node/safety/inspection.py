@@ -27,8 +27,10 @@ OVERTIME_SECONDS = 2.0  # after the deadline, a check that is still running is a
 class Inspection:
     """Collects `evidence`, which amounts to a no until every step has succeeded. Times are monotonic."""
 
-    def __init__(self, agent: Agent, ignore: Sequence[str] = (), ending: Sequence[str] = ()) -> None:
-        self._agent, self._ending = agent, tuple(ending)
+    def __init__(
+        self, agent: Agent, ignore: Sequence[str] = (), ending: Sequence[str] = (), brief: bool = False
+    ) -> None:
+        self._agent, self._ending, self._brief = agent, tuple(ending), brief
         self.files = FileCheck(agent)
         self.evidence = Evidence(ignore=tuple(ignore))
 
@@ -45,6 +47,7 @@ class Inspection:
         await within(self._agent, until + OVERTIME_SECONDS, lambda: self._run(until))
 
     async def _run(self, until: float) -> None:
+        self.files.count_anew(until)
         if await self.ingest(time.monotonic() + (until - time.monotonic()) * INGEST_SHARE):
             await asyncio.gather(self.files.survey(_left(until)), self.audit(time.monotonic() + _left(until)))
 
@@ -75,7 +78,8 @@ class Inspection:
     async def ask_fleet(self, until: float, *, drain: bool = False, copies: int = 0) -> CopyReport:
         agent = self._agent
         deadline_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
-        answer = await agent.ask(lambda number: Audit(number, deadline_ms, self._ending, drain, copies))
+        scope = (self._ending, drain, copies, tuple(self.files.represented), self._brief)
+        answer = await agent.ask(lambda number: Audit(number, deadline_ms, *scope))
         self.evidence = replace(self.evidence, copies=answer.audit or CopyReport())
         return self.evidence.copies
 

@@ -142,6 +142,10 @@ class Databases:
         facts = self._known[path].facts if path in self._known else None
         return facts is None or not facts.unchanged_since(self._intake.root / path)
 
+    def snapshots(self) -> list[Digest]:
+        """The digest of each database's latest snapshot."""
+        return [database.digest for database in self._known.values() if database.digest]
+
     def troubles(self, path: str = "") -> dict[str, str]:
         """Why changes are not safe, by the name of the artifact."""
         return {self.name_of(d.kind, d.path): d.trouble for d in self._at(path) if d.trouble}

@@ -30,6 +30,7 @@ class Found:
     snapshot: bool = False
     at_rest: bool = False
     is_open: bool = False  # a program is writing it, and may do so for ever
+    final: bool = False  # of an open file: the machine may end, so this copy may be its last
 
     @property
     def identity(self) -> FileIdentity:

@@ -59,13 +59,17 @@ class Pace:
         return True
 
 
-def copied_so_far(depot: Depot, path: str) -> Accepted:
-    """In a thread: what an open file has now. Its place says which state that was, and that no copy lies there."""
+def copied_so_far(depot: Depot, path: str, final: bool = False) -> Accepted:
+    """In a thread: what an open file has now. Its place says which state that was, and that no copy lies there.
+
+    A `final` copy of a plain log includes an unfinished last line, such as a progress bar. Half a JSON line is no use.
+    """
+    whole_lines = path.endswith(TEXT_ENDINGS) and not (final and path.endswith(".log"))
     files = FileLayer()
     fd, status = open_below(files, depot.store.root, path)
     try:
         with sentences(f"copy {path}"):
-            end = _end_of_lines(fd, status.st_size) if path.endswith(TEXT_ENDINGS) else status.st_size
+            end = _end_of_lines(fd, status.st_size) if whole_lines else status.st_size
             if not end:
                 raise FileGone(f"{path} has nothing yet")
             accepted = depot.accept_stream(_blocks(fd, end), status.st_mode)

@@ -66,6 +66,7 @@ class FileRequest:
     copy_max_bytes: int
     versions: Sequence[Record] | None  # of a database: what its rows are compared with
     is_open: bool = False
+    final: bool = False
 
 
 @dataclass(slots=True)
@@ -197,6 +198,7 @@ class Intake:
         """A watched file, or a folder with all that was in it, is gone: withdraw, never delete."""
         self.queue.pop(path.as_posix(), None)
         self.databases.gone(path.as_posix())
+        self.folders.remainders.pop(path.as_posix(), None)
         self.spawn(self._withdraw_missing(path.as_posix(), seen=True))
 
     async def _withdraw_missing(self, below: str = "", seen: bool = False) -> None:
@@ -325,7 +327,7 @@ class Intake:
         versions = self.databases.versions(found.kind, found.path) if found.snapshot else None
         unheard = self.unheard.get(found.path) == found.mtime_ns
         orphaned = self._claim_is_orphaned(found)
-        return FileRequest(name, found.path, stamp, orphaned, unheard, copy_max, versions, found.is_open)
+        return FileRequest(name, found.path, stamp, orphaned, unheard, copy_max, versions, found.is_open, found.final)
 
     def _take_in(self, requests: list[FileRequest]) -> list[tuple[str, Taken | Exception]]:
         """In a thread. One file that nobody expected must not end the taking in of the others."""
@@ -340,7 +342,7 @@ class Intake:
 
     def _take_in_one(self, asked: FileRequest) -> Taken:
         if asked.is_open:
-            return Taken(growing.copied_so_far(self.depot, asked.path), meta=growing.META)
+            return Taken(growing.copied_so_far(self.depot, asked.path, asked.final), meta=growing.META)
         file = file_of(self.root, asked.path)
         if file == asked.path:
             return self._take_in_file(asked)

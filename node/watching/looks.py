@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from node.watching.found import found_at
@@ -103,7 +104,7 @@ async def _copy_open(intake: Intake, asked: str, whatever_size: bool) -> None:
     for path, status in (await _statuses(intake, paths)).items():
         kind = intake.fleet().kind_of_path(path)
         if kind is not None and (whatever_size or status.st_size <= SOON_BYTES) and not intake.is_known(path, status):
-            intake.queue[path] = found_at(path, kind.name, status, is_open=True)
+            intake.queue[path] = replace(found_at(path, kind.name, status, is_open=True), final=whatever_size)
     intake.wake.set()
 
 

@@ -188,8 +188,9 @@ def _classified(
         elif patterns.kind_of(path) is not None:
             yield Refused(path, f"{path[:80]!r} is a folder and its pattern asks for a file; end the pattern in /**")
     elif _links_to_folder(entry) and patterns.may_hold(path):
-        yield Refused(path, f"{path[:80]!r} is a link to a folder and is not followed; watch the folder itself")
-    elif (base := sidecar_base(path)) is not None and os.path.lexists(os.path.join(root, base)):
+        if not _is_watched(root, os.path.realpath(entry.path)):  # such as `latest`: its target is checked by itself
+            yield Refused(path, f"{path[:80]!r} is a link to a folder and is not followed; watch the folder itself")
+    elif (base := sidecar_base(path)) is not None and os.path.isfile(os.path.join(root, base)):
         yield from _logged(root, path, base, patterns)
     elif (kind := patterns.kind_of(path)) is not None:
         yield from _matching(root, path, kind, entry)
@@ -246,13 +247,18 @@ def _regular_target(root: str, path: str) -> str | Refused:
     status = os.lstat(full)
     if stat.S_ISLNK(status.st_mode):
         full = os.path.realpath(full)
-        inside = os.path.relpath(full, root)
-        if inside == ".." or inside.startswith("../") or reserved(inside):
+        if not _is_watched(root, full):
             return Refused(path, f"{path[:80]!r} is a link to a file outside the watched root; copy the file instead")
         status = os.lstat(full)
     if not stat.S_ISREG(status.st_mode):
         return Refused(path, f"{path[:80]!r} is not a regular file; only regular files are kept")
     return full
+
+
+def _is_watched(root: str, target: str) -> bool:
+    """Whether a resolved absolute path is among the user's files below the root."""
+    inside = os.path.relpath(target, root)
+    return not (inside == ".." or inside.startswith("../") or reserved(inside))
 
 
 def _advice(error: OSError) -> str:

@@ -19,6 +19,7 @@ from node.watching.patterns import SIDECAR_SUFFIXES, reserved, sidecar_base
 from storage.mounts import network_file_system
 
 FOLDERS_MAX = 10_000  # remembered, about 10 MB; the files of further ones are not counted
+CHECKED_FOLDERS_MAX = 200_000  # the same while a safety check runs: as many as a scan can queue
 GLOBS_MAX = 8  # of one folder; what they leave out is named once a kind takes the others
 AGAIN_MAX = 100  # names of one folder that are remembered as somebody's; where there are more, all are looked at
 BESIDE_MAX = 8  # folders side by side that are told apart
@@ -74,8 +75,15 @@ class Count:
         self._root, self._is_known, self._link_found = root, is_known, link_found
         self._device: int | None = None  # where a folder's time tells of each change: not of all that others make
         self._next: dict[str, Folder] = {}
+        self._stale_ns = 0  # directories that were counted before this are counted again
+        self._checking_until = 0.0
         self.folders: dict[str, Folder] = {}  # of the last complete reading
         self.complete = True  # False: there were more than are remembered
+
+    def count_anew(self, until: float) -> None:
+        """A safety check runs until this monotonic time. A file that is written in place does not change its directory,
+        so no earlier count will do."""
+        self._stale_ns, self._checking_until = time.time_ns(), max(until, self._checking_until)
 
     def begin(self, path: str) -> Folder:
         """A folder that is about to be read: as it was, if it is `counted`. Raises OSError."""
@@ -96,6 +104,8 @@ class Count:
 
     def _is_outdated(self, folder: Folder) -> bool:
         """A file can become known without a change to its directory, as when the inventory finds it."""
+        if folder.begun_ns < self._stale_ns:
+            return True
         if not (folder.counted and folder.example):
             return not folder.counted
         try:
@@ -105,7 +115,7 @@ class Count:
 
     @property
     def full(self) -> bool:
-        return len(self._next) >= FOLDERS_MAX
+        return len(self._next) >= (CHECKED_FOLDERS_MAX if time.monotonic() < self._checking_until else FOLDERS_MAX)
 
     def end(self) -> bool:
         """All folders were read; whether anything changed."""
@@ -149,7 +159,7 @@ class Count:
 
     def _is_sidecar(self, path: str) -> bool:
         base = sidecar_base(path)
-        return base is not None and os.path.lexists(os.path.join(self._root, base))
+        return base is not None and os.path.isfile(os.path.join(self._root, base))
 
 
 Extent = Literal["files", "tree", "folders"]

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal
 
+from node.watching.growing import stays_open
 from node.watching.scan import Gone, Refused, State
 from node.watching.unmatched import Count, Folder, IsKnown, Unmatched, gathered
 from storage.depot.leases import OpenState
@@ -161,6 +162,10 @@ class Unprotected:
         await _ends_within(self._look_again(rescan, self._look), LOOK_SECONDS_MAX)
         return self
 
+    def count_anew(self, until: float) -> None:
+        for count in (self.count, self._aside):
+            count.count_anew(until)
+
     async def read_all(self, seconds: float, *, everywhere: bool = True) -> bool:
         """Bring the groups up to date after a scan; with `everywhere`, also read the directories that scans skip.
         Returns whether that ended in time."""
@@ -169,7 +174,7 @@ class Unprotected:
 
     async def behind(self, asked_ns: int, unfinished: bool) -> dict[str, str]:
         """By path, the files of a kind that were last changed before this time and are still not recorded, and why.
-        Files that a program has open are included only with `unfinished`."""
+        Files that a program has open are included only with `unfinished`; open logs are copied instead."""
         reasons = IN_PROGRESS if unfinished else ("waiting",)
         return await asyncio.to_thread(self._behind, asked_ns, reasons)
 
@@ -177,6 +182,8 @@ class Unprotected:
         found = {}
         for path, held_up in self._held_up.copy().items():
             reason, size_bytes = self._now(path, held_up) or ("", 0)
+            if reason == "open" and stays_open(path):
+                continue
             with suppress(FileNotFoundError, NotADirectoryError):
                 if reason in reasons and size_bytes and os.stat(os.path.join(self._root, path)).st_ctime_ns <= asked_ns:
                     found[path] = held_up.why

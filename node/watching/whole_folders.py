@@ -99,6 +99,7 @@ class WholeFolders:
         self._reading = threading.Lock()  # side by side, thousands of short calls take several times as long
         self._waiting: dict[str, Waiting] = {}
         self._busy: set[str] = set()
+        self.remainders: dict[str, Digest] = {}  # directories that lost some files, and the version that they were
         self._settled: dict[str, float] = {}  # known folders, and when they were read
         self._asked = 0.0  # when somebody last wanted to know whether all is safe
         self._apart: set[str] = set()  # artifacts that too few members can hold
@@ -211,6 +212,7 @@ class WholeFolders:
             half = self._is_kept_as_half(waiting.found)
             versions = self._intake.manifest.versions(self._name(waiting.found))
             look = await self._in_thread(self._look, path, half, versions)
+            self.remainders.pop(path, None)
             if look is None:
                 self._gone(path)
             elif look.goes_on:
@@ -297,6 +299,7 @@ class WholeFolders:
         """Whether it is the rest of a version that other nodes have. Here that is not held any more."""
         if look.rest_of is None:
             return False
+        self.remainders[path] = look.rest_of
         place = self._intake.manifest.place(f"{path}/")
         if place is not None and place.digest == look.rest_of:
             self._intake.post(Withdrawn(place, f"files were removed from {path}"))

@@ -67,7 +67,7 @@ class AuditRun:
         self.ctx, self.members, self.debts = policy.ctx, policy.members, policy.debts
         group = [node for node in self.members.peers if event.ending and matches_any(event.ending, node)]
         self.ending = {self.ctx.node, *group}
-        named = (self.ctx.node, *sorted(group))[:ENDING_MAX]
+        named = () if event.brief else (self.ctx.node, *sorted(group))[:ENDING_MAX]
         self.questions = Confirmations(self.ctx, self.members, number, named)
         self.listed = False  # all pages were added
         self.void = False  # a node that it counted on has gone: the audit must start again
@@ -76,6 +76,7 @@ class AuditRun:
         self._bulk = BulkChecks(self.questions)
         self._proven = self._bulk.proven
         self._listed_upto = b""
+        self._represented = dict.fromkeys(event.represented)
         self._for_bucket: list[Shortfall] = []
         self._witnesses: dict[NodeId, tuple[Digest, int]] = {}  # the last content that each node confirmed, and when
         self._closing: dict[NodeId, Digest] | None = None  # the nodes that are asked once more at the end
@@ -83,6 +84,13 @@ class AuditRun:
         self._ending_stores = {row.store for node in group if (row := self.members.row(node))} | {self.ctx.store}
 
     # --- scope ---
+
+    def begin_listing(self) -> None:
+        """Take into scope what the store does not list, and then its first page."""
+        for debt in self.debts.own_open():  # small artifacts exist only in the log
+            self.add(debt.record, ())
+        self._add_contents(self._represented)
+        self.list_page()
 
     def list_page(self) -> None:
         """Take the next contents of our store into scope. Those with the same origin, kind and holders go together."""
@@ -106,8 +114,8 @@ class AuditRun:
 
     def _sufficient(self, sample: Digest, holders: Holders) -> list[Seat]:
         """The holders whose confirmations would prove contents like this one; none if the recorded ones are too few."""
-        record = self.ctx.catalogue.sharers(sample)[0]
-        if record.kind == RESERVED_KIND or (self.event.drain and self.members.has_mates()):
+        record = next(iter(self.ctx.catalogue.sharers(sample)), None)  # a commit may just have dropped it
+        if record is None or record.kind == RESERVED_KIND or (self.event.drain and self.members.has_mates()):
             return []
         wanted = self.event.copies or (self.ctx.min_copies(record) if record.origin == self.ctx.node else 1)
         seats = self._ranked(Holding(node, store, sample, 0) for node, store in holders)
@@ -146,6 +154,9 @@ class AuditRun:
             self._ask_holders(item, holdings)
 
     def _is_here(self, record: Record) -> bool:
+        return record.digest in self._represented or self._can_send(record)
+
+    def _can_send(self, record: Record) -> bool:
         return bool(self.ctx.places(record.digest)) or self.debts.owes_for(record.digest)
 
     def _is_replicating(self, item: Item) -> bool:
@@ -165,6 +176,8 @@ class AuditRun:
         del self._items[record.digest]
         successor = ctx.current(record.name)
         if successor is not None and successor.digest != record.digest:
+            if record.digest in self._represented:
+                self._represented[successor.digest] = None
             self.add(successor, ctx.catalogue.holdings(successor.digest))
         return True
 
@@ -340,7 +353,7 @@ class AuditRun:
     def _targets(self, item: Item, expected: list[Seat], minimum: bool) -> list[Seat]:
         """The stores that could take a copy now, best first. The version's origin is the last resort."""
         record, failures = item.record, item.failures or {}
-        if self.outbound.held and not minimum:
+        if (self.outbound.held and not minimum) or not self._can_send(record):
             return []
         persistent = minimum and self._needs_persistent(record)
         found = []

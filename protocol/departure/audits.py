@@ -46,7 +46,7 @@ class Audits:
         number = self.ctx.now_ms + self._count  # differs from the numbers of an earlier process
         run = AuditRun(event, number, self.policy, self.retention, self.outbound)
         self._running[event.request] = _Running(run, self.ctx.last_commit)
-        self.members.expect_end(run.ending)
+        self.members.expect_end(run.ending, run.event.brief)
         self.outbound.replan_all()
 
     def cancel(self, request: int) -> None:
@@ -83,7 +83,8 @@ class Audits:
         for request, running in list(self._running.items()):
             run = running.run
             if running.after_commit is not None and not self.ctx.is_committing(running.after_commit):
-                self._begin_listing(running)
+                running.after_commit = None
+                run.begin_listing()
             if run.is_finished():
                 self._answer(request, finished=True)
             elif run.void:
@@ -96,17 +97,10 @@ class Audits:
             self._timer_set = True
             self.ctx.emit(SetTimer(AUDIT, due_ms))
 
-    def _begin_listing(self, running: _Running) -> None:
-        """Small artifacts that exist only in the log have no file, so the store does not list them."""
-        running.after_commit = None
-        for debt in self.debts.own_open():
-            running.run.add(debt.record, ())
-        running.run.list_page()
-
     def _answer(self, request: int, *, finished: bool) -> None:
         run = self._running.pop(request).run
         report = run.report(finished)
-        self.members.expect_end(run.ending)
+        self.members.expect_end(run.ending, run.event.brief)
         self.ctx.emit(Answer(request, durable=report.complete and not report.shortfalls, audit=report))
 
     # --- the audits of other nodes ---

@@ -36,6 +36,7 @@ WAKE = "swim"  # the token of the timer that Swim asks for
 FOR_EVER_MS = 1 << 60
 STORE_FAILED_MS = 30_000  # a store that is in trouble for this long stops counting; a remount takes less
 MAY_END_MS = 600_000  # a node that was audited may be destroyed for this long: nobody evicts on its account
+MAY_END_BRIEF_MS = 1_000  # the same for a check that repeats by itself, and would otherwise prevent every eviction
 CHANGED_STORES_MAX = 16  # where more have changed, all are seated anew: of a thousand that takes 2 ms
 
 
@@ -257,10 +258,12 @@ class Membership:
         row = self.own if node == self.ctx.node else self._rows.get(node)
         return self.is_around(node) and (row is None or (row.store == store and not row.failed))
 
-    def expect_end(self, nodes: Iterable[NodeId]) -> None:
+    def expect_end(self, nodes: Iterable[NodeId], brief: bool = False) -> None:
         """These nodes are the subject of an audit, and may be destroyed without further notice."""
-        known = (node for node in nodes if node == self.ctx.node or node in self.peers)
-        self._may_end_until_ms |= dict.fromkeys(known, self.ctx.now_ms + MAY_END_MS)
+        until_ms = self.ctx.now_ms + (MAY_END_BRIEF_MS if brief else MAY_END_MS)
+        for node in nodes:
+            if node == self.ctx.node or node in self.peers:
+                self._may_end_until_ms[node] = max(until_ms, self._may_end_until_ms.get(node, 0))
 
     def may_end(self, node: NodeId) -> bool:
         """Whether a node was audited recently. Its copies then justify no deletion elsewhere."""

@@ -280,6 +280,11 @@ class Queries:
             total += int((await self._rows(_HELD_FOR_OTHERS, (first, end, node)))[0][0])
         return total
 
+    async def places_of(self, digest: Digest) -> list[Place]:
+        """Every place with this digest, however many there are."""
+        rows = await self._rows(f"SELECT {PLACE_COLUMNS} FROM places WHERE digest = ?", (digest,))
+        return [place_of(row) for row in rows]
+
     async def unrecorded_places(self) -> list[Place]:
         """The users' own files whose bytes belong to no live version."""
         return [place_of(row) for row in await self._rows(_UNRECORDED)]
