@@ -101,7 +101,7 @@ class LastFlush:
 
         async def work() -> None:
             if final:
-                inspection.files.count_anew(deadline)
+                inspection.files.recount(deadline)
             if await inspection.ingest(until, unfinished=final):
                 await inspection.files.survey(max(0.0, deadline - agent.loop.time()), everywhere=final)
 

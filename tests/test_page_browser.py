@@ -190,7 +190,7 @@ def test_a_lone_node_may_end_once_a_bucket_has_all(chrome: Browser) -> None:
         ):
             written(alone, "a", "models/best.pth", b"weights")
             tab.says("#outside", "this one has sent 1 artifact, 7 B")
-            tab.says("#verdict", "lies on other nodes or in a bucket")
+            tab.says("#verdict", "has a confirmed copy on other nodes or in a bucket")
             assert url in tab.text("#outside")
             assert alone.ask("a", "status")["at_risk"]["artifacts"] == 1
             assert tab.faults() == []

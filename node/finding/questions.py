@@ -25,7 +25,7 @@ SECONDS_MAX = 3600.0  # for one question; nobody reads on for a client that has 
 DIAL_SECONDS = 5.0  # a node that hangs must leave time to ask another
 LATE_SECONDS = 2.0  # for an answer that was given in time to arrive
 ANSWER_BYTES_MAX = 1 << 20  # 64 sentences, of which each may name a path
-PIECE_BYTES = 1 << 20  # of a response body, read at once
+PIECE_BYTES = 1 << 20  # the size of one read from a response body
 WHY_CHARACTERS_MAX = 300
 
 

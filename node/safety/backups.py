@@ -14,7 +14,7 @@ from protocol.verdict import Shortfall
 if TYPE_CHECKING:
     from node.external.uploads import Uploads
 
-ASKED_AGAIN_MAX = 1_000  # of the objects verified earlier, the newest are checked; if one is gone, all are
+ASKED_AGAIN_MAX = 1_000  # this many of the newest objects are checked again; if one is gone, all are
 AGAIN_SECONDS_MIN = 0.5  # for that check, when uploads have used up the time
 
 

@@ -34,16 +34,16 @@ class FileCheck:
         self._asked_ns = time.time_ns()
         self.pending: dict[str, str] = {}
         self.groups: list[Group] = []
-        self.sizes: dict[str, int] = {}  # of what is pending, where known
+        self.sizes: dict[str, int] = {}  # the sizes of pending files, where known
         self.represented: list[Digest] = []  # contents that stand for files here, and may not be stored here
         self.complete = False
         self.directories: list[str] = []  # that the check covers
         self._failed: dict[str, str] = {}
 
-    def count_anew(self, until: float) -> None:
+    def recount(self, until: float) -> None:
         """Have scans ignore what they remember of directories, until a monotonic time."""
         if (watcher := self._agent.intake.watcher) is not None:
-            watcher.unprotected.count_anew(until)
+            watcher.unprotected.recount(until)
 
     async def ingest(self, until: float, *, unfinished: bool) -> None:
         """Ingest everything that was written before this check began, and wait for its commit, until a loop time."""

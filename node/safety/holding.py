@@ -29,8 +29,8 @@ async def check_held(core: Core, effect: CheckHeld) -> None:
 
 
 def _intact(core: Core, digests: Sequence[Digest]) -> tuple[Digest, ...]:
-    """Runs in a thread. One `lstat` settles a file that nobody has touched. Directories and changed files take the
-    depot's slower check, which also withdraws what is gone."""
+    """Runs in a thread. One `lstat` settles a file that nobody has touched. Directories and changed files get the
+    slower full check, which also withdraws what is gone."""
     unchanged = set()
     root = os.open(core.store.root, os.O_RDONLY | os.O_DIRECTORY)
     try:

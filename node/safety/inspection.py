@@ -17,7 +17,7 @@ from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, Verdic
 if TYPE_CHECKING:
     from node.agent import Agent
 
-INGEST_SHARE = 0.5  # of the time, at most, goes into ingesting; replication runs meanwhile
+INGEST_SHARE = 0.5  # the largest share of the time for ingestion; replication runs meanwhile
 STEP_SECONDS_MIN = 0.5  # for a probe, a survey or an audit, even if earlier steps have used up the time
 PROBE_SECONDS_MAX = 3.0
 FLEET_FIRST_SECONDS = 1.0  # on a node with buckets, the fleet is asked alone for this long
@@ -47,7 +47,7 @@ class Inspection:
         await within(self._agent, until + OVERTIME_SECONDS, lambda: self._run(until))
 
     async def _run(self, until: float) -> None:
-        self.files.count_anew(until)
+        self.files.recount(until)
         if await self.ingest(time.monotonic() + (until - time.monotonic()) * INGEST_SHARE):
             await asyncio.gather(self.files.survey(_left(until)), self.audit(time.monotonic() + _left(until)))
 

@@ -30,7 +30,7 @@ class Found:
     snapshot: bool = False
     at_rest: bool = False
     is_open: bool = False  # a program is writing it, and may do so for ever
-    final: bool = False  # of an open file: the machine may end, so this copy may be its last
+    final: bool = False  # this copy of an open file may be the last before the machine is destroyed
 
     @property
     def identity(self) -> FileIdentity:

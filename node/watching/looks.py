@@ -116,7 +116,7 @@ async def last_written(intake: Intake) -> float:
 
 
 async def _statuses(intake: Intake, paths: list[str]) -> dict[str, os.stat_result]:
-    """Of the files that still exist. Read in a thread, because the root may hang."""
+    """Stat the files that still exist. This runs in a thread, because the root may hang."""
 
     def read() -> dict[str, os.stat_result]:
         found = {}

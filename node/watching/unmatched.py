@@ -80,7 +80,7 @@ class Count:
         self.folders: dict[str, Folder] = {}  # of the last complete reading
         self.complete = True  # False: there were more than are remembered
 
-    def count_anew(self, until: float) -> None:
+    def recount(self, until: float) -> None:
         """A safety check runs until this monotonic time. A file that is written in place does not change its directory,
         so no earlier count will do."""
         self._stale_ns, self._checking_until = time.time_ns(), max(until, self._checking_until)

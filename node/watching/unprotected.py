@@ -162,9 +162,9 @@ class Unprotected:
         await _ends_within(self._look_again(rescan, self._look), LOOK_SECONDS_MAX)
         return self
 
-    def count_anew(self, until: float) -> None:
+    def recount(self, until: float) -> None:
         for count in (self.count, self._aside):
-            count.count_anew(until)
+            count.recount(until)
 
     async def read_all(self, seconds: float, *, everywhere: bool = True) -> bool:
         """Bring the groups up to date after a scan; with `everywhere`, also read the directories that scans skip.
