@@ -84,7 +84,7 @@ def test_a_directory_and_another_nodes_database_are_restored(fleet: LocalFleet, 
         database.executescript("CREATE TABLE games (id); INSERT INTO games VALUES (7);")
     fleet.spore("a", "put", str(tmp_path / "g.db"), "--kind", "game", "--wait", "2")
     assert printed(fleet, "b", "rm", "--dry-run", "--expire", "0", "s*")["would_remove"] == []
-    assert printed(fleet, "b", "rm", "[cg]*")["removed"] == 2
+    assert printed(fleet, "b", "rm", "--yes", "[cg]*")["removed"] == 2
     root = fleet.nodes["a"].root
     fleet.until(lambda: not (root / "step-1").exists(), "the directory is deleted", GENEROUS_SECONDS)
     restored = printed(fleet, "c", "undelete", "[cg]*")

@@ -40,7 +40,7 @@ class _Options:
 )
 @click.option("--version", metavar="V", default="", help="Only this version, as `spore versions NAME` names it.")
 @click.option("--dry-run", "-n", is_flag=True, help="List what would be deleted, and delete nothing.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask before deleting several names.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask. A script needs this to delete a whole kind.")
 @folder_option
 @json_option
 def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, directory: Path, as_json: bool) -> None:
@@ -89,11 +89,15 @@ def _remove_selected(client: Client, pattern: str, refusal: AgentRefused, option
         selected = []  # an older agent, or no valid pattern
     if not selected:
         raise refusal
+    whole_kind = not pattern.partition("/")[2].strip("*?/")  # also what "model/$UNSET" expands to
+    if whole_kind and not (options.yes or options.asks):
+        count = counted(len(selected), "artifact")
+        raise CommandFailed(f"{pattern} selects a whole kind or more; to delete {count}, add --yes")
     bare_prefix = selected[0]["match"] == "prefix" and not pattern.endswith("/")
     if bare_prefix and not (options.yes or options.asks):
         below = f"{counted(len(selected), 'artifact')} below it"
         raise CommandFailed(f"there is no artifact {pattern}; to delete the {below}, add a slash or --yes")
-    if options.asks and (bare_prefix or len(selected) > 1):
+    if options.asks and (whole_kind or bare_prefix or len(selected) > 1):
         _confirm(selected, "")
     _report(_remove_listed(client, selected), "", pattern, options)
 
