@@ -1,15 +1,19 @@
 """A full fleet deletes checkpoints that the trainer has rotated out, and no others, to store a new one."""
 
+import json
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from node.admin.door import PutRequest
+from node.admin.version_answers import stated_meta
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.copies.lineage import lineage_fields
+from protocol.copies.lineage import Lineages
 from protocol.copies.rotation import ON_DISK
+from protocol.copies.undeletion import restored_record
 from protocol.fleet import Host, Kind
 from protocol.values import COPIES_ASKED, ROOM_MARK, ROTATED_MARK, Record, State
 from storage.depot.room import DiskUsage, Room, RoomLimits
@@ -36,8 +40,16 @@ def name(step: int) -> str:
     return f"run/a/step-{step}"
 
 
-def saved(step: int, origin: str = "alpha", **facts: Any) -> Record:
-    return replace(record(name(step), step, origin, NOW - 60_000 + step, **facts), size=2_000)
+def saved(step: int, origin: str = "alpha", meta: tuple[Any, ...] = (), store: str = "") -> Record:
+    """Return a checkpoint with the lineage of the store that wrote it, by default its origin's."""
+    made = record(name(step), step, origin, NOW - 60_000 + step, meta=meta)
+    return replace(Lineages(Bench(origin, store=store_of(store or origin)).replica.ctx).marked(made, []), size=2_000)
+
+
+def hook_meta(directory: str, step: int, listed: str) -> tuple[Any, ...]:
+    """Return the meta that the agent records for a hook's put from this directory."""
+    stated = [ROTATED_MARK, ("source", f"{directory}/step-{step}"), (ON_DISK, listed)]
+    return stated_meta(PutRequest("run", name(step), 2_000, 0o644, meta=json.dumps(stated)))
 
 
 def trainer(
@@ -122,8 +134,7 @@ def test_several_versions_of_one_newer_checkpoint_count_once() -> None:
 
 @pytest.mark.parametrize(("store", "expected"), [("alpha", [1]), ("earlier", [])], ids=["rotated", "replaced"])
 def test_checkpoints_that_were_lost_with_an_earlier_machine_of_this_name_stay(store: str, expected: list[int]) -> None:
-    lineage = lineage_fields(Bench("alpha", trainer().fleet, store_of(store)).boot().accepted(name(9), 9))
-    alpha = trainer([saved(step, meta=lineage) for step in range(1, 7)], on_disk=())
+    alpha = trainer([saved(step, store=store) for step in range(1, 7)], on_disk=())
     save(alpha, 7)
     assert deleted(alpha) == expected
 
@@ -170,9 +181,8 @@ def test_a_resumed_run_deletes_what_the_trainer_on_the_earlier_node_rotated_out(
 
 @pytest.mark.parametrize(("listed", "expected"), [("1,5,6", [2]), ("1,2,3,4,5,6", []), ("", [])])
 def test_for_checkpoints_outside_the_root_the_newest_put_says_which_remain(listed: str, expected: list[int]) -> None:
-    lineage = lineage_fields(trainer().accepted(name(9), 9))
-    alpha = trainer([saved(step, meta=(*lineage, ROTATED_MARK)) for step in range(1, 7)], on_disk=())
-    save(alpha, 7, watched=False, meta=(ROTATED_MARK, (ON_DISK, listed)))
+    alpha = trainer([saved(step, meta=hook_meta("/a", step, "1,2,3,4,5,6")) for step in range(1, 7)], on_disk=())
+    save(alpha, 7, watched=False, meta=hook_meta("/a", 7, listed))
     assert deleted(alpha) == expected
 
 
@@ -231,5 +241,29 @@ def test_a_spot_node_cannot_make_room_with_checkpoints_of_a_persistent_node() ->
 def test_a_spot_node_does_not_delete_the_earlier_version_of_a_persistent_node_in_a_handover() -> None:
     earlier = replace(record(name(1), 50, "delta", NOW - 90_000), size=2_000)
     alpha = trainer(spot=("alpha",), handover=True).has(earlier, *(holding(node, 50) for node in PEERS))
+    save(alpha, 7)
+    assert deleted(alpha) == [2]
+
+
+@pytest.mark.parametrize("origin", ["alpha", "delta"])
+@pytest.mark.parametrize("on_disk", [(), (5, 6)])
+def test_checkpoints_without_lineage_stay(origin: str, on_disk: tuple[int, ...]) -> None:
+    alpha = trainer([replace(saved(step, origin), meta=()) for step in range(1, 7)], on_disk)
+    alpha.told("beta", member("delta"))
+    save(alpha, 7)
+    assert deleted(alpha) == []
+
+
+@pytest.mark.parametrize(("odd", "even", "expected"), [("/a", "/b", [2]), ("...a", "...b", [])])
+def test_a_listing_covers_only_the_checkpoints_of_its_own_directory(odd: str, even: str, expected: list[int]) -> None:
+    steps = [saved(step, meta=hook_meta(odd, step, "1,3,5")) for step in (1, 3, 5)]
+    alpha = trainer(steps + [saved(step, meta=hook_meta(even, step, "2,4,6")) for step in (2, 4, 6)], on_disk=())
+    save(alpha, 8, watched=False, meta=hook_meta(even, 8, "6,8"))
+    assert deleted(alpha) == expected
+
+
+def test_an_undeleted_checkpoint_is_not_deleted_again() -> None:
+    restored = restored_record(Bench(of=trainer().fleet).boot().replica.ctx, saved(1), replace_newest=False)
+    alpha = trainer([restored, *map(saved, range(2, 7))])
     save(alpha, 7)
     assert deleted(alpha) == [2]

@@ -32,6 +32,11 @@ def source_meta(source: Path | None) -> tuple[tuple[str, str], ...]:
     return ((SOURCE_FIELD, _hash(source)),) if source else ()
 
 
+def directory_hash(source: Path | None) -> str:
+    """Identify the directory of a source. Returns "" if the path is missing or was truncated."""
+    return _hash(source.parent) if source and source.is_absolute() else ""
+
+
 def _hash(source: Path | None) -> str:
     return blake2b(os.fsencode(source), digest_size=6).hexdigest() if source else ""
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 
 from node.admin.door import EXIT_USAGE, DoorError, Facts, PutRequest
+from node.admin.replacement import directory_hash, stated_source
 from node.admin.sibling_answers import SiblingAnswers
 from node.watching.wall_clock import save_time_meta
 from protocol import events as e
 from protocol.clock import modified_ns
 from protocol.copies.removals import standing
-from protocol.copies.rotation import ON_DISK, ON_DISK_MAX
+from protocol.copies.rotation import LISTED_DIRECTORY, ON_DISK, ON_DISK_MAX
 from protocol.values import MODIFIED, ROTATED_MARK, Record, number_in, stores_of, text_in
 from protocol.wire.fields import as_meta
 
@@ -83,6 +84,7 @@ def stated_meta(request: PutRequest) -> tuple[tuple[str, str | int], ...]:
         raise DoorError(f"put: 'meta' is no list of fields: {problem}", EXIT_USAGE) from problem
     modified = number_in(stated, MODIFIED)
     times = () if modified is None else ((MODIFIED, modified), *save_time_meta(modified, modified))
-    numbers = text_in(stated, ON_DISK)
-    rotated = (ROTATED_MARK, (ON_DISK, numbers)) if 0 < len(numbers.encode()) <= ON_DISK_MAX else (ROTATED_MARK,)
+    numbers, directory = text_in(stated, ON_DISK), directory_hash(stated_source(request))
+    listing = ((ON_DISK, numbers), (LISTED_DIRECTORY, directory))
+    rotated = (ROTATED_MARK, *listing) if directory and 0 < len(numbers.encode()) <= ON_DISK_MAX else (ROTATED_MARK,)
     return times + rotated * (ROTATED_MARK in stated)

@@ -3,9 +3,9 @@
 The origin of a checkpoint acts when the checkpoint is pending and stores have no room for it. It deletes an older
 checkpoint of the same series only if all of these hold:
 
-- The trainer deleted it at its origin, and still keeps a newer one.
+- The trainer deleted it at its origin, and still keeps a newer one on the same disk.
 - `keep` newer checkpoints of the same writer are durable now.
-- No user pinned it, broadcast it or asked for its copies.
+- No user pinned it, broadcast it, undeleted it or asked for its copies.
 
 The oldest are deleted first, and only as many as the pending checkpoints need. A deletion is a tombstone with
 `ROOM_MARK`. The origin then waits until the holders have freed the space before it deletes more. An older release
@@ -26,6 +26,7 @@ from protocol.copies.deletion import is_ours
 from protocol.copies.lineage import LINEAGE
 from protocol.copies.series import Series, series_of
 from protocol.copies.siblings import are_kept
+from protocol.copies.undeletion import UNDELETED_MARK
 from protocol.copies.user_files import IN_ROOT_MARK
 from protocol.gossip.members import Membership
 from protocol.names import called
@@ -43,7 +44,8 @@ from protocol.values import (
 )
 
 ON_DISK = "on_disk"  # a meta field of a rotated put: the numbers in the names beside the original, joined by commas
-ON_DISK_MAX = 400  # bytes of that field; the record's other fields need the rest
+LISTED_DIRECTORY = "listed_dir"  # a meta field beside `ON_DISK`: a hash of the path of the directory that was listed
+ON_DISK_MAX = 400  # bytes of `ON_DISK`; the record's other fields need the rest
 FREED_MS = 2_000  # after a holder has retracted its copy, it has unlinked the file within this time
 REPORTED_MS = 6_000  # a holder that accepts nothing measures its disk and tells its peers within this time
 STUCK_MS = 600_000  # a holder that still has a deleted checkpoint by then needs the bytes for another name
@@ -213,6 +215,8 @@ class Rotation:
 
     def _is_rotated_out(self, record: Record) -> bool:
         versions, keep = self.ctx.versions(record.name), self.series.kept(record)
+        if UNDELETED_MARK in record.meta:
+            return False
         if not keep or record.sibling_of or not versions or versions[0].key != record.key:
             return False
         ephemeral = self.members.own.ephemeral or self.members.is_ephemeral(self.ctx.node)
@@ -239,24 +243,27 @@ class Rotation:
         """Whether the original is gone while a newer one is still there. If all are gone, the disk may have failed."""
         if any(mark in record.meta for mark in (SNAPSHOT_MARK, LINK_MARK, OPEN_MARK)):
             return False
+        # A replacement machine has the node's name and none of its files, so its saves say nothing about those files.
         lineage = text_in(record.meta, LINEAGE)
+        if not lineage:  # an older release did not record which machine wrote it
+            return False
         newer = (each for each in self.series.successors(record) if each.origin == record.origin)
         same_disk = (each for each in newer if text_in(each.meta, LINEAGE) == lineage)
         if ROTATED_MARK in record.meta:  # the original is outside the root, so only a later put can tell
-            listed = next((text_in(each.meta, ON_DISK) for each in same_disk), "")
+            directory = text_in(record.meta, LISTED_DIRECTORY)
+            beside = (each for each in same_disk if directory and text_in(each.meta, LISTED_DIRECTORY) == directory)
+            listed = next((text_in(each.meta, ON_DISK) for each in beside), "")
             _, number = series_of(record.name) or ("", 0)
             return bool(listed) and str(number) not in listed.split(",")
-        # A replacement machine has the node's name and none of its files, so its saves say nothing about those files.
-        witnesses = same_disk if lineage else newer
         if record.origin != self.ctx.node:
-            return self._origin_says(record) is False and any(map(self._origin_says, witnesses))
-        on_disk = next((each for each in witnesses if self._has_original(each)), None)
+            return self._origin_says(record) is False and any(map(self._origin_says, same_disk))
+        on_disk = next((each for each in same_disk if self._has_original(each)), None)
         if on_disk is None or self._has_original(record):
             return False
         if debt := self.debts.open.get(record.key):
             return debt.removed is not None or IN_ROOT_MARK in record.meta
         if self.ctx.excluded:  # it states no holdings
-            return bool(lineage)
+            return True
         return self._origin_says(record) is False
 
     def _has_original(self, record: Record) -> bool:

@@ -18,6 +18,7 @@ from protocol.names import name_apart
 from protocol.values import DELETED_BYTES, LINK_MARK, MODIFIED, OPEN_MARK, SAVED, Hlc, Record
 
 LABEL_DIGITS = 8  # of the digest, in the name of a restored sibling
+UNDELETED_MARK = ("undeleted", 1)  # in a record's meta: a user restored it, so a full fleet must not delete it again
 
 
 def is_restored(ctx: Context, version: Record) -> bool:
@@ -38,6 +39,7 @@ def restored_record(ctx: Context, version: Record, replace_newest: bool) -> Reco
         sibling = set_apart(record, _label(version))
         keeps_stamp = not (ctx.versions(sibling.name) or ctx.expired(sibling) or _was_deleted(ctx, sibling))
         return sibling if keeps_stamp else replace(sibling, hlc=_new_stamp(ctx, sibling.name))
+    record = replace(record, meta=tuple(sorted({*record.meta, UNDELETED_MARK})))
     kind = ctx.kind(version.name)
     if kind is not None and kind.namespace != "node" and not version.sibling_of and version.origin != ctx.node:
         # An origin does not fetch its own versions. With this node as the origin, the writer gets a replica again.
