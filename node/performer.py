@@ -188,9 +188,9 @@ class Performer:
             await self._uncount(effect)
         for sentence in await self.core.in_thread(self.core.depot.unlink, places, dropped):
             self.core.report(Report("warning", "not_removed", sentence))
-        named = [place for place in places if not place.private]
+        named = [place for place in places if effect.why or not place.private]
         for place in await self.core.in_thread(self.core.depot.missing, named):
-            self.core.post(e.Withdrawn(place, "it was removed with the last version that needed it"))
+            self.core.post(e.Withdrawn(place, effect.why or "it was removed with the last version that needed it"))
 
     async def _read_again(self, digest: Digest) -> None:
         for place in self.core.manifest.places(digest):

@@ -15,14 +15,13 @@ from protocol.clock import COUNTER_BITS
 from protocol.copies.retention import TOMBSTONE_MS
 from protocol.effects import Report
 from protocol.events import DiskChanged, Withdrawn
-from protocol.names import held_facts, is_held
-from protocol.values import Batch, Digest, Place
+from protocol.names import held_facts
+from protocol.values import Batch, Digest
 from storage.depot.room import RoomState
 from storage.manifest.manifest import ManifestFailed
 
 if TYPE_CHECKING:
     from node.core import Core
-    from protocol.replica import Replica
 
 DISK_LOOK_SECONDS = 2.0  # between looks at the disk's room; a transfer's own reservation is exact at any time
 COUNT_SECONDS = 300.0  # between counts of what is held for others: nine seconds of work with a million files
@@ -45,12 +44,12 @@ async def look_at_disk(core: Core) -> None:
     before = ""
     while True:
         state = await core.in_thread(core.room.state)
-        tell_room(core, state)
+        is_short = state.excess_bytes and not state.trouble
+        tell_room(core, state, await core.in_thread(core.depot.sole_links) if is_short else ())
         if not state.trouble:
             await core.in_thread(core.depot.trash.expire)
         if core.depot.predecessors.saves:
             await core.in_thread(core.depot.predecessors.saves.tidy)
-        await give_way(core, state)
         if state.trouble and not before:
             why = f"{state.trouble}; nothing is taken for others, and what other nodes have is safe there"
             core.report(Report("error", "store_failed", why))
@@ -60,33 +59,9 @@ async def look_at_disk(core: Core) -> None:
         await asyncio.sleep(DISK_LOOK_SECONDS)
 
 
-def tell_room(core: Core, state: RoomState) -> None:
+def tell_room(core: Core, state: RoomState, sole_links: tuple[str, ...] = ()) -> None:
     figures = (state.capacity_bytes, state.used_bytes, state.excess_bytes)
-    core.post(DiskChanged(state.accepting, state.local, *figures, trouble=bool(state.trouble)))
-
-
-async def give_way(core: Core, state: RoomState) -> None:
-    """The disk belongs to whoever trains: when it is short, files go that their user has removed and that only we keep,
-    first those that somebody else has by now, then the oldest. The core tells which are lost. From a store that takes
-    nothing, nothing can be removed."""
-    min_free_bytes = core.replica.ctx.routing.min_free_bytes
-    while state.capacity_bytes and not state.trouble and state.capacity_bytes - state.used_bytes < min_free_bytes:
-        place = await core.in_thread(core.depot.only_ours, removed_and_held(core.replica))
-        if place is None:
-            return
-        await core.in_thread(core.depot.let_go, place.path)
-        core.post(Withdrawn(place, "its file had been removed, and the disk fell below min_free_bytes"))
-        state = await core.in_thread(core.room.state)
-
-
-def removed_and_held(replica: Replica) -> list[Place]:
-    """The files at risk that nothing but a second name keeps, in the order in which they go."""
-    found: list[tuple[bool, int, Place]] = []
-    for debt in replica.debts.own_open():
-        places = replica.ctx.places(debt.record.digest) if not debt.kept else []
-        if places and all(is_held(place.path) for place in places):
-            found.append((not debt.receipts, debt.record.hlc, places[0]))
-    return [place for _, _, place in sorted(found, key=lambda each: each[:2])]
+    core.post(DiskChanged(state.accepting, state.local, *figures, trouble=bool(state.trouble), sole_links=sole_links))
 
 
 async def end_delivered(core: Core) -> None:

@@ -244,12 +244,14 @@ class Unlink:
     `trash` names the deleted, expired or superseded versions whose bytes these places hold: the driver keeps those
     bytes in the trash. It is empty for surplus replicas and spare private copies. `replicas` lists the bytes that
     this node held for others and no longer holds, which stop counting against `max_bytes`. Only `copies.deletion` emits
-    this effect.
+    this effect. With `why`, the manifest still lists the places, and the driver answers `Withdrawn` with that reason
+    for each file that is gone, private or not.
     """
 
     places: tuple[Place, ...]
     trash: tuple[Record, ...] = ()
     replicas: tuple[Digest, ...] = ()
+    why: str = ""
 
 
 @dataclass(frozen=True, slots=True)

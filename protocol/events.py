@@ -330,6 +330,7 @@ class DiskChanged:
 
     `accepting`: the caps allow bytes for others. `local`: there is room to accept our own. `excess_bytes`: what must go
     to end an emergency; 0 when there is none. `trouble`: the store is missing, hangs or returns errors.
+    `sole_links`: in an emergency, the paths of the held files that have no other hard link.
     """
 
     accepting: bool
@@ -338,6 +339,7 @@ class DiskChanged:
     used_bytes: int
     excess_bytes: int = 0
     trouble: bool = False
+    sole_links: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

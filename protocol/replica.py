@@ -359,6 +359,7 @@ class Replica:
     def _on_withdrawn(self, event: e.Withdrawn) -> None:
         removed = self.acceptance.removed_names(event) if event.removed else []
         self.acceptance.withdrawn(event)
+        self.deletions.on_withdrawn(event.place)
         for name in removed:
             self.acceptance.remove(e.Remove(0, name))
         if event.damaged:
@@ -439,6 +440,7 @@ class Replica:
         self.acceptance.room = event.local
         self.members.state(accepting=event.accepting and not self.inbound.stopping)
         self.members.state_disk(event.capacity_bytes, event.used_bytes, event.trouble)
+        self.deletions.on_disk_changed(event, self.policy.series)
         if self.eviction.on_room(event.excess_bytes):
             self.sweep.hurry(self.ctx.now_ms)
         self._state_debt()

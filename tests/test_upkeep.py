@@ -7,7 +7,6 @@ import pytest
 
 from node import upkeep
 from storage.depot.room import DiskUsage, Room, RoomLimits
-from storage.refusals import StorageFailed
 from tests.net import run
 
 K = 1024
@@ -65,21 +64,15 @@ def test_a_full_disk_that_can_only_be_read_is_told_and_nothing_is_removed_from_i
     async def in_thread(function, *arguments):
         return function(*arguments)
 
-    def let_go(path):
-        raise StorageFailed("the file system is read-only")
-
     async def sleep(seconds):
         raise Ended
 
     room = Room(RoomLimits(min_free_bytes=K), lambda: DiskUsage(9 * K, 0), trouble=lambda: "it is read-only")
-    place = SimpleNamespace(path=".spore/versions/held")
-    context = SimpleNamespace(routing=SimpleNamespace(min_free_bytes=K))
     core = SimpleNamespace(
         room=room,
-        depot=SimpleNamespace(only_ours=lambda places: place, let_go=let_go, predecessors=SimpleNamespace(saves=None)),
-        replica=SimpleNamespace(ctx=context, debts=SimpleNamespace(own_open=list)),
+        depot=SimpleNamespace(sole_links=lambda: ("held",), predecessors=SimpleNamespace(saves=None)),
         in_thread=in_thread,
-        post=lambda event: None,
+        post=lambda event: told.extend(event.sole_links),
         report=lambda report: told.append(report.event),
     )
     monkeypatch.setattr(asyncio, "sleep", sleep)

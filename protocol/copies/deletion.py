@@ -1,15 +1,17 @@
 """The one gate through which the core deletes artifact data. No other module emits `Unlink`.
 
 The rules decide what is no longer needed: `retention` (version limits, expiry, tombstones), `rotation` (a full fleet),
-`upkeep.eviction` (surplus replicas) and `transfers` (spare copies). The gate deletes a file on one of four grounds:
+`upkeep.eviction` (surplus replicas) and `transfers` (spare copies). The gate deletes a file on one of five grounds:
 
 - Unreferenced: no kept version has its bytes. The bytes go to the trash.
 - Replicated: other stores have just confirmed their copies, and this node has not promised to keep its own.
 - Spare: it is a copy that spore made, and no pending replication depends on it.
 - Backed up: the node has no peers, the user removed the file, and a bucket has the version.
+- Disk full: free space is below `min_free_bytes`, and only spore's hard link keeps a file that its user removed.
 
 A user's own file is deleted only by an explicit delete of its name. The manifest changes first and the file is unlinked
 afterwards. The gate checks the ground again after the commit, because a put or a fetch may need the bytes by then.
+Only on a full disk is the file unlinked first, because the commit may need that space.
 """
 
 from __future__ import annotations
@@ -21,11 +23,16 @@ from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.context import Context, Continuation, Failure
 from protocol.copies.debts import Debts
 from protocol.copies.removals import removed_of
+from protocol.copies.series import Series
 from protocol.effects import Release, Unlink
-from protocol.names import PEERS_FOLDER, called, folder_name, is_folder_path, publication_path, publishable
+from protocol.events import DiskChanged
+from protocol.names import PEERS_FOLDER, called, folder_name, is_folder_path, is_held, publication_path, publishable
 from protocol.values import NO_DIGEST, ROOM_MARK, Batch, Digest, Place, Record, RecordKey, Rows, State, StoreId
 
 BACKED_UP_MS = 2_000  # between checks for removed files that a bucket has: the trainer needs that disk space soon
+UNLINK_MS = 30_000  # on a full disk, an unlink that the driver has not confirmed by then has failed
+MEASURED_MS = 1_000  # a measurement that arrives this long after an unlink includes the freed space
+DISK_FULL = "its file had been removed, and the disk fell below min_free_bytes"
 
 
 class Deletions:
@@ -38,6 +45,8 @@ class Deletions:
         self.promised: dict[Digest, int] = {}  # copies that this node confirmed to a peer, and until when it keeps them
         self.dropping: dict[RecordKey, None] = {}  # versions whose removal from the manifest is being committed
         self._backed_up_due_ms = 0
+        self._freeing: set[str] = set()  # paths that are being unlinked because the disk is full
+        self._freeing_due_ms = 0
 
     # --- unreferenced bytes ---
 
@@ -231,6 +240,44 @@ class Deletions:
                 self.ctx.emit(Release(self.debts.released_with(record)))
 
         self._withdraw(digest, release)
+
+    # --- a full disk ---
+
+    def on_disk_changed(self, disk: DiskChanged, series: Series) -> None:
+        """Below `min_free_bytes`, unlink pending files that their user removed, so that the trainer can still write.
+
+        Files that another store has are unlinked first, then the oldest. The newest checkpoint of a series is unlinked
+        only if a later measurement is still too low and no other such file is left.
+        """
+        missing_bytes = self.ctx.routing.min_free_bytes - (disk.capacity_bytes - disk.used_bytes)
+        if disk.trouble or not disk.sole_links or missing_bytes <= 0 or self.ctx.now_ms < self._freeing_due_ms:
+            return
+        removed = self._removed_files(frozenset(disk.sole_links))
+        newest = {place for record, place in removed if series.is_newest_checkpoint(record)}
+        places = list(dict.fromkeys(place for _, place in removed))
+        chosen: list[Place] = []
+        for place in [place for place in places if place not in newest] or places:
+            if missing_bytes > 0:
+                chosen.append(place)
+                missing_bytes -= place.size
+        if chosen:
+            self._freeing, self._freeing_due_ms = {place.path for place in chosen}, self.ctx.now_ms + UNLINK_MS
+            self.ctx.emit(Unlink(tuple(chosen), why=DISK_FULL))
+
+    def on_withdrawn(self, place: Place) -> None:
+        """Act on measurements of the disk again once the driver has unlinked all chosen files."""
+        if self._freeing == {place.path}:
+            self._freeing_due_ms = self.ctx.now_ms + MEASURED_MS
+        self._freeing.discard(place.path)
+
+    def _removed_files(self, sole_links: Collection[str]) -> list[tuple[Record, Place]]:
+        """Return the pending versions that only a hard link keeps on this node, in the order of deletion."""
+        found: list[tuple[Record, Place]] = []
+        for debt in sorted(self.debts.own_open(), key=lambda d: (not self.debts.counting(d.receipts), d.record.hlc)):
+            places = [] if debt.kept or self.ctx.coming(debt.record.digest) else self.ctx.places(debt.record.digest)
+            if all(is_held(place.path) for place in places):
+                found += [(debt.record, place) for place in places if place.path in sole_links]
+        return found
 
 
 def is_ours(place: Place) -> bool:

@@ -231,6 +231,13 @@ class Series:
             return False
         return not any(map(self._has_copy, self.successors(record)))
 
+    def is_newest_checkpoint(self, record: Record) -> bool:
+        """Whether this is a checkpoint, and no newer one of its series exists on this node or elsewhere."""
+        kind = self.ctx.kind(record.name)
+        if kind is None or not _is_checkpoint(kind, record.sibling_of or record.name):
+            return False
+        return not any(self.ctx.places(newer.digest) or self._has_copy(newer) for newer in self.successors(record))
+
     def _has_copy(self, record: Record) -> bool:
         if self.debts.is_alone:
             return self.ctx.holds(record.digest) or self.debts.rests_outside(record)

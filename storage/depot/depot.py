@@ -293,13 +293,15 @@ class Depot:
         with sentences("read the private versions"):
             return self._private.held() + self.trees.held()
 
-    def only_ours(self, places: Sequence[Place]) -> Place | None:
-        """The first of these files that has no other name: one that was moved out of sight would give no room."""
-        for place in places:
-            with suppress(OSError):
-                if self._files.lstat(self.store.root / place.path).st_nlink == 1:
-                    return place
-        return None
+    def sole_links(self) -> tuple[str, ...]:
+        """Return the held files that have no other hard link. Unlinking a file that its user moved frees no space."""
+        found: list[str] = []
+        with suppress(StoreError):
+            for path in self.held():
+                with suppress(OSError):
+                    if self._files.lstat(self.store.root / path).st_nlink == 1:
+                        found.append(path)
+        return tuple(found)
 
     def let_go(self, path: str) -> None:
         """Remove such a name, durably. The names that its user gave the file stay."""
