@@ -65,8 +65,8 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         LOSING,
         "forgets what it accepted when the name it was saved under is deleted",
         "protocol/copies/retention.py",
-        "        if apart is not None and here and (owed or not self.debts.enough(apart, 0, 0)):",
-        "        if apart is not None and apart.digest != record.digest:",
+        "here and (owed or not (self.debts.enough(apart, 0, 0) or self._is_aged(apart))):",
+        "apart.digest != record.digest:",
         "-x tests/test_replica_siblings.py",
     ),
     Breakage(
@@ -104,10 +104,10 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "lets the newest removed checkpoint go first when the disk runs full",
-        "node/upkeep.py",
-        "(not debt.receipts, debt.record.hlc,",
-        "(not debt.receipts, -debt.record.hlc,",
-        "-x tests/test_second_names.py -k runs_full",
+        "protocol/copies/deletion.py",
+        "(d.receipts), d.record.hlc)",
+        "(d.receipts), -d.record.hlc)",
+        "-x tests/test_replica_full_disk.py",
     ),
     Breakage(
         LOSING,
