@@ -430,7 +430,7 @@ class Oracle:
                 self._excuse_lost_backup(place.digest, store)
                 continue
             last = not here and not self.elsewhere(place.digest, store) and self.required(place.digest)
-            if last and not succession.just_taken(self, place.digest):
+            if last and (len(self.stores) == 1 or not succession.just_taken(self, place.digest)):
                 self.violation(f"{node} removed the last copy of {_short(place.digest)} ({place.path})")
             elif not here:
                 self._giving_up(node, store, place.digest)

@@ -50,9 +50,10 @@ class Verdict:
         """Whether the manifests of this fleet can end with the differences that `is_left_over` describes."""
         return bool(self.oracle.old_nodes) or any(kind.expire_after_seconds for kind in self.oracle.fleet.kinds)
 
-    def offers_expired(self) -> bool:
-        """Whether an origin still offers a version that expired before it was replicated."""
-        return any(has_expired(self.oracle, entry.record) for node in self.living() for entry in node.disk.pending())
+    def offers_in_vain(self) -> bool:
+        """Whether an origin still offers a version that expired, or was lost with a root, before it was replicated."""
+        pending = (entry.record for node in self.living() for entry in node.disk.pending())
+        return bool(self._futile_digests()) or any(has_expired(self.oracle, record) for record in pending)
 
     def _prints(self, node: SimNode) -> frozenset[int]:
         rows = node.disk.catalogue.tables.prints.items()
@@ -69,12 +70,15 @@ class Verdict:
 
     def _open_in(self, node: SimNode) -> list[str]:
         replica = node.replica
+        futile = self._futile_digests() | self._unfitting_digests(node)
+        incoming = [each for each in replica.inbound.incoming.values() if not _only(each.offered, futile)]
+        offers = [offer for lane in replica.outbound.lanes.values() for offer in lane.offers.values()]
         counts = (
             ("unsettled debts", len([d for d in replica.debts.open.values() if not self._hopeless(d.record)])),
-            ("transfers coming in", len(replica.inbound.incoming)),
-            ("artifacts being pulled", len(replica.swarms.under_way)),
-            ("digests arriving", len(replica.inbound.arriving)),
-            ("offers open", sum(len(lane.offers) for lane in replica.outbound.lanes.values())),
+            ("transfers coming in", len(incoming)),
+            ("artifacts being pulled", len(replica.swarms.under_way.keys() - futile)),
+            ("digests arriving", len(replica.inbound.arriving.keys() - futile)),
+            ("offers open", sum(not _only(offer.records, futile) for offer in offers)),
             ("commits under way", len(replica.ctx._started)),
             ("rows shown before they are durable", len(replica.ctx._records) + len(replica.ctx._holdings)),
             ("entries in its WAL", len([e for e in node.disk.pending() if not self._hopeless(e.record)])),
@@ -83,6 +87,26 @@ class Verdict:
         )
         matters = [f"{node.name} still has {count} {what}" for what, count in counts if count]
         return matters + self.around.shortcuts.left_behind(node)
+
+    def _futile_digests(self) -> set[Digest]:
+        """The pending bytes that were lost with a root. Their origin keeps offering them, in case the root returns."""
+        pending = (
+            (name, entry.record.digest) for name in self.oracle.former for entry in self.nodes[name].disk.pending()
+        )
+        return {digest for name, digest in pending if self.oracle.lost_with_root(name, digest)}
+
+    def _unfitting_digests(self, node: SimNode) -> set[Digest]:
+        """The bytes that a node offers or fetches again and again, because too few stores have room for them."""
+        offered = [
+            record
+            for lane in node.replica.outbound.lanes.values()
+            for o in lane.offers.values()
+            for record in o.records
+        ]
+        offered += [record for each in node.replica.inbound.incoming.values() for record in each.offered]
+        stores = self.living()
+        full = (r for r in offered if any(not (n.store.holds(r.digest) or n.depot.has_room(r.size)) for n in stores))
+        return {record.digest for record in full if self._hopeless(record)}
 
     def _former_holdings(self, node: SimNode) -> int:
         """How many holdings of a lost store the node still states for versions that exist."""
@@ -305,3 +329,7 @@ class Verdict:
     def _per_node(self, name: str) -> bool:
         kind = self.oracle.kind(name)
         return kind is not None and kind.namespace == "node"
+
+
+def _only(records: list[Record], digests: set[Digest]) -> bool:
+    return bool(records) and all(record.digest in digests for record in records)

@@ -177,7 +177,7 @@ class World:
                 given_up = self.oracle.reports.get("copy_given_up", 0)
             elif self.schedule.now_ms - steady_since >= STEADY_MS:
                 self.settled_ms = steady_since
-                if given_up == self.oracle.reports.get("copy_given_up", 0) and not self.verdict.offers_expired():
+                if given_up == self.oracle.reports.get("copy_given_up", 0) and not self.verdict.offers_in_vain():
                     self.inspection.traffic(self.around.network.bytes - sent_bytes, self.schedule.now_ms - steady_since)
                 return
         for matter in self._open_matters()[:10]:
