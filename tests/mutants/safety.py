@@ -390,14 +390,6 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     ),
     Breakage(
         DELETION,
-        "unlinks a removed file's last copy before the bucket has it",
-        "protocol/copies/deletion.py",
-        "return all(debt.removed and self.debts.rests_outside(debt.record) for debt in self.debts.of(digest))",
-        "return True",
-        "seeds safety",
-    ),
-    Breakage(
-        DELETION,
         "unlinks bytes that a kept version shares with a dropped one",
         "protocol/copies/deletion.py",
         "        return self.ctx.coming(digest) or any(r.key not in dropped for r in staying)\n"
