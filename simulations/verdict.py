@@ -71,6 +71,7 @@ class Verdict:
     def _open_in(self, node: SimNode) -> list[str]:
         replica = node.replica
         futile = self._futile_digests() | self._unfitting_digests(node)
+        futile |= {entry.record.digest for entry in node.disk.pending() if has_expired(self.oracle, entry.record)}
         incoming = [each for each in replica.inbound.incoming.values() if not _only(each.offered, futile)]
         offers = [offer for lane in replica.outbound.lanes.values() for offer in lane.offers.values()]
         counts = (
