@@ -38,6 +38,7 @@ class Empty:
 
     def __init__(self) -> None:
         self.queries = SimpleNamespace(places=self._places)
+        self.shelf = SimpleNamespace(stats_at=lambda paths: ())
 
     def scanned(self) -> bool:
         return False

@@ -42,7 +42,10 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Any:
     made = run._Process.__new__(run._Process)
     said: list[Report] = []
     fleet = SimpleNamespace(flush_seconds=lambda node: 1_000.0)
-    made.agent = SimpleNamespace(replica=alpha.replica, node="alpha", fleet=fleet)  # type: ignore[assignment]
+    made.agent = SimpleNamespace(replica=alpha.replica, node="alpha", fleet=fleet, store_trouble=lambda: "")
+    made.agent.store = SimpleNamespace(root="files")
+    made.agent.external = SimpleNamespace(buckets=SimpleNamespace(each={}, having=lambda record: []))
+    made.last, made.restarts = run.LastFlush(made.agent), run.Restarts.inherited({})
     made.announced = SimpleNamespace(ending=SimpleNamespace(budget_seconds=lambda seconds: seconds))  # type: ignore[assignment]
     made.report, made.told, made.over_at, made.signalled_at = said.append, False, 0.0, None
     made.stopping = SimpleNamespace(is_set=lambda: False, set=lambda: None)  # type: ignore[assignment]
