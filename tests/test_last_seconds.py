@@ -73,7 +73,8 @@ def test_a_process_that_could_not_end_by_itself_names_what_is_not_safe(process: 
     with pytest.raises(Ended) as ended:
         made._time_is_over()
     assert ended.value.args == (run.EXIT_UNSAFE,)
-    assert ["npz/training/only" in report.message for report in said if report.event == "unsafe"] == [True]
+    unchecked, artifact = [report.message for report in said if report.event == "unsafe"]
+    assert ("not checked in time" in unchecked, "npz/training/only" in artifact) == (True, True)
 
 
 def test_a_process_whose_core_is_at_work_when_its_time_is_over_ends_all_the_same(process: Any) -> None:
