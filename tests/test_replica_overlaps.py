@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
@@ -85,8 +87,9 @@ def test_a_get_that_fails_does_not_let_a_second_fetch_of_the_same_bytes_begin() 
     assert only(alpha.done(e.Received("gamma", m.Offer(8, (Parcel(weights),), pull=True))), f.Reserve) == []
 
 
-def test_a_repair_ends_when_the_own_copy_is_gone() -> None:
-    alpha, held = connected(), record(NAME, 1)
+@pytest.mark.parametrize("origin", ["alpha", "beta"])
+def test_a_repair_ends_when_the_own_copy_is_gone(origin: str) -> None:
+    alpha, held = connected(), record(NAME, 1, origin=origin)
     alpha.has(held, holding("alpha", 1), places=[private(1)])
     alpha.replica.repair.add(held, ())
     alpha.tick()

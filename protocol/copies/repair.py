@@ -116,8 +116,8 @@ class Repair:
     def pump(self) -> None:
         """Open the debts that there is egress for."""
         self._refill()
-        for debt in [self.debts.open[key] for key in self._open if key in self.debts.open]:
-            if not debt.own and not self.ctx.places(debt.record.digest):  # our copy is gone: another holder repairs it
+        for debt in [debt for debt in self.debts.open.values() if debt.knowing is None]:  # of a repair or a drain
+            if not self.ctx.places(debt.record.digest):  # our copy is gone: another holder repairs it
                 self.debts.drop(debt.record.key)
         self._open = {key: None for key in self._open if key in self.debts.open}
         while self._queue and self._tokens >= 0 and len(self._open) < OPEN_MAX:
