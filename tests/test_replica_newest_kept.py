@@ -96,3 +96,17 @@ def test_rm_expire_refuses_the_newest_checkpoint_and_plain_rm_deletes_it() -> No
     assert first == ""
     assert "is the newest checkpoint of its series" in newest
     assert only(alpha.done(e.Remove(1, steps[1].name)), f.Answer)[0].error == ""
+
+
+def test_an_expired_version_that_the_peers_refuse_does_not_count_toward_the_version_limit() -> None:
+    alpha = holder(versions=2)
+    complete = replace(old("checkpoint/step-1", 1), size=100_000)
+    unsent = alpha.accepted("checkpoint/step-1", 2)
+    truncated = record("checkpoint/step-1", 3, at_ms=alpha.now_ms + 1_000)
+    successor = record("checkpoint/step-2", 4, "alpha", at_ms=alpha.now_ms + 1_000)
+    alpha.told("beta", truncated, successor, *(holding(node, n) for node in ("gamma", "delta") for n in (3, 4)))
+    alpha.now_ms += HOUR_MS
+    swept(alpha.connect("beta", "gamma", "delta"))
+    alpha.told("beta", complete, holding("gamma", 1))
+    swept(alpha)
+    assert list(alpha.catalogue.versions("checkpoint/step-1")) == [truncated, unsent, complete]

@@ -145,15 +145,25 @@ class Retention:
     def _is_aged(self, version: Record) -> bool:
         """Whether it goes for its age: not while the nodes go by different hosts files, nor while it is at risk here,
         for what was accepted and is nowhere else yet is dropped by nobody but its user."""
-        if version.state is not State.LIVE or not self.series.expired(version) or not self.members.policies_agree():
+        if not self._has_expired(version):
             return False
         # A repair does not count: the peers refuse an expired version, so it would never end.
         return not any(debt.own and debt.knowing is not None for debt in self.debts.of(version.digest))
 
+    def _has_expired(self, version: Record) -> bool:
+        return version.state is State.LIVE and self.series.expired(version) and self.members.policies_agree()
+
     def _to_drop(self, versions: list[Record]) -> list[Record]:
         removed = removed_of(versions)
         gone = [version for version in versions if version in removed or self._goes_alone(version)]
-        return gone + self._too_many([version for version in versions if version not in gone] if gone else versions)
+        left = [version for version in versions if version not in gone] if gone else versions
+        # An expired version that is still left is at risk here. The peers refuse it, so it must not decide about the
+        # other versions: this node would drop one that the peers keep, or keep one that they drop.
+        refused = [version for version in left if self._has_expired(version)]
+        if not refused:
+            return gone + self._too_many(left)
+        shared = [version for version in left if version not in refused]
+        return gone + self._too_many(shared) + [version for version in self._too_many(left) if version in refused]
 
     def _too_many(self, versions: list[Record]) -> list[Record]:
         ranked = sorted({v.key: v for v in versions}.values(), key=lambda v: v.order, reverse=True)

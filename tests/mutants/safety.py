@@ -166,6 +166,14 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     ),
     Breakage(
         DELETION,
+        "counts an expired version that the peers refuse toward the version limit",
+        "protocol/copies/retention.py",
+        "        shared = [version for version in left if version not in refused]",
+        "        shared = left",
+        "-x tests/test_replica_newest_kept.py",
+    ),
+    Breakage(
+        DELETION,
         "expires the last usable checkpoint for a newer one without a copy",
         "protocol/copies/series.py",
         "        return not any(map(self._has_copy, self.successors(record)))",
