@@ -42,8 +42,8 @@ class SporeClient:
     def update_weights(self, update_info: dict[str, Any]) -> Any:
         patch = Path(update_info["patch_path"])
         below = f"patches/{patch.name}"
-        patch.chmod(0o644)  # copies have this mode, and belong to the agent's user
-        saved = api.put(patch, kind=self._kind, name=below, directory=self._directory)
+        # As bytes, its replicas have mode 0644, however private the file is. The workers may run as another user.
+        saved = api.put(patch.read_bytes(), kind=self._kind, name=below, directory=self._directory)
         try:
             terms: dict[str, Any] = {"priority": "critical", "timeout": self._timeout, "directory": self._directory}
             for left in api.sync(saved.name, to=self._nodes, **terms).left:
