@@ -217,7 +217,9 @@ def test_what_is_missing_is_named_and_what_is_said_to_be_there_is(store: Store) 
         assert "or in a bucket" in fleet.spore("a", "safe").stdout
         store.gate.down = True
         written(fleet, "a", "outputs/late.txt", b"late")
-        fleet.until(lambda: missing() == ["output/outputs/late.txt"], "only the last is missing", GENEROUS_SECONDS)
+        unconfirmed = [f"output/outputs/{name}.txt" for name in ("late", "no", "yes")]
+        fleet.until(lambda: sorted(missing()) == unconfirmed, "a bucket that is down confirms none", GENEROUS_SECONDS)
+        assert fleet.spore("a", "safe", "--deadline", "2", "--json", check=False).stdout.count("does not confirm") > 2
         link = fleet.nodes["a"].folder / "workspace/out"
         link.unlink()
         write_folder(link, {"astray.txt": b"?"})
