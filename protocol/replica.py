@@ -243,8 +243,10 @@ class Replica:
         if known and not private:
             self._restored(record, Rows(), kept)
             return
-        # If an earlier run found the file missing, it is tried again, but this node does not claim to hold it.
-        missed = any(h.node == self.ctx.node and not h.present for h in self.ctx.catalogue.statements(record.digest))
+        # If an earlier run found the file missing, or had it in a former store, it is tried again, but this node does
+        # not claim to hold it.
+        stated = (h for h in self.ctx.catalogue.statements(record.digest) if h.node == self.ctx.node)
+        missed = any(not h.present or h.store != self.ctx.store for h in stated)
         states = private and not (self.ctx.excluded or (known and missed))
         holdings = (self.ctx.holding(record.digest, True),) if states else ()
         rows = Rows(() if known else (record,), holdings)

@@ -119,6 +119,14 @@ def test_a_start_does_not_claim_a_private_copy_that_an_earlier_run_found_missing
     assert debt_of(alpha, own) is not None
 
 
+def test_a_start_does_not_claim_a_private_copy_that_was_lost_with_a_former_store() -> None:
+    own, former = record(NAME, 1, origin="alpha"), holding("alpha", 1, store=b"former..........")
+    alpha = Bench().has(own, former)
+    alpha.boot([f.Entry(own, f.PrivateCopy(private(1)))])
+    assert list(alpha.catalogue.holdings(digest(1))) == [former]
+    assert debt_of(alpha, own) is not None
+
+
 def test_a_version_expires_although_its_origin_is_repairing_it() -> None:
     alpha, own = connected(kinds=(Kind("npz", expire_after_seconds=60),)), record(NAME, 1, origin="alpha")
     alpha.has(own, holding("alpha", 1), holding("beta", 1), places=[private(1)])

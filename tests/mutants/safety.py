@@ -174,6 +174,14 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     ),
     Breakage(
         DELETION,
+        "claims at a start a private copy that was lost with a former store",
+        "protocol/replica.py",
+        "        missed = any(not h.present or h.store != self.ctx.store for h in stated)",
+        "        missed = any(not h.present for h in stated)",
+        "-x tests/test_replica_overlaps.py",
+    ),
+    Breakage(
+        DELETION,
         "expires the last usable checkpoint for a newer one without a copy",
         "protocol/copies/series.py",
         "        return not any(map(self._has_copy, self.successors(record)))",
