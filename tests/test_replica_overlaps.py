@@ -127,6 +127,27 @@ def test_a_start_does_not_claim_a_private_copy_that_was_lost_with_a_former_store
     assert debt_of(alpha, own) is not None
 
 
+@pytest.mark.parametrize("unsent", [False, True], ids=["repaired", "unsent"])
+def test_a_sibling_expires_unless_its_version_was_never_replicated(unsent: bool) -> None:
+    alpha = connected(kinds=(Kind("npz", versions=1, expire_after_seconds=60),))
+    if unsent:
+        own = alpha.accepted(NAME, 1)
+    else:
+        own = record(NAME, 1, origin="alpha")
+        alpha.has(own, holding("alpha", 1), places=[private(1)])
+        alpha.replica.repair.add(own, ())
+        alpha.tick()
+    apart = replace(own, name=f"{NAME}~alpha", meta=(*own.meta, (SIBLING_OF, NAME)))
+    alpha.told("beta", record(NAME, 2, at_ms=NOW + 5_000), apart, holding("gamma", 2), holding("delta", 2))
+    alpha.tick()
+    assert alpha.catalogue.record(own.key) is None
+    assert debt_of(alpha, apart) is not None
+    alpha.tick(60_000)
+    alpha.replica.retention.committed(apart)
+    alpha.tick()
+    assert alpha.catalogue.record(apart.key) == (apart if unsent else None)
+
+
 def test_a_version_expires_although_its_origin_is_repairing_it() -> None:
     alpha, own = connected(kinds=(Kind("npz", expire_after_seconds=60),)), record(NAME, 1, origin="alpha")
     alpha.has(own, holding("alpha", 1), holding("beta", 1), places=[private(1)])

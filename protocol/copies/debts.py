@@ -44,6 +44,7 @@ class Debt:
     since_ms: int = 0
     removed: Place | None = None  # a file with these bytes that its user took away meanwhile
     withheld: bool = False  # the log promises it, and the disk has not taken its record yet: nobody is told of it
+    was_durable: bool = False  # a sibling of a version that was durable under its first name: no log entry protects it
 
     def ask(self, node: NodeId) -> None:
         if node not in self.asked:
@@ -98,6 +99,7 @@ class Debts:
             self._by_digest.add(record.digest, record.key)
             self.bytes += record.size
         elif not anew or debt.knowing is not None:
+            debt.was_durable = debt.was_durable and not anew
             debt.copies = min(debt.copies, copies)
             return debt
         debt.copies, debt.kept, debt.receipts = copies, kept, {}
@@ -120,6 +122,11 @@ class Debts:
             self.bytes -= debt.record.size
             self._by_digest.discard(debt.record.digest, key)
         return debt
+
+    def is_unsent(self, record: Record) -> bool:
+        """Whether the bytes of this version were accepted here and have never been durable. A repair does not count."""
+        accepted = (debt for debt in self.of(record.digest) if debt.own and debt.knowing is not None)
+        return record.key in self._withheld or any(not debt.was_durable for debt in accepted)
 
     def awaits(self, digest: Digest) -> bool:
         """Whether a debt is open for these bytes, or somebody waits for their copies."""

@@ -148,7 +148,7 @@ class Retention:
         if not self._has_expired(version):
             return False
         # A repair does not count: the peers refuse an expired version, so it would never end.
-        return not any(debt.own and debt.knowing is not None for debt in self.debts.of(version.digest))
+        return not self.debts.is_unsent(version)
 
     def _has_expired(self, version: Record) -> bool:
         return version.state is State.LIVE and self.series.expired(version) and self.members.policies_agree()
@@ -236,6 +236,7 @@ class Retention:
         """Nothing is owed for a version any more, and its log entry may go; whether that is so. What stays under a name
         of its own, and is not safe yet, is owed under that name, and the entry answers for its bytes until then. So it
         is `owed` after a start: who has the bytes may have them for another name, and not know of this one."""
+        unsent = owed or self.debts.is_unsent(record)
         owed = owed or record.key in self.debts.open
         self.debts.drop(record.key)
         apart = self._named_apart(record) if self.ctx.accepted_here(record) else None
@@ -245,6 +246,8 @@ class Retention:
             if record.key in self.ctx.adopted:
                 self.ctx.adopted[apart.key] = None
             self.owe(apart, kept)
+            if apart.key in self.debts.open:
+                self.debts.open[apart.key].was_durable = not unsent
             return False
         if self.ctx.accepted_here(record):
             self.ctx.emit(Release(self.debts.released_with(record)))

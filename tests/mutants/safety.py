@@ -769,9 +769,25 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "never expires a version that its origin is repairing",
+        "protocol/copies/debts.py",
+        "if debt.own and debt.knowing is not None)",
+        "if debt.own)",
+        "-x tests/test_replica_overlaps.py",
+    ),
+    Breakage(
+        OVERLAPS,
+        "never expires the sibling of a version that was durable",
         "protocol/copies/retention.py",
-        "debt.own and debt.knowing is not None for",
-        "debt.own for",
+        ".was_durable = not unsent",
+        ".was_durable = False",
+        "-x tests/test_replica_overlaps.py",
+    ),
+    Breakage(
+        OVERLAPS,
+        "expires the sibling of a version that was never replicated",
+        "protocol/copies/retention.py",
+        ".was_durable = not unsent",
+        ".was_durable = True",
         "-x tests/test_replica_overlaps.py",
     ),
     Breakage(
