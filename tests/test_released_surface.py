@@ -151,7 +151,8 @@ def shape(value: Any) -> Any:
 
 @pytest.mark.processes
 def test_every_field_that_released_agents_answer_with_is_still_there(released_code: Path) -> None:
-    with running({"a": {"provider": "one"}, "b": {"provider": "two"}}, only=("b",), linger_seconds=None) as fleet:
+    hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}
+    with running(hosts, only=("b",), linger_seconds=None, min_copies=2) as fleet:
         keep_released(fleet, released_code, "a")
         started(fleet, "a")
         for node, name in (("a", "one"), ("b", "two")):  # of two copies each has one: both are at risk

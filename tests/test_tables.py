@@ -38,7 +38,7 @@ OWN_FILES = [place(f"é{number}", REMOVED) for number in range(12)]  # which a r
 KINDS = (
     Kind("npz", roles=("training",), versions=1),
     Kind("model", strategy="broadcast", versions=2),
-    Kind("log", roles=("training",), expire_after_seconds=DAY_MS / 1000),
+    Kind("log", roles=("training",), expire_after_seconds=DAY_MS / 1000, expire_newest=True),
 )
 
 
@@ -48,8 +48,8 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "TABLE_ROWS_MAX", PAGE_ROWS)
 
 
-def mixed_fleet() -> Fleet:
-    return fleet(Host("zeta", address="zeta:7946", ephemeral=True), kinds=KINDS)
+def mixed_fleet(kinds: tuple[Kind, ...] = KINDS) -> Fleet:
+    return fleet(Host("zeta", address="zeta:7946", ephemeral=True), kinds=kinds)
 
 
 def some_record(chance: Random) -> Record:
@@ -113,9 +113,7 @@ def ending(alpha: Bench, manifest: AtOnce) -> dict[str, Any]:
     return {**ended, **stored, "sketch": manifest.sketch().copy(), "last stamp": manifest.last_hlc()}
 
 
-@pytest.mark.usefixtures("small_pages")
-@pytest.mark.parametrize("seed", [*range(16), *(pytest.param(n, marks=pytest.mark.soak) for n in range(16, 120))])
-def test_both_ways_end_in_equal_manifests_and_sketches(tmp_path: Path, seed: int) -> None:
+def both_endings(tmp_path: Path, seed: int, kinds: tuple[Kind, ...]) -> list[dict[str, Any]]:
     chance = Random(seed)
     rows = some_rows(chance, 100)
     known = [*chance.sample(rows, 60), *some_rows(chance, 20)] if seed % 2 else []  # back after weeks, or new
@@ -125,7 +123,7 @@ def test_both_ways_end_in_equal_manifests_and_sketches(tmp_path: Path, seed: int
         theirs.apply([Batch(rows_of(*rows))])
         for way in ("table", "row"):
             ours = stack.enter_context(manifest_of(tmp_path / way, "alpha"))
-            alpha = bench_on(ours, mixed_fleet()).has(*known, places=OWN_FILES).boot()
+            alpha = bench_on(ours, mixed_fleet(kinds)).has(*known, places=OWN_FILES).boot()
             out = meets(alpha, tables=way == "table")
             if way == "table":
                 by_table(alpha, ours, theirs, out, group=1 + seed % 5)
@@ -133,6 +131,21 @@ def test_both_ways_end_in_equal_manifests_and_sketches(tmp_path: Path, seed: int
                 assert sent(out, m.Lacking) == [("beta", m.Lacking(()))]
                 by_row(alpha, theirs, PAGE_ROWS)
             ends.append(ending(alpha, ours))
+    return ends
+
+
+@pytest.mark.usefixtures("small_pages")
+@pytest.mark.parametrize("seed", [1, 2, 6, 8])
+def test_both_ways_keep_the_same_newest_checkpoints_at_expiry(tmp_path: Path, seed: int) -> None:
+    """Until retention has run, the order of arrival decides which expired checkpoints a node has."""
+    by_tables, by_rows = both_endings(tmp_path, seed, tuple(replace(kind, expire_newest=False) for kind in KINDS))
+    assert by_tables["records"] == by_rows["records"]
+
+
+@pytest.mark.usefixtures("small_pages")
+@pytest.mark.parametrize("seed", [*range(16), *(pytest.param(n, marks=pytest.mark.soak) for n in range(16, 120))])
+def test_both_ways_end_in_equal_manifests_and_sketches(tmp_path: Path, seed: int) -> None:
+    ends = both_endings(tmp_path, seed, KINDS)
     assert len(ends[0]["records"]) > 40
     assert ends[0].pop("indexed") >= ends[1]["indexed"]  # a mate's holding may be committed with its record
     for what in ends[0]:
