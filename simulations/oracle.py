@@ -15,6 +15,7 @@ from protocol import messages as m
 from protocol.clock import SCANNED_MAX
 from protocol.effects import Answer, Entry, Inline, Publish, Report
 from protocol.fleet import Fleet, Kind
+from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.messages import Message
 from protocol.names import OWN_FOLDER
 from protocol.values import (
@@ -597,6 +598,8 @@ class Oracle:
         """All the machines whose receipts let its guarantor give it up forgot it before one of them could say so: no
         other could know, and copy it anew. Nor had it to keep them for a name that nobody answers for any more."""
         forgetful = {self.stores[node].store for node, digests in self.forgotten.items() if digest in digests}
+        if forgetful and but is None:
+            forgetful |= self._just_vanished_with(digest)
         promises = [] if self.elsewhere(digest, but) else self.promised(digest)
         for promise in promises:
             record = self.newest_with(promise)
@@ -604,6 +607,12 @@ class Oracle:
                 promise.guarantors.clear()
                 for other in promises:
                     other.outlives = other.outlives and bool(other.guarantors)
+
+    def _just_vanished_with(self, digest: Digest) -> set[StoreId]:
+        """The stores that had these bytes when their machines vanished, so recently that no repair is due yet."""
+        since_ms = self.schedule.now_ms - REPAIR_GRACE_MS
+        vanished = [self.stores[node] for node, at_ms in self.gone.items() if at_ms > since_ms]
+        return {store.store for store in vanished if store.gone and store.paths_of(digest)}
 
     def excuse(self, promise: Promise) -> None:
         """The same bytes were put again, and that is forgotten: who let an older version go answers for nothing."""

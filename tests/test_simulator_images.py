@@ -70,3 +70,16 @@ def test_one_forgotten_copy_excuses_nobody_who_dropped_the_other(world: World) -
         second.store.remove(path)
     first.set_back()
     assert lost(world)
+
+
+@pytest.mark.parametrize("dropped", [False, True], ids=["held", "dropped"])
+def test_a_holder_that_has_just_vanished_counts_as_destroyed_only_if_it_had_its_copy(
+    world: World, dropped: bool
+) -> None:
+    """Found by `safety --seed 100574`."""
+    first, second = keepers(world)
+    for path in second.store.paths_of(OLD) if dropped else ():
+        second.store.remove(path)
+    second.vanish()
+    first.set_back()
+    assert lost(world) is dropped
