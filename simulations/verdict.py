@@ -145,11 +145,15 @@ class Verdict:
         own = self.oracle.stores[record.origin].store
         persistent: dict[StoreId, bool] = {}  # whether it has room
         ephemeral: dict[StoreId, bool] = {}
-        for node in self.living():
-            host = self.around.fleet.host(node.name)
-            room = node.store.holds(record.digest) or node.depot.has_room(record.size)
-            if not host.excluded and node.depot.accepting and node.store.store != own:
-                (ephemeral if host.ephemeral else persistent)[node.store.store] = room
+        taking = [n for n in self.living() if n.depot.accepting and not self.around.fleet.host(n.name).excluded]
+        holding = {node.store.store for node in taking if node.store.holds(record.digest)}
+        # Cloned disks have one UUID, and the core offers to only one of them: it may be the full one.
+        full = {node.store.store for node in taking if not node.depot.has_room(record.size)}
+        for node in taking:
+            store = node.store.store
+            if store != own:
+                table = ephemeral if self.around.fleet.host(node.name).ephemeral else persistent
+                table[store] = store in holding or store not in full
         return persistent if len(persistent) >= self._needed(record) else persistent | ephemeral
 
     def _few_copies(self) -> list[str]:

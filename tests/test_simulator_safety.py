@@ -50,3 +50,10 @@ def test_nodes_and_groups_are_destroyed_after_a_yes(worlds: list[World]) -> None
 def test_every_rule_of_deletion_deletes_something(worlds: list[World]) -> None:
     reported = {event for world in worlds for event in world.oracle.reports}
     assert {"deleted", "expired", "superseded", "copy_given_up", "made_room"} - reported == set()
+
+
+def test_a_cloned_disk_with_room_does_not_count_while_its_twin_is_full() -> None:
+    world = build("safety", None, 100601)
+    world.run()
+    assert world.around.bites["cloned_disk"] > 0
+    assert world.oracle.violations == []
