@@ -297,6 +297,8 @@ class _Process:
 
     def _stop_now(self) -> None:
         self.report(Report("warning", "stopped_now", "a second signal: stopping without finishing the flush"))
+        if why := self.last.verdict().why:
+            self.report(Report("error", "unsafe", why))
         self._end_now()
 
     def _stop(self) -> None:

@@ -67,8 +67,9 @@ def test_a_second_signal_ends_the_wait_for_a_last_checkpoint(fleet: LocalFleet) 
     logged(fleet, GOING, "leaving", "for at most 60 s")
     time.sleep(TOGETHER_SECONDS)
     signalled(fleet, GOING, signal.SIGTERM)
-    assert fleet.wait_end(GOING) == 0
+    assert fleet.wait_end(GOING) == 1  # its copies were not confirmed yet
     assert time.monotonic() - began < 30
+    logged(fleet, GOING, "unsafe", "not all checked")
 
 
 def test_what_fits_into_the_budget_is_saved(fleet: LocalFleet) -> None:
