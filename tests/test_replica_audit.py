@@ -254,6 +254,17 @@ def test_a_node_withdraws_the_holdings_of_its_former_store():
     assert [each.node for each in alpha.catalogue.holdings(digest(1))] == ["beta"]
 
 
+@pytest.mark.parametrize(("others", "left"), [(["beta"], ["beta"]), ([], ["alpha"])], ids=["spare", "last"])
+def test_a_former_store_whose_clone_is_alive_keeps_only_the_last_known_copy(others, left):
+    rows = (record(NAME, 1), holding("alpha", 1), *(holding(node, 1) for node in others))
+    alpha = Bench(of=THREE, store=store_of("new")).has(*rows).boot().connect("beta")
+    alpha.connect("gamma", store=store_of("alpha"))
+    (scan,) = only(alpha.tick(20_000), f.Scan)
+    assert alpha.replica.members.counts("alpha", store_of("alpha"))
+    alpha.done(e.Scanned(scan.op, *alpha.catalogue.scan(scan.after, scan.limit)))
+    assert [each.node for each in alpha.catalogue.holdings(digest(1))] == left
+
+
 # --- a fleet of two ---
 
 

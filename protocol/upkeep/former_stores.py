@@ -15,9 +15,18 @@ from protocol.values import Batch, Holding, Rows
 
 
 def withdraw_former(ctx: Context, members: Membership, held: Iterable[Holding], tell: Callable[[Rows], None]) -> None:
-    """Withdraw those of these holdings that this node stated for another store, unless a live node still has it."""
+    """Withdraw those of these holdings that this node stated for another store, unless a live node may have them."""
     former = {h.key: h for h in held if h.node == ctx.node and h.store != ctx.store}
-    gone = [h for h in former.values() if not members.counts(h.node, h.store)]
+    gone = [h for h in former.values() if not members.counts(h.node, h.store) or _is_doubtful(ctx, members, h)]
     if gone:
         rows = Rows(holdings=tuple(h._replace(seq=ctx.clock.stamp(ctx.now_ms, h.seq), present=False) for h in gone))
         ctx.commit(Batch(rows), lambda: tell(rows))
+
+
+def _is_doubtful(ctx: Context, members: Membership, holding: Holding) -> bool:
+    """Whether the live node with that store id may have a cloned disk, which never had this copy. It may also share the
+    root without the hosts file saying so, and therefore the last known copy stays listed."""
+    if any(row.store == holding.store and ctx.fleet.host(node).nfs_group for node, row in members.alive.items()):
+        return False
+    others = (h for h in ctx.catalogue.holdings(holding.digest) if h.store != holding.store)
+    return any(members.counts(h.node, h.store) for h in others)

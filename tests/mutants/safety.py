@@ -776,6 +776,14 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     ),
     Breakage(
         OVERLAPS,
+        "counts the copies of a former store because its clone is alive",
+        "protocol/upkeep/former_stores.py",
+        " or _is_doubtful(ctx, members, h)]",
+        "]",
+        "-x tests/test_replica_audit.py",
+    ),
+    Breakage(
+        OVERLAPS,
         "never expires the sibling of a version that was durable",
         "protocol/copies/retention.py",
         ".was_durable = not unsent",
