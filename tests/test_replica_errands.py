@@ -67,6 +67,21 @@ def test_an_excluded_node_takes_no_other_offer() -> None:
     assert take == m.Take(5, ("alpha is excluded from sync",), ((),))
 
 
+def test_the_waiter_is_answered_at_once_if_the_disk_is_at_its_cap_when_the_offer_comes() -> None:
+    alpha, made = carrying(excluded=False)
+    ask = asked_of_beta(alpha, made)
+    alpha.done(e.DiskChanged(False, True, 100, 100))
+    (answer,) = only(alpha.hears("beta", m.Offer(5, (Parcel(made),), ask.transfer)), f.Answer)
+    assert answer.error == "model/a could not be fetched: the disk of alpha is at its cap"
+
+
+def test_the_waiter_is_answered_at_once_if_no_room_can_be_reserved() -> None:
+    alpha, made = carrying()
+    alpha.hears("beta", m.Offer(5, (Parcel(made),), asked_of_beta(alpha, made).transfer))
+    (answer,) = only(alpha.handle(e.Reserved("beta", 5, ((),), ("there is no room",))), f.Answer)
+    assert answer.error == "model/a could not be fetched: there is no room"
+
+
 def test_a_failed_upload_is_told_to_whom_it_concerns() -> None:
     alpha, made = carrying()
     effects = uploaded(alpha, made, asked_of_beta(alpha, made).transfer, (made, "it was changed"))

@@ -13,7 +13,7 @@ from protocol.context import Context
 from protocol.copies.policy import Policy
 from protocol.effects import Answer
 from protocol.gossip.members import Membership
-from protocol.messages import UploadRequest
+from protocol.messages import BUSY, HAVE, UploadRequest
 from protocol.transfers.holders import holders
 from protocol.transfers.inbound_state import Incoming
 from protocol.transfers.outbound import RECEIPT_MS_MAX, UPLOAD_BYTES_PER_SECOND_MIN
@@ -65,6 +65,13 @@ class Errands:
         for digest, why in incoming.failed if incoming.peer != self.ctx.node else ():
             self.failed(digest, why)
         return [record for record in complete if not self._came(record) or self.policy.wants(record)]
+
+    def on_judged(self, incoming: Incoming) -> None:
+        """Fail the errands whose upload this node has refused itself: the holder does not offer it again."""
+        for record, verdict in zip(incoming.offered, incoming.verdicts, strict=True):
+            errand = self.open.get(record.digest)
+            if errand is not None and errand.source == incoming.peer and verdict not in ("", BUSY, HAVE):
+                self.failed(record.digest, verdict)
 
     def _came(self, record: Record) -> bool:
         errand = self.open.pop(record.digest, None)

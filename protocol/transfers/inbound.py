@@ -107,6 +107,7 @@ class Inbound:
             ]
         have = [r.digest for r, why in zip(incoming.offered, incoming.verdicts, strict=True) if why == m.HAVE]
         self._restate(peer, have)
+        self.errands.on_judged(incoming)
         wanted = tuple(p for p, why in zip(offer.parcels, incoming.verdicts, strict=True) if not why)
         if not wanted:
             self.ctx.send(peer, m.Take(offer.transfer, tuple(incoming.verdicts), ((),) * len(incoming.offered)))
@@ -216,6 +217,7 @@ class Inbound:
                 self.ctx.send(peer, m.Take(transfer, (incoming.verdicts[0] or m.FETCHING,), ((),)))
             self._start_fetch(incoming, missing[0])
             return
+        self.errands.on_judged(incoming)
         self.ctx.send(incoming.peer, m.Take(incoming.transfer, tuple(incoming.verdicts), tuple(missing)))
         size = sum(record.size for record in incoming.accepted())
         incoming.deadline_ms = self.ctx.now_ms + RECEIPT_MS_MAX + size * 1000 // UPLOAD_BYTES_PER_SECOND_MIN

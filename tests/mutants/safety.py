@@ -784,6 +784,14 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     ),
     Breakage(
         OVERLAPS,
+        "lets a get wait for an upload that its own node has refused",
+        "protocol/transfers/errands.py",
+        "                self.failed(record.digest, verdict)",
+        "                pass",
+        "-x tests/test_replica_errands.py",
+    ),
+    Breakage(
+        OVERLAPS,
         "never expires the sibling of a version that was durable",
         "protocol/copies/retention.py",
         ".was_durable = not unsent",
