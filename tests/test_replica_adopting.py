@@ -9,6 +9,7 @@ from protocol.copies.retention import TOMBSTONE_MS
 from protocol.copies.siblings import set_apart
 from protocol.values import Record
 from tests.replicas import NOW, Bench, fleet, holding, only, private, record, sent, store_of
+from tests.test_replica_series import swept
 
 NAME = "npz/training/5.npz"  # of whose kind one version is kept
 
@@ -50,6 +51,14 @@ def test_it_is_let_go_when_enough_others_have_it() -> None:
         out += alpha.done(e.Published(publish.op, done))
     assert f.Release((made,)) in out
     assert alpha.replica.ctx.adopted == {}
+
+
+def test_the_next_sweep_retries_a_failed_publication_of_an_adopted_version() -> None:
+    alpha, made = ready(), lost()
+    (first,) = only(alpha.done(e.Adopt(3, made, f.Inline(b"bytes"))), f.Publish)
+    alpha.done(e.Published(first.op, (), ((made, "no space left on device"),)))
+    (again,) = only(swept(alpha), f.Publish)
+    assert again.items == first.items
 
 
 def test_after_a_crash_of_the_adopter_it_is_still_owed() -> None:

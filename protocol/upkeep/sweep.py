@@ -156,6 +156,13 @@ class Sweep:
             return False
         return any(place.private for place in self.ctx.places(digest))
 
+    def _is_adopted_without_copy(self, record: Record) -> bool:
+        """Whether another node's version is only in our log, because its publication failed or was interrupted."""
+        waiting = record.key in self.ctx.adopted and record.key in self.debts.open and record.origin != self.ctx.node
+        if not waiting or self.ctx.excluded:
+            return False
+        return not self.ctx.holds(record.digest) and not self.inbound.publications.is_due(record)
+
     def _examine(self, record: Record, holdings: tuple[Holding, ...]) -> None:
         """One committed record: is it owed, wanted here, or left with too few copies by an origin that is gone?"""
         if self.retention.has_dropped(record) or self.retention.beyond(record):
@@ -163,6 +170,8 @@ class Sweep:
         if self._lies_here_unsaid(record.digest):
             self.inbound.publications.answer_for(record.digest)
             return
+        if self._is_adopted_without_copy(record):
+            self.inbound.publications.publish_later(record)
         if record.key in self.debts.open or self.inbound.policy.enough(record) or not self.repair.is_ours(record):
             self.inbound.consider(record)
         else:

@@ -792,6 +792,14 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     ),
     Breakage(
         OVERLAPS,
+        "never retries a failed publication of an adopted version",
+        "protocol/upkeep/sweep.py",
+        "        if self._is_adopted_without_copy(record):",
+        "        if False:",
+        "-x tests/test_replica_adopting.py",
+    ),
+    Breakage(
+        OVERLAPS,
         "never expires the sibling of a version that was durable",
         "protocol/copies/retention.py",
         ".was_durable = not unsent",
