@@ -148,7 +148,7 @@ class Publications:
         """Return the paths of a version, without a path from which a user may have deleted it.
 
         That applies in the store where the version was written, if a peer sends it back or its put came from that path.
-        The exceptions are a damaged file, a version that replaces a removed one, and `spore get --here`.
+        The exceptions are a damaged file, a version that replaces a removed one or a replica, and `spore get --here`.
         """
         paths = self.policy.paths(record)
         is_repair = self._repairs.pop(record.key, True) is None
@@ -156,7 +156,18 @@ class Publications:
             return paths
         if self.policy.debts.origin_store(record) != self.ctx.store or names_removed(record):
             return paths
+        if self._replaces_replica(record):
+            return paths
         return [path for path in paths if path != self.policy.wished_path(record)]
+
+    def _replaces_replica(self, record: Record) -> bool:
+        """Whether our replica of another node's older version has the path: then no user deleted this one from it."""
+        path = self.policy.wished_path(record)
+        there = self.ctx.place(path) if path is not None else None
+        if there is None or not there.published:
+            return False
+        older = (v for v in self.ctx.versions(record.name) if v.order < record.order and v.origin != record.origin)
+        return any(version.digest == there.digest for version in older)
 
     def lacks_name(self, record: Record, places: tuple[Place, ...]) -> bool:
         """Whether bytes that lie at these places are still to take a path of their name: they may have others only, or

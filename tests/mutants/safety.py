@@ -800,6 +800,14 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     ),
     Breakage(
         OVERLAPS,
+        "leaves an older replica at the path of an own version that came back",
+        "protocol/transfers/publication.py",
+        "        if self._replaces_replica(record):",
+        "        if False:",
+        "-x tests/test_replica_overlaps.py",
+    ),
+    Breakage(
+        OVERLAPS,
         "never expires the sibling of a version that was durable",
         "protocol/copies/retention.py",
         ".was_durable = not unsent",
