@@ -114,3 +114,15 @@ def test_a_node_says_once_for_all_that_it_knows_folders() -> None:
     said = record(folders_name("alpha"), 0, "alpha")
     assert Bench().boot().replica.abilities.declaration() == folders_name("alpha")
     assert Bench().has(said).boot().replica.abilities.declaration() == ""
+
+
+def test_a_silent_newcomer_counts_as_older_only_in_a_fleet_that_has_an_older_member() -> None:
+    """A new node may be paused before its record has spread. Checkpoints must not be split into files for that."""
+    alpha = Bench().boot().connect("gamma")
+    assert without_folders(alpha) == []
+    alpha.told("gamma", member("beta"))
+    assert without_folders(alpha) == []
+    alpha.tick(PATIENCE_MS)
+    assert without_folders(alpha) == []
+    alpha.connect("delta", folders=False)
+    assert without_folders(alpha) == ["beta", "delta"]

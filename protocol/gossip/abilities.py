@@ -7,6 +7,9 @@ the next life of a node may run an older release again, but most only start anew
 
 An older release says nothing, so whoever meets one says it for it: `spore/older/NODE`. That stands until the node's own
 word is there. So it is known at once after a restart: a folder that is taken in by mistake may never become durable.
+
+Silence alone proves little: a new node may be paused before its record has spread. A silent member counts as older only
+if we knew it before this start, or if some other member is known to be older.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ class Abilities:
         self.ctx = ctx
         self.members = members
         self._since_ms: dict[NodeId, int] | None = None  # when a member was first seen without its word
+        self._inherited: frozenset[NodeId] = frozenset()  # the members that were silent when this process started
 
     def declaration(self) -> str:
         """The name of the record that this node is to make at its start; nothing where it stands already."""
@@ -57,9 +61,11 @@ class Abilities:
         if self._since_ms is None:  # whom we know from an earlier life has had time since it last spoke of itself
             knew = self.ctx.current(folders_name(self.ctx.node)) is None  # else that life may have ended too early
             self._since_ms = {node: min(now, stamp_ms(rows[node].seq)) for node in silent} if knew else {}
+            self._inherited = frozenset(silent)
         self._since_ms = {node: self._silent_since(self._since_ms.get(node, now), node) for node in silent}
         late = [node for node, since_ms in self._since_ms.items() if now - since_ms >= PATIENCE_MS]
-        return late + [node for node, word in words.items() if word is False]
+        older = [node for node, word in words.items() if word is False]
+        return [node for node in late if older or node in self._inherited] + older
 
     def is_recent(self, node: NodeId) -> bool:
         """Whether a member has said that it is of a release that knows folders, and so what a guess is."""
