@@ -261,7 +261,7 @@ class Agent(Core):
         )
 
     def _is_durable(self, digest: Digest) -> bool:
-        return all(self.replica.debts.enough(record, 0, 0) for record in self.manifest.sharers(digest))
+        return all(map(self.replica.policy.enough, self.manifest.sharers(digest)))
 
     async def _open_network(self) -> None:
         self.throttle, post = self.limits.throttle(), self.post_from_thread

@@ -116,6 +116,20 @@ def test_the_remainder_of_a_pruned_checkpoint_needs_a_confirmed_copy():
             assert not verdict(fleet, "a", "--deadline", "2")["safe"]
 
 
+def test_a_replica_that_was_truncated_on_disk_is_not_mistaken_for_an_unfinished_checkpoint():
+    with running(**QUIET) as fleet:
+        checkpoint = write_checkpoint(fleet.nodes["a"].root, "Accelerate").relative_to(fleet.nodes["a"].root)
+        assert verdict(fleet, "a")["safe"]
+        weights = fleet.nodes["b"].root / checkpoint / "model.safetensors"
+        with stopped(fleet, "b"):
+            before = weights.stat()
+            os.truncate(weights, before.st_size // 2)
+            os.utime(weights, ns=(before.st_atime_ns, before.st_mtime_ns))
+        fleet.until(lambda: verdict(fleet, "b")["safe"], "b is safe", GENEROUS_SECONDS)
+        weights.touch()  # now it looks like a save that is in progress
+        assert "is incomplete" in verdict(fleet, "b", "--deadline", "5")["why"]
+
+
 @pytest.mark.root
 @pytest.mark.parametrize("path", [PATH, "games/live.db"])
 def test_what_a_full_disk_cannot_record_is_not_safe_until_there_is_room(tmp_path, path):

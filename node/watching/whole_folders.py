@@ -344,6 +344,9 @@ class WholeFolders:
         if writer is not None:
             checkpoint = Checkpoint(folder, tree)
             lacks, marked = lacks or writer.lacks(checkpoint), writer.has_ended(checkpoint)
+        others = [version for version in versions if version.origin != self._intake.node]
+        if lacks and not (writing or log) and (intact := _damaged_copy_of(tree, others)) is not None:
+            return Look(tree, folders, lacks=lacks, rest_of=intact)
         look = Look(tree, folders, lacks=lacks or log, has_writer=bool(writing or log), marked=marked)
         if writer is not None and writer.goes_on:
             return replace(look, goes_on=bool(look.lacks))
@@ -481,3 +484,13 @@ def _read(folder: Path) -> tuple[Tree, str]:
         return tree, ""
     names = {path.partition("/")[0] for path in (*tree.left_out, *(entry.path for entry in tree.listing.entries))}
     return tree, broken_link(tree, is_checkpoint=writer_of(folder.name, names) is not None)
+
+
+def _damaged_copy_of(tree: Tree, versions: Sequence[Record]) -> Digest | None:
+    """The version of another node that an incomplete directory was a replica of.
+
+    A replica has the modification time of its original. If that time is unchanged, no program has written to it: it was
+    damaged, and holds nothing that the version lacks.
+    """
+    same_time = (each for each in versions if each.state is State.LIVE and modified_ns(each) == tree.mtime_ns)
+    return next((each.digest for each in same_time), None)
