@@ -28,6 +28,7 @@ from tests.agents import (
     running,
     signalled,
     started,
+    stopped,
     written,
 )
 from tests.released import keep_released, unpacked
@@ -131,7 +132,8 @@ def test_a_file_that_has_its_size_first_and_is_filled_through_a_mapping_travels_
 
         fill(SIZE_BYTES_MIN + 2 * MIB)
         fleet.until(lambda: fill(MIB // 32) and len(receivers(fleet)) == 2, "it is guessed", GENEROUS_SECONDS)
-        fill(len(mapping))
+        with stopped(fleet, "a"):  # on a busy machine it could read chunks that are mapped and not yet filled
+            fill(len(mapping))
         fleet.until(lambda: len(receivers(fleet, 60 * MIB)) == 2, "nearly all was guessed", GENEROUS_SECONDS)
         ahead, before, content = receivers(fleet), sent_bytes(fleet), mapping[:]
     for node in ahead:
