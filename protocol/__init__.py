@@ -3,7 +3,7 @@
 Pure: no I/O, no clock, no global randomness, no asyncio; time and chance are arguments. `node` performs what is decided
 here on sockets and disks, `simulations` on fakes, so that both run the same code.
 
-Follow one artifact through it. A file is closed in a watched folder; `node.watching.intake` has its bytes made safe and
+Follow one artifact through it. A file is closed in a watched folder; `node.ingest.ingestor` has its bytes made safe and
 hashed (`chunks`) and hands a `Put` (`events`) to `Replica.handle` (`replica`). `copies.acceptance` stamps a record
 (`clock`, `values`) and emits `Log` and `Commit` (`effects`). When `Durable` comes back (`context`), the record is told
 to both ring neighbours (`gossip.news`) and a debt is opened (`copies.debts`): K receipts are owed. `placement.ranking`

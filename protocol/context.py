@@ -12,15 +12,15 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import takewhile
 
-from protocol.catalogue import VERSIONS_MAX
+from protocol.catalog import VERSIONS_MAX
+from protocol.catalog_cache import Recent
 from protocol.clock import HybridClock, age_ms
 from protocol.effects import Commit, Effect, Entry, Log, Report, Send
 from protocol.fleet import Fleet, Host, Kind, Routing
+from protocol.frameworks import Writers
 from protocol.messages import Message
 from protocol.names import kind_in
-from protocol.recent import Recent
 from protocol.values import Batch, Digest, Holding, HoldingKey, NodeId, Place, Record, RecordKey, State, StoreId, newer
-from protocol.writers import Writers
 
 COPIES_MAX = 100_000  # ten kinds from each of 10,000 members; beyond, policy is looked up each time
 

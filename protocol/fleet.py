@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Any, Literal
 
-from protocol.meaning import policy_hash
+from protocol.config_hash import policy_hash
 from protocol.names import kind_in
 
 MIB = 1 << 20

@@ -18,8 +18,8 @@ rules for both.
 
 from __future__ import annotations
 
-from simulations.report import Report
+from simulations.reporting.report import Report
 from simulations.scenarios import SCENARIOS, Case, run, run_case, run_sampled
-from simulations.script import Request
+from simulations.workloads.script import Request
 
 __all__ = ["SCENARIOS", "Case", "Report", "Request", "run", "run_case", "run_sampled"]

@@ -7,8 +7,8 @@ from random import Random
 from typing import Any
 
 from protocol.fleet import MIB
-from simulations.fleets import USUAL, Shape
-from simulations.script import Action
+from simulations.workloads.fleets import USUAL, Shape
+from simulations.workloads.script import Action
 
 GIB = 1 << 30
 LARGE_STORM = 50  # from here on the machines of a storm have known each other before

@@ -9,12 +9,12 @@ from shlex import quote
 
 from protocol.fleet import Fleet
 from simulations import options as o
-from simulations.buckets import with_bucket
-from simulations.fleets import invent_fleet
+from simulations.fakes.buckets import with_bucket
 from simulations.options import FAULT_NAMES, Options
-from simulations.report import Report, report
-from simulations.samples import Samples
-from simulations.script import Action, Request, actions_of
+from simulations.reporting.report import Report, report
+from simulations.reporting.samples import Samples
+from simulations.workloads.fleets import invent_fleet
+from simulations.workloads.script import Action, Request, actions_of
 from simulations.world import World
 
 NODES_MIN = 3  # an origin and two stores for its copies

@@ -14,29 +14,29 @@ from random import Random
 
 from protocol.fleet import Fleet
 from protocol.values import NodeId, StoreId
-from simulations.broadcast import Broadcast
-from simulations.clients import Clients
-from simulations.disks import LocalDisk, StoreDisk
-from simulations.driver import TODAY, SimNode, Version
-from simulations.faults import Faults
-from simulations.inspection import Inspection
-from simulations.links import Links
-from simulations.losses import judge_storm
-from simulations.memory import MemoryCatalogue
-from simulations.network import Network
-from simulations.operators import Operators
+from simulations.checks.final import Verdict
+from simulations.checks.invariants import Inspection
+from simulations.checks.optimizations import Shortcuts
+from simulations.checks.oracle import Oracle
+from simulations.engine.disks import LocalDisk, StoreDisk
+from simulations.engine.links import Links
+from simulations.engine.network import Network
+from simulations.engine.schedule import Schedule, Trace
+from simulations.engine.streams import Streams
+from simulations.engine.uplinks import Uplinks
+from simulations.fakes.environment import Surroundings
+from simulations.fakes.manifest import MemoryCatalogue
+from simulations.fakes.node import TODAY, SimNode, Version
+from simulations.fakes.watcher import Claims
 from simulations.options import Options
-from simulations.oracle import Oracle
-from simulations.schedule import Schedule, Trace
-from simulations.script import Script
-from simulations.settled import start_settled
-from simulations.shortcuts import Shortcuts
-from simulations.streams import Streams
-from simulations.surroundings import Surroundings
-from simulations.uplinks import Uplinks
-from simulations.verdict import Verdict
-from simulations.watching import Claims
-from simulations.workers import Workers
+from simulations.reporting.losses import judge_storm
+from simulations.workloads.broadcast import Broadcast
+from simulations.workloads.clients import Clients
+from simulations.workloads.faults import Faults
+from simulations.workloads.operators import Operators
+from simulations.workloads.script import Script
+from simulations.workloads.settled import start_settled
+from simulations.workloads.workers import Workers
 
 LOOK_MS = 1_000  # between looks at whether all has settled
 STEADY_MS = 6_000  # it must stay settled for so long
@@ -110,7 +110,7 @@ class World:
         """Of the nodes that are not upgraded yet."""
         if not self.options.released:
             return {}
-        from simulations.released import released_version  # it reads the repository's history
+        from simulations.compat.released import released_version  # it reads the repository's history
 
         names = sorted(self.fleet.hosts)
         share = round(self.options.released * len(names))

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from node.admin.local_socket import address_of
-from node.admin.server import AdminServer
+from node.api.server import AdminServer
+from node.ipc.address import address_of
 from tests.fake_door import FakeDoor
 
 LARGE = 3_000_000  # a few blocks

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from node.local_fleet import FleetTrouble, LocalFleet
+from node.demo.local_fleet import FleetTrouble, LocalFleet
 
 GENEROUS_SECONDS = 90.0  # only a fault reaches it: two cores may be shared with much else
 HOSTS: Mapping[str, Mapping[str, Any]] = {

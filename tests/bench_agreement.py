@@ -22,11 +22,11 @@ from protocol.events import Put
 from protocol.messages import Message, RowsMessage
 from protocol.swim.rings import Rings
 from protocol.values import RecordKey
-from simulations.driver import SimNode
-from simulations.fleets import ROUTING, Shape, invent_fleet
-from simulations.links import Cut
+from simulations.checks.oracle import Request
+from simulations.engine.links import Cut
+from simulations.fakes.node import SimNode
 from simulations.options import Options
-from simulations.oracle import Request
+from simulations.workloads.fleets import ROUTING, Shape, invent_fleet
 from simulations.world import World, uncollected
 
 SEEDS = 20

@@ -26,9 +26,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from node.buckets.locations import read_location
-from node.buckets.opening import open_bucket
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
+from node.objectstore.locations import read_location
+from node.objectstore.opening import open_bucket
 from tests.minio import Minio, minio
 from tests.netns import Machines
 

@@ -15,7 +15,7 @@ import threading
 import time
 from pathlib import Path
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from protocol.links.egress import WEIGHTS
 from tests.agents import GENEROUS_SECONDS, ROUTING, started, written
 from tests.netns import Machines, machines, spread

@@ -24,7 +24,7 @@ from random import Random
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from storage.archive.tree import read_tree
-from storage.depot.folder_acceptance import Pins
+from storage.blobstore.folder_ingest import Pins
 from storage.files import FileLayer
 from tests import bench_peers, peers
 from tests.bench_peers import Table, agents, many_files, published, syncthing_seconds

@@ -24,7 +24,7 @@ from statistics import median, quantiles
 
 import psutil
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import process_id, running
 from tests.mirrors import live, read, ssh_command, workspace, write
 from tests.sshd import Sshd, sshd_in

@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from node.local_fleet import LocalFleet
-from node.page.feed import LINGER_SECONDS
-from protocol.upkeep.sweep import FIRST_MS
+from node.dashboard.feed import LINGER_SECONDS
+from node.demo.local_fleet import LocalFleet
+from protocol.maintenance.sweep import FIRST_MS
 from protocol.values import Member
 from storage.manifest.rows import MEMBER_COLUMNS, member_row
 from tests.agents import running, started

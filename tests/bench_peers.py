@@ -34,8 +34,8 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from node.cli.client import Client
-from node.cli.failures import CommandFailed
+from node.ipc.client import Client
+from node.ipc.errors import CommandFailed
 from tests import peers
 from tests.peers import Link, LinkedFleet, Syncthing, cpu_of, fresh, ran, synced, waited
 

@@ -7,8 +7,8 @@ from typing import Any
 
 from protocol import events as e
 from protocol.fleet import Fleet, Host, Kind
+from protocol.maintenance.sweep import FIRST_MS, PAGE
 from protocol.placement.ranking import eligible, pool, targets
-from protocol.upkeep.sweep import FIRST_MS, PAGE
 from protocol.values import Holding, Member, Record
 from storage.manifest.manifest import Manifest
 from tests.replicas import NOW, Bench, store_of

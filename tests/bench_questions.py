@@ -16,8 +16,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from node.cli.client import Client
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
+from node.ipc.client import Client
 from tests.bench_million import RECORDS, START_SECONDS_MAX, fill, processor_seconds
 
 ROUNDS = 15

@@ -31,7 +31,7 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.netns import Machines
 
 SIZE = 256 << 20  # by default; `--mib` and `--mbit` make smaller runs, for machines that are busy with other work

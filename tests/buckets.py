@@ -27,10 +27,10 @@ from typing import Any
 
 import pytest
 
-from node.buckets.bucket import Bucket
-from node.buckets.locations import read_location
-from node.buckets.opening import open_bucket
-from node.buckets.values import Control
+from node.objectstore.bucket import Bucket
+from node.objectstore.locations import read_location
+from node.objectstore.opening import open_bucket
+from node.objectstore.values import Control
 from tests.gates import KEY, SECRET, Gate
 
 ACCOUNT, ACCOUNT_KEY = "tests", base64.b64encode(b"a key of the tests").decode()

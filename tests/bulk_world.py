@@ -18,21 +18,21 @@ import pytest
 
 from node.bulk.breakers import Guards
 from node.bulk.client import Connection, Connections, Job
-from node.bulk.serving import BulkServer, Hooks
+from node.bulk.server import BulkServer, Hooks
 from node.bulk.stream import Patience
 from node.bulk.throttle import Throttle
 from node.bulk.transfers import TransferHooks, Transfers
 from node.bulk.upload_frames import FrameWriter
-from node.bulk.uploading import begin_push
-from node.trust.identity import Identity, begin_join, init_identity, install_identity
-from node.trust.tls import IdentityContexts
+from node.bulk.uploader import begin_push
+from node.pki.identity import Identity, begin_join, init_identity, install_identity
+from node.pki.tls import IdentityContexts
 from protocol.chunks import CHUNK_BYTES, Hasher
 from protocol.effects import Report, Upload
 from protocol.events import Arrived, Pulled, Uploaded
 from protocol.values import ChunkRange, Digest, Parcel, Record
-from storage.depot.blobs import Blob, PartialBlob
-from storage.depot.folders import place_of, stamp_of
-from storage.depot.partials import Chunk, Partial
+from storage.blobstore.blobs import Blob, PartialBlob
+from storage.blobstore.partials import Chunk, Partial
+from storage.blobstore.safe_paths import place_of, stamp_of
 from storage.files import Bytes, FileLayer
 from tests.depots import Bench
 

@@ -10,13 +10,13 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from protocol.catalogue import Catalogue
+from protocol.catalog import Catalogue
 from protocol.messages import Prints
 from protocol.sketch.cells import Cells
 from protocol.sketch.fingerprints import cluster_key, holding_fingerprint, member_fingerprint, record_fingerprint
 from protocol.sketch.sketch import Sketch
 from protocol.values import NO_DIGEST, Batch, Digest, Holding, HoldingKey, Member, Place, Record, RecordKey, Rows, State
-from simulations.memory import CELLS, MemoryCatalogue
+from simulations.fakes.manifest import CELLS, MemoryCatalogue
 from storage.manifest.manifest import Manifest, Page
 
 CLUSTER = "contract"

@@ -27,9 +27,9 @@ from random import Random
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from node.cli.failures import CommandFailed
-from node.local_fleet import FleetTrouble
-from node.watching.unfinished import SIZE_BYTES_MIN
+from node.demo.local_fleet import FleetTrouble
+from node.ingest.open_files import SIZE_BYTES_MIN
+from node.ipc.errors import CommandFailed
 from tests.checkpoints import safetensors
 from tests.folders import read_folder
 from tests.kills import left_behind

@@ -14,7 +14,7 @@ import zlib
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.watching.writers import Checkpoint, writer_of
+from node.ingest.checkpoints.frameworks import Checkpoint, writer_of
 from storage.archive.tree import read_tree
 from tests.folders import write_folder
 

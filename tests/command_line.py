@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from node.admin.server import AdminServer
-from node.cli.commands import spore as command
+from node.api.server import AdminServer
+from node.cli.app import spore as command
 from tests.fake_door import FakeDoor
 
 HOSTS = "cluster: fleet\nhosts:\n  node-a: {address: 10.0.0.1:7946, issuer: true}\n  node-b: {address: 10.0.0.2:7946}\n"

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests import forkserver, released
 
 # A runner started in the background of a script ignores SIGINT, and so would every program that a test interrupts.

@@ -10,13 +10,13 @@ from random import Random
 from protocol.chunks import CHUNK_BYTES, Hasher
 from protocol.effects import Publication
 from protocol.values import NO_DIGEST, Digest, Parcel, Place, Record
-from storage.depot.depot import Depot
-from storage.depot.places import DepotLookups
-from storage.depot.publication import Outcome
-from storage.depot.room import DiskUsage, Room, RoomLimits
-from storage.depot.store import open_store
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.disk_space import DiskUsage, Room, RoomLimits
+from storage.blobstore.locations import DepotLookups
+from storage.blobstore.publication import Outcome
+from storage.blobstore.store import open_store
+from storage.errors import StoreError
 from storage.files import FileLayer
-from storage.refusals import StoreError
 
 TIB = 1 << 40
 

@@ -17,9 +17,9 @@ from random import Random
 
 from blake3 import blake3
 
-from node.cli.client import Client, request_line
-from node.cli.failures import CommandFailed
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
+from node.ipc.client import Client, request_line
+from node.ipc.errors import CommandFailed
 from tests.last_flushes import held_by
 from tests.vanishing import newcomer
 

@@ -5,7 +5,7 @@ import fnmatch
 from collections.abc import AsyncIterator
 from typing import Any
 
-from node.admin.door import EXIT_USAGE, DoorError, Facts, PutRequest, WaitRequest
+from node.ipc.interface import EXIT_USAGE, DoorError, Facts, PutRequest, WaitRequest
 from protocol.chunks import digest_of
 from storage.archive.layout import read_listing
 
@@ -14,7 +14,7 @@ BLOCK_BYTES = 100_000  # of a `get`; not the size of any buffer on the way
 
 
 class FakeDoor:
-    """Implements `node.admin.door.Door`. Kinds are `model` and, per node, `game`."""
+    """Implements `node.ipc.interface.Door`. Kinds are `model` and, per node, `game`."""
 
     def __init__(self) -> None:
         self.held: dict[str, bytes] = {}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from protocol.names import folder_name
 from protocol.values import MODIFIED, Record
-from storage.depot.safekeeping import Accepted
+from storage.blobstore.ingest import Accepted
 from tests.depots import Bench
 
 NAME = folder_name("checkpoint/checkpoints/step-1000")

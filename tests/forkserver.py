@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from functools import cache
 from pathlib import Path
-from pkgutil import iter_modules
+from pkgutil import walk_packages
 from typing import IO, Any
 
 from node import cli
@@ -32,8 +32,8 @@ from tests.orphans import die_with_the_parent
 ROOT = Path(__file__).resolve().parents[1]
 SPORE = [sys.executable, "-m", "node.cli"]
 REQUEST_BYTES_MAX = 1 << 17
-COMMANDS = [f"node.cli.{module.name}" for module in iter_modules(cli.__path__) if module.name != "__main__"]
-PRELOADED = ("node.run", "numpy", "rich.progress", *COMMANDS)
+COMMANDS = [module.name for module in walk_packages(cli.__path__, "node.cli.") if module.name != "node.cli.__main__"]
+PRELOADED = ("node.daemon", "numpy", "rich.progress", *COMMANDS)
 
 
 class Forked(subprocess.Popen[bytes]):

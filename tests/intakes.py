@@ -12,7 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from node.watching.intake import Intake
+from node.ingest.ingestor import Intake
 from protocol.effects import Answer, Report
 from protocol.events import Event, Put, RootKnown, Withdrawn
 from protocol.fleet import Fleet, Kind, Routing

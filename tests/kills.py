@@ -31,11 +31,11 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from blake3 import blake3
 
-from node.cli.client import Client, request_line
-from node.cli.failures import AgentRefused, CommandFailed
 from node.demo.game import SelfPlay
-from node.local_fleet import FleetTrouble, LocalFleet
-from node.watching.unfinished import SIZE_BYTES_MIN
+from node.demo.local_fleet import FleetTrouble, LocalFleet
+from node.ingest.open_files import SIZE_BYTES_MIN
+from node.ipc.client import Client, request_line
+from node.ipc.errors import AgentRefused, CommandFailed
 from tests.promises import Attempt, Promises, broken_databases, broken_promises, recorded_versions
 from tests.tallies import AIMED_CHUNKS_MAX, AIMS, AMID_DIRECT, GUESSED, SLOW_ENOUGH, TalliedFleet, writes_directly
 from tests.weights import trained, weights

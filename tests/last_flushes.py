@@ -15,8 +15,8 @@ from typing import Any
 
 from blake3 import blake3
 
-from node.cli.client import Client, request_line
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
+from node.ipc.client import Client, request_line
 from tests.agents import process_id, signalled, started, stopped
 
 GOING = "a"  # who must go; the others stay

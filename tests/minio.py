@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 
-from node.local_fleet import free_ports
+from node.demo.local_fleet import free_ports
 from tests.buckets import CLOSED
 from tests.gates import KEY, SECRET
 from tests.orphans import die_with_the_parent

@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from node.local_fleet import LocalFleet
-from node.mirrors.addresses import Address
-from node.mirrors.ends.access import Access, is_ours, of_this_login
-from node.mirrors.ends.channel import Channel
-from node.mirrors.ends.sender import Manner
-from node.mirrors.ends.service import serve
-from node.mirrors.ends.tree import Tree
-from node.mirrors.lane import Lane
+from node.demo.local_fleet import LocalFleet
+from node.mirror.addresses import Address
+from node.mirror.destination import Lane
+from node.mirror.endpoint.access import Access, is_ours, of_this_login
+from node.mirror.endpoint.channel import Channel
+from node.mirror.endpoint.sender import Manner
+from node.mirror.endpoint.service import serve
+from node.mirror.endpoint.tree import Tree
 from tests.agents import GENEROUS_SECONDS
 from tests.sshd import Sshd
 

@@ -15,22 +15,22 @@ from types import TracebackType
 
 import pytest
 
+from node.enrollment.issuer import Issuer, JoinServer, Standing
 from node.network.connections import ConnectionLimits
 from node.network.listener import BulkHandler, Listener
 from node.network.session import SessionLimits
 from node.network.sessions import Sessions
 from node.network.web import Pace, Web
-from node.trust.identity import Identity, begin_join, init_identity, install_identity
-from node.trust.issuer import Issuer, JoinServer, Standing
-from node.trust.refusals import RefusalLog
-from node.trust.tls import IdentityContexts, client_context
-from node.trust.tokens import BOOK_FILE, TokenBook
+from node.pki.identity import Identity, begin_join, init_identity, install_identity
+from node.pki.rejection_log import RefusalLog
+from node.pki.tls import IdentityContexts, client_context
+from node.pki.tokens import BOOK_FILE, TokenBook
 from protocol.chunks import Hasher
 from protocol.effects import Report
 from protocol.events import Challenged, Event
 from protocol.messages import Hello
 from protocol.values import Digest, Member
-from storage.refusals import BlobChanged
+from storage.errors import BlobChanged
 
 WEB = ["http/1.1"]
 NOW = int(time.time())

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import tool
 
 SECONDS_MAX = 30.0

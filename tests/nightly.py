@@ -21,7 +21,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from simulations import Case, run, run_case
-from simulations.shrink import shrink
+from simulations.reporting.shrink import shrink
 from simulations.world import uncollected
 from tests import bench_agreement, bench_swim
 

@@ -10,7 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import durable, running, written
 from tests.browser import Tab, browser
 

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import psutil
 
-from node.local_fleet import LocalFleet, Node, free_ports
+from node.demo.local_fleet import LocalFleet, Node, free_ports
 from tests.sshd import Sshd, sshd_in
 
 PACKAGES = {

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from node.demo.game import count_games
-from node.local_fleet import LocalFleet, Node
+from node.demo.local_fleet import LocalFleet, Node
 
 COPIES = 2  # receipts from other stores, as `min_copies` is by default
 SIDECARS = ("-wal", "-shm", "-journal")

@@ -10,9 +10,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from node.local_fleet import LocalFleet
-from simulations.history import sources
-from simulations.released import COMMIT
+from node.demo.local_fleet import LocalFleet
+from simulations.compat.history import sources
+from simulations.compat.released import COMMIT
 
 PACKAGES = ("protocol", "storage", "node", "simulations")
 

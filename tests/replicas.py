@@ -15,14 +15,14 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS
-from protocol.copies.debts import Debt
+from protocol.core import Replica
 from protocol.fleet import Fleet, Host
 from protocol.gossip.members import WAKE
-from protocol.replica import Replica
+from protocol.replication.pending import Debt
 from protocol.swim import claims
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import Batch, ChunkRange, Digest, Holding, Member, Parcel, Place, Record, Rows, StoreId
-from simulations.memory import MemoryCatalogue
+from simulations.fakes.manifest import MemoryCatalogue
 
 NOW = 1_760_000_000_000  # October 2025
 NAMES = ("alpha", "beta", "gamma", "delta", "epsilon", "zeta")

@@ -8,10 +8,10 @@ from typing import Any
 
 import aiohttp
 
-from node.network.dialling import FRAME_BYTES_MAX, new_client
+from node.network.dialer import FRAME_BYTES_MAX, new_client
 from node.network.listener import WEB_ALPN
 from node.network.session import SessionLimits
-from node.trust.identity import Identity
+from node.pki.identity import Identity
 from protocol.events import Event, Received, SessionDown, SessionUp
 from protocol.messages import Goodbye, Hello
 from protocol.values import Member

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from random import Random
 
-from protocol.swim.circle import TICK_MS
 from protocol.swim.claims import (
     BUCKETS,
     PAGE_CLAIMS_MAX,
@@ -36,6 +35,7 @@ from protocol.swim.claims import (
 )
 from protocol.swim.machine import Swim
 from protocol.swim.rings import Rings
+from protocol.swim.state import TICK_MS
 from protocol.swim.view import Base, Belief
 
 ALIVE, SUSPECT, DEAD, LEFT = Standing.ALIVE, Standing.SUSPECT, Standing.DEAD, Standing.LEFT

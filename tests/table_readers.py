@@ -14,12 +14,12 @@ from typing import Any
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
+from protocol.core import Replica
 from protocol.fleet import Fleet
-from protocol.replica import Replica
 from protocol.values import Batch, Rows
 from protocol.wire.codec import decode, encode
 from storage.manifest.manifest import Manifest
-from storage.manifest.tables import read_page
+from storage.manifest.snapshot_pages import read_page
 from tests.replicas import Bench, hello, only, sent
 
 MILLION = (1_000_000, 1)  # the fold of a peer that has much

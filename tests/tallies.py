@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from protocol.chunks import CHUNK_BYTES
-from storage.depot import direct_writes, partials, staged_bytes
+from storage.blobstore import direct_writes, partials, staged_bytes
 from storage.files import Bytes, file_system_of
 from tests.orphans import die_with_the_parent
 
@@ -134,9 +134,9 @@ def _count(owner: type, method: str, letters: Callable[[Any], bytes]) -> None:
 
 
 if __name__ == "__main__":
-    from node.bulk.differences import DifferenceReader
+    from node.bulk.xor_delta import DifferenceReader
     from node.cli import main
-    from storage.depot.guesses import Guesses
+    from storage.blobstore.speculative import Guesses
 
     die_with_the_parent()
     _write_small_files_directly()

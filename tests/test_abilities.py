@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from protocol.clock import COUNTER_BITS
-from protocol.gossip.abilities import PATIENCE_MS, folders_name, older_name
+from protocol.gossip.capabilities import PATIENCE_MS, folders_name, older_name
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.gossip.removed_nodes import removed_name
 from protocol.values import Member

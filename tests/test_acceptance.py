@@ -11,19 +11,11 @@ import pytest
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Inline, PrivateCopy, Referenced
-from storage.depot.folders import stamp_of
-from storage.depot.room import DiskUsage, RoomLimits
-from storage.depot.safekeeping import INLINE_BYTES_MAX
+from storage.blobstore.disk_space import DiskUsage, RoomLimits
+from storage.blobstore.ingest import INLINE_BYTES_MAX
+from storage.blobstore.safe_paths import stamp_of
+from storage.errors import BlobChanged, ClaimedElsewhere, FileChanging, FileGone, NoRoom, PathRefused, StorageFailed
 from storage.files import FileLayer
-from storage.refusals import (
-    BlobChanged,
-    ClaimedElsewhere,
-    FileChanging,
-    FileGone,
-    NoRoom,
-    PathRefused,
-    StorageFailed,
-)
 from tests.depots import TIB, Bench, failing_once, hashed, record_of, some_bytes
 from tests.recording import FailingFiles
 
@@ -149,7 +141,7 @@ def test_what_only_refused_puts_wanted_is_removed_by_a_later_sweep(tmp_path: Pat
 
 
 def test_a_pin_that_nobody_takes_off_ends_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("storage.depot.private.PIN_SECONDS_MAX", 0.0)
+    monkeypatch.setattr("storage.blobstore.private.PIN_SECONDS_MAX", 0.0)
     bench = Bench(tmp_path)
     source = bench.depot.accept_bytes(BIG).source
     assert isinstance(source, PrivateCopy)

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from node.admin.connection import CONTENT_BYTES_MAX, REQUESTS_MAX
-from node.admin.door import DoorError
-from node.admin.local_socket import INLINE_BYTES_MAX
-from node.admin.requests import COMMANDS
-from node.admin.server import AdminServer
+from node.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX
+from node.api.server import AdminServer
+from node.ipc.address import INLINE_BYTES_MAX
+from node.ipc.interface import DoorError
+from node.ipc.requests import COMMANDS
 from tests.admin_world import LARGE, Talk, World, put, run, until
 from tests.fake_door import FakeDoor
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from node.admin import connection
-from node.cli.failures import CommandFailed
+from node.api import connection
+from node.ipc.errors import CommandFailed
 from tests.admin_world import World, run
 from tests.agents import running
 

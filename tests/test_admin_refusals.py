@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.admin.local_socket import LINE_BYTES_MAX
-from node.admin.requests import COMMANDS, BadRequest, Request, read_request
+from node.ipc.address import LINE_BYTES_MAX
+from node.ipc.requests import COMMANDS, BadRequest, Request, read_request
 from tests.admin_world import World, put, run
 
 STRANGER = 54_321  # a user id that is neither ours nor root's

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from node.admin.local_socket import ADDRESS_BYTES_MAX, address_of
-from node.admin.server import CONNECTIONS_MAX, AdminRefused, AdminServer
+from node.api.server import CONNECTIONS_MAX, AdminRefused, AdminServer
+from node.ipc.address import ADDRESS_BYTES_MAX, address_of
 from tests.admin_world import LARGE, World, put, run, until
 from tests.fake_door import FakeDoor
 

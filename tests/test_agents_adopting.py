@@ -6,8 +6,8 @@ import shutil
 import time
 from dataclasses import replace
 
-from node.external.notes import FILE, note, remote_name
-from node.local_fleet import Node, free_ports
+from node.backup.ssh_index import FILE, note, remote_name
+from node.demo.local_fleet import Node, free_ports
 from protocol.chunks import digest_of
 from protocol.values import Record, State
 from tests.agents import GENEROUS_SECONDS, copies_below, durable, lines, plain, running, spore, started, stopped

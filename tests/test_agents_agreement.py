@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from node.config import HOSTS_FILE_NAME
-from node.local_fleet import LocalFleet, Node, free_ports
+from node.demo.local_fleet import LocalFleet, Node, free_ports
 from tests.agents import GENEROUS_SECONDS, HOSTS, ROUTING, durable, holds, running, started, written
 from tests.netns import Machines, machines, spread
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
-from node.transports.choice import ARIA2_BYTES_MIN
+from node.demo.local_fleet import LocalFleet
+from node.transports.selection import ARIA2_BYTES_MIN
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, running, tool, written
 from tests.loop_disks import loop_disk
 from tests.test_agents_broken_ways import rot, written_below

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, ROUTING, holds, logged, started, stopped, tool, written
 from tests.loop_disks import loop_disk
 from tests.sshd import Sshd, sshd_in

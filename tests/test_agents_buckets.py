@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from node.local_fleet import LocalFleet, free_ports
+from node.demo.local_fleet import LocalFleet, free_ports
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holds, lines, logged, running, signalled, written
 from tests.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.checkpoints import safetensors

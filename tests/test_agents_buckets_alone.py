@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, copies_below, holds, lines, logged, signalled, written
 from tests.buckets import Store, served_fixture, store_fixture  # noqa: F401 - fixtures
 from tests.test_agents_buckets import ALONE, LONG, MIB, arrived, fleet_with, readable

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holds, plain, running, started, written
 from tests.folders import read_folder, write_folder
 

@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from node.local_fleet import LocalFleet
-from node.trust.identity import Identity, begin_join, init_identity, install_identity
+from node.demo.local_fleet import LocalFleet
+from node.pki.identity import Identity, begin_join, init_identity, install_identity
 from tests.agents import GENEROUS_SECONDS, durable, logged, process_id, running, started, tool, written
 from tests.checkpoints import COMPLETE
 from tests.folders import read_folder, write_folder

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, ROUTING, holders, holds, started, written
 from tests.netns import Machines, machines, spread
 from tests.sshd import Sshd, sshd_in

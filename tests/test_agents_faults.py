@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
-from node.run import TOGETHER_SECONDS
+from node.daemon import TOGETHER_SECONDS
+from node.demo.local_fleet import LocalFleet
 from tests.agents import (
     GENEROUS_SECONDS,
     HOSTS,

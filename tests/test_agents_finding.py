@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from node.cli.client import Client
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
+from node.ipc.client import Client
 from tests.agents import GENEROUS_SECONDS, durable, holders, one_sentence, running, started, stopped
 from tests.released import keep_released
 

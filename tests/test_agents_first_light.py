@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from node.local_fleet import ROUTING as LIMITS
-from node.local_fleet import LocalFleet, Node, free_ports
+from node.demo.local_fleet import ROUTING as LIMITS
+from node.demo.local_fleet import LocalFleet, Node, free_ports
 from tests.agents import (
     GENEROUS_SECONDS,
     HOSTS,

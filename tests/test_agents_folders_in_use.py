@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, durable, running
 from tests.checkpoints import COMPLETE, safetensors
 from tests.folders import read_folder, write_folder

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, plain, running, started, written
 
 pytestmark = pytest.mark.processes

@@ -14,8 +14,8 @@ from typing import BinaryIO
 import pytest
 
 from node.config import HOSTS_FILE_NAME
-from node.local_fleet import LocalFleet
-from node.watching.unfinished import SIZE_BYTES_MIN
+from node.demo.local_fleet import LocalFleet
+from node.ingest.open_files import SIZE_BYTES_MIN
 from protocol.fleet import MIB
 from tests.agents import (
     GENEROUS_SECONDS,

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holders, logged, running, signalled, tool, written
 
 pytestmark = pytest.mark.processes

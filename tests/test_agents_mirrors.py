@@ -14,14 +14,14 @@ from typing import Any
 import psutil
 import pytest
 
-from node.admin.local_socket import SOCKET_NAME
-from node.cli.client import Client
-from node.cli.failures import CommandFailed
-from node.local_fleet import LocalFleet
-from node.mirrors import tunnels
-from node.mirrors.addresses import Address
-from node.mirrors.connection import connect
-from node.mirrors.ends.channel import Broken
+from node.demo.local_fleet import LocalFleet
+from node.ipc.address import SOCKET_NAME
+from node.ipc.client import Client
+from node.ipc.errors import CommandFailed
+from node.mirror import tunnels
+from node.mirror.addresses import Address
+from node.mirror.connection import connect
+from node.mirror.endpoint.channel import Broken
 from tests import released
 from tests.agents import GENEROUS_SECONDS, durable, logged, one_sentence, running, signalled, spore, started, written
 from tests.mirrors import git, live, read, ssh_command, until_equal, workspace, write

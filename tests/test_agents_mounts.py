@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from node.cli.failures import CommandFailed
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
+from node.ipc.errors import CommandFailed
 from tests.agents import GENEROUS_SECONDS, durable, plain, running, started, written
 from tests.sshd import Sshd, sshd_in
 

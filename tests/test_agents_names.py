@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.client import Client, request_line
-from node.cli.failures import AgentRefused
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
+from node.ipc.client import Client, request_line
+from node.ipc.errors import AgentRefused
 from tests.agents import (
     GENEROUS_SECONDS,
     HOSTS,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.own_host import root_of
+from node.config.local_host import root_of
 from protocol.fleet import Host
 from tests.agents import running
 from tests.folders import write_folder

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from node.cli.failures import CommandFailed
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
+from node.ipc.errors import CommandFailed
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holders, one_sentence, running, written
 from tests.sshd import sshd_in
 

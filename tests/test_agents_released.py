@@ -13,7 +13,7 @@ import pytest
 
 from node.config import load_fleet
 from node.demo.game import SelfPlay, count_games
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import (
     GENEROUS_SECONDS,
     HOSTS,

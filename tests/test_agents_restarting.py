@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from node.config import HOSTS_FILE_NAME
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, durable, lines, logged, plain, running, signalled, started, written
 
 pytestmark = pytest.mark.processes
 BUGGY_AGENT = """
 import os, sys
 from node.cli import main
-from protocol.replica import Replica
+from protocol.core import Replica
 
 def handle(self, event, now_ms, correct=Replica.handle):
     effects = correct(self, event, now_ms)

@@ -17,12 +17,12 @@ import pytest
 
 from node.bulk.client import Connections
 from node.bulk.stream import Patience, StreamBroken
-from node.bulk.uploading import end_push
-from node.local_fleet import LocalFleet
-from node.network.dialling import ClientSocket, new_client, open_socket
+from node.bulk.uploader import end_push
+from node.demo.local_fleet import LocalFleet
+from node.network.dialer import ClientSocket, new_client, open_socket
 from node.network.session import SessionLimits
-from node.trust.identity import Identity
-from node.trust.tls import IdentityContexts
+from node.pki.identity import Identity
+from node.pki.tls import IdentityContexts
 from protocol import messages as m
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Member, Parcel, Record, Rows

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
-from node.trust.identity import Identity
+from node.demo.local_fleet import LocalFleet
+from node.pki.identity import Identity
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holders, logged, running, spore, started, written
 
 pytestmark = pytest.mark.processes

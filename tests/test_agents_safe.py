@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, copies_below, running, signalled, started
 from tests.databases import games_in, writing
 from tests.ending_machines import ended

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, copies_below, durable, holds, plain, running, written
 
 pytestmark = pytest.mark.processes

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, running, written
 from tests.loop_disks import loop_disk
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.local_fleet import LocalFleet
-from node.run import TOGETHER_SECONDS
+from node.daemon import TOGETHER_SECONDS
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, durable, lines, logged, plain, running, signalled, started, stopped, written
 from tests.last_flushes import GOING, HOSTS, UPLINK_MBPS, Farewell, contents, end, put_all
 from tests.metadata_servers import AwsService, serving

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-import node.run
-from node.local_fleet import LocalFleet
-from node.starting import NAME, starting_at
+import node.daemon
+from node.agent.startup import NAME, starting_at
+from node.demo.local_fleet import LocalFleet
 from tests.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -82,8 +82,8 @@ def test_a_folder_on_a_network_file_system_is_refused(
     fleet: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = copied(fleet, "a", tmp_path / "shared")
-    monkeypatch.setattr(node.run, "network_file_system", lambda path: "nfs4" if path == folder else None)
-    assert node.run.run(folder) == 2
+    monkeypatch.setattr(node.daemon, "network_file_system", lambda path: "nfs4" if path == folder else None)
+    assert node.daemon.run(folder) == 2
     sentence = one_sentence(capsys.readouterr().err)
     assert "network file system (nfs4)" in sentence
     assert "local disk" in sentence

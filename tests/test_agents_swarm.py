@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, durable, holds, plain, running, started, written
 from tests.test_agents_data import sent_payload, staged_bytes
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from node.local_fleet import CLUSTER, LocalFleet
+from node.demo.local_fleet import CLUSTER, LocalFleet
 from protocol.clock import COUNTER_BITS
-from storage.manifest.sketchbook import Sketchbook
+from storage.manifest.sketch_store import Sketchbook
 from tests.agents import GENEROUS_SECONDS
 from tests.bench_million import FIRST_MS, fill
 from tests.loop_disks import loop_disk

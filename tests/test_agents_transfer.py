@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from node.buckets.transfer.line import Line
-from node.local_fleet import LocalFleet
-from node.mirrors.ends.channel import Refused
+from node.demo.local_fleet import LocalFleet
+from node.mirror.endpoint.channel import Refused
+from node.transfer.rpc_client import Line
 from tests.agents import GENEROUS_SECONDS, durable, lines, logged, running, started
 from tests.buckets import Store, s3_store
 from tests.gates import Asked, Reply, error

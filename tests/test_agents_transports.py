@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from node.config import HOSTS_FILE_NAME
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holds, logged, running, signalled, written
 
 pytestmark = pytest.mark.processes

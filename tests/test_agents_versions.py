@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from protocol.chunks import digest_of
 from tests.agents import GENEROUS_SECONDS, copies_below, durable, holds, plain, running, started, written
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holds, lines, plain, running, started, written
 from tests.checkpoints import COMPLETE
 from tests.folders import write_folder

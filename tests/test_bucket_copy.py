@@ -9,15 +9,15 @@ from random import Random
 
 import pytest
 
-from node.buckets.uploads import WHOLE_BYTES_MAX
-from node.buckets.values import BucketError, InMemory
-from node.external.bucket_copy import BucketCopy, CheckedBytes
-from node.external.ledger import FILE, LAST, Ledger
-from node.external.objects import Keys, metadata_of, record_in, version_in, version_of
+from node.backup.bucket_copy import BucketCopy, CheckedBytes
+from node.backup.objects import Keys, metadata_of, record_in, version_in, version_of
+from node.backup.verified_cache import FILE, LAST, Ledger
+from node.objectstore.uploads import WHOLE_BYTES_MAX
+from node.objectstore.values import BucketError, InMemory
 from protocol.chunks import CHUNK_BYTES, Hasher, digest_of
 from protocol.values import NO_DIGEST, Record, RecordKey, State
-from storage.depot.blobs import InlineBlob
-from storage.refusals import BlobChanged
+from storage.blobstore.blobs import InlineBlob
+from storage.errors import BlobChanged
 from tests.buckets import STORES, Store
 from tests.gates import Asked, Reply
 

@@ -14,12 +14,12 @@ import pytest
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from node.buckets.credentials import aws, google, microsoft, renewal
-from node.buckets.credentials.renewal import Credential
-from node.buckets.locations import read_location
-from node.buckets.opening import open_bucket
-from node.buckets.session import Request
-from node.buckets.values import Unusable
+from node.objectstore.credentials import aws, google, microsoft, renewal
+from node.objectstore.credentials.renewal import Credential
+from node.objectstore.locations import read_location
+from node.objectstore.opening import open_bucket
+from node.objectstore.session import Request
+from node.objectstore.values import Unusable
 from tests.buckets import CLOSED
 from tests.gates import KEY, SECRET, Asked, Gate, Reply, error, is_signed
 

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from node.buckets.locations import Location, read_location
-from node.buckets.opening import open_bucket
-from node.buckets.responses import Response
-from node.buckets.transfer import files
-from node.buckets.transfer.orders import Chunk, Order, State
-from node.buckets.transfer.reports import report_of
-from node.buckets.transfer.shares import Entry, Shares
-from node.buckets.values import BucketError
-from node.cli.transfer_output import progress_lines
-from node.mirrors.ends.access import of_this_login
+from node.cli.views.transfer import progress_lines
+from node.mirror.endpoint.access import of_this_login
+from node.objectstore.locations import Location, read_location
+from node.objectstore.opening import open_bucket
+from node.objectstore.responses import Response
+from node.objectstore.values import BucketError
+from node.transfer import upload_dir
+from node.transfer.jobs import Chunk, Order, State
+from node.transfer.partition import Entry, Shares
+from node.transfer.reports import report_of
 from tests.gates import Asked, Gate, Reply
 from tests.transfers import MIB, fill
 
@@ -128,10 +128,10 @@ def test_what_is_no_whole_list_is_not_taken_for_an_empty_one(gate: Gate, content
 def test_a_folder_is_walked_in_the_order_of_a_bucket_however_large(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(files, "SORTED_MAX", 4)
+    monkeypatch.setattr(upload_dir, "SORTED_MAX", 4)
     names = ["a/b", "a.txt", "a0", "a b", "B", "ä", "line\nend", "\U0001f600", "\uff5e", *map(str, range(15))]
     fill(tmp_path, dict.fromkeys([*names, ".spore/store", ".spore-part-1/x"], b""))
-    assert [entry.name for entry in files.walk(str(tmp_path), of_this_login())] == sorted(names, key=str.encode)
+    assert [entry.name for entry in upload_dir.walk(str(tmp_path), of_this_login())] == sorted(names, key=str.encode)
 
 
 def owners(team: list[str], entries: list[Entry], **rates: int) -> list[str]:

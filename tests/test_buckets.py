@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from node.buckets import s3, uploads
-from node.buckets.bucket import Bucket
-from node.buckets.comparison import is_same
-from node.buckets.copies import copy
-from node.buckets.uploads import PART_BYTES, PartedUpload, upload
-from node.buckets.values import (
+from node.objectstore import s3, uploads
+from node.objectstore.bucket import Bucket
+from node.objectstore.comparison import is_same
+from node.objectstore.copies import copy
+from node.objectstore.uploads import PART_BYTES, PartedUpload, upload
+from node.objectstore.values import (
     ANYTHING,
     BucketError,
     Conflict,

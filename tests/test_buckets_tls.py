@@ -11,9 +11,9 @@ from select import select
 
 import pytest
 
-from node.buckets.locations import read_location
-from node.buckets.opening import open_bucket
-from node.buckets.values import Control, Denied
+from node.objectstore.locations import read_location
+from node.objectstore.opening import open_bucket
+from node.objectstore.values import Control, Denied
 from tests.buckets import CLOSED, s3_store
 from tests.transfers import MIB, Command, contents_of, fill, some_files
 

@@ -9,14 +9,14 @@ from collections.abc import Callable
 
 import pytest
 
-from node.bulk.fetching import missing_bytes
+from node.bulk.fetcher import missing_bytes
 from node.bulk.stream import Patience
 from node.bulk.throttle import RATE_BYTES_PER_SECOND_MIN
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch, Upload
 from protocol.values import Digest, Parcel, Record
-from storage.depot.blobs import Blob
-from storage.depot.partials import Chunk
+from storage.blobstore.blobs import Blob
+from storage.blobstore.partials import Chunk
 from tests.bulk_world import (  # noqa: F401 - fixtures
     GENEROUS_SECONDS,
     MIB,
@@ -245,7 +245,7 @@ def test_a_fetch_brings_large_and_small_artifacts(world: World, a: Node, b: Node
 def test_of_two_sources_the_lying_one_is_told_of_and_the_other_serves(
     world: World, a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.bulk.fetching.RUN_CHUNKS", 4)
+    monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 4)
     c = world.node("c")
     content = content_of(24 * MIB)
     record = a.shelf.hold(content)
@@ -288,7 +288,7 @@ def test_a_source_with_another_name_than_expected_is_not_asked(world: World, a: 
 def test_a_fetch_that_was_cut_goes_on_with_the_next_source_and_resends_nothing(
     world: World, a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.bulk.fetching.RUN_CHUNKS", 4)
+    monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 4)
     c = world.node("c")
     content = content_of(40 * MIB)
     record = a.shelf.hold(content)

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from node.bulk.stream import Patience, StreamBroken
-from node.bulk.uploading import end_push
+from node.bulk.uploader import end_push
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
 from protocol.values import ChunkRange, Record

@@ -14,13 +14,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.bulk.client import Job
-from node.bulk.fetching import split_runs
+from node.bulk.fetcher import split_runs
 from node.bulk.http1 import UnsatisfiableRange, byte_range
 from node.bulk.inbox import asked_bytes
 from node.bulk.throttle import RATE_BYTES_PER_SECOND_MIN, Throttle
-from node.bulk.uploading import wanted_chunks
-from node.trust.identity import init_identity
-from node.trust.tls import CheckedContext, IdentityContexts
+from node.bulk.uploader import wanted_chunks
+from node.pki.identity import init_identity
+from node.pki.tls import CheckedContext, IdentityContexts
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
 from protocol.values import ChunkRange, Parcel, Record

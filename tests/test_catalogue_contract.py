@@ -10,8 +10,8 @@ from dataclasses import replace
 
 import pytest
 
-from protocol.catalogue import HOLDERS_MAX, SHARERS_MAX, VERSIONS_MAX
-from protocol.recent import Recent
+from protocol.catalog import HOLDERS_MAX, SHARERS_MAX, VERSIONS_MAX
+from protocol.catalog_cache import Recent
 from protocol.sketch.fingerprints import PREFIXES
 from protocol.values import (
     NO_DIGEST,
@@ -26,7 +26,7 @@ from protocol.values import (
     Rows,
     State,
 )
-from simulations.memory import MemoryCatalogue
+from simulations.fakes.manifest import MemoryCatalogue
 from storage.manifest.manifest import START
 from tests.catalogues import (
     CLUSTER,

@@ -6,7 +6,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from protocol.values import Batch, Rows
-from simulations.memory import MemoryCatalogue
+from simulations.fakes.manifest import MemoryCatalogue
 from storage.manifest.manifest import START
 from tests.catalogues import CLUSTER, NODE, answers, batches_strategy, cells_of, groups, in_memory, over_sqlite, recount
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.watching import pickles
-from node.watching.formats import Damaged, damage_of, has_exit_record, parse_json, read_ranks, read_shards
-from node.watching.pickles import answer
+from node.ingest.checkpoints import pickles
+from node.ingest.checkpoints.formats import Damaged, damage_of, has_exit_record, parse_json, read_ranks, read_shards
+from node.ingest.checkpoints.pickles import answer
 from tests.checkpoints import (
     EXIT,
     REAL_METADATA,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.watching.writers import WRITERS, Checkpoint, is_draft, will_be_renamed, writer_of
+from node.ingest.checkpoints.frameworks import WRITERS, Checkpoint, is_draft, will_be_renamed, writer_of
 from storage.archive.tree import read_tree
 from tests.checkpoints import (
     COMPLETE,

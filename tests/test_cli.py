@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from node.admin.door import DoorError
-from node.cli.commands import spore as command
+from node.cli.app import spore as command
+from node.ipc.interface import DoorError
 from tests.command_line import Agent, agent_fixture, directory_fixture, process, put, spore, until  # noqa: F401 - fixtures
 
 HEAVY = {"aiohttp", "aiosqlite", "asyncio", "cryptography", "msgpack", "numpy", "prometheus_client", "psutil"} | {
@@ -119,7 +119,7 @@ def test_the_folder_comes_from_option_variable_or_home(
 def test_an_unexpected_failure_is_one_sentence_and_debug_shows_all(
     agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.cli.status.print_json_rows", lambda _: 1 / 0)
+    monkeypatch.setattr("node.cli.cmd.status.print_json_rows", lambda _: 1 / 0)
     result = spore("peers", "--json")
     assert result.exit_code == 1
     assert result.stderr.startswith("spore: this failed unexpectedly (ZeroDivisionError: division by zero); run it as")

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from node.cli import verdict
-from node.cli.commands import spore as command
+from node.cli.app import spore as command
+from node.cli.cmd import summary
 from tests.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
 
 WELL = {
@@ -39,7 +39,7 @@ TROUBLES: list[tuple[dict[str, Any], str]] = [
 
 @pytest.mark.parametrize(("change", "says"), TROUBLES)
 def test_each_trouble_has_one_line(change: dict[str, Any], says: str) -> None:
-    first, line = verdict.judged(WELL | change)
+    first, line = summary.judged(WELL | change)
     assert (first, says in line) == ("not all is well on a of fleet:", True)
 
 
@@ -47,14 +47,14 @@ def test_each_trouble_has_one_line(change: dict[str, Any], says: str) -> None:
     "change", [{}, {**FULL, "excluded": True}, {"databases": {"x": "it has changed since its snapshot of 09:05:00"}}]
 )
 def test_what_is_ordinary_is_well(change: dict[str, Any]) -> None:
-    assert verdict.judged(WELL | change)[0] == "all is well on a of fleet: 3 nodes up, nothing here is at risk"
+    assert summary.judged(WELL | change)[0] == "all is well on a of fleet: 3 nodes up, nothing here is at risk"
 
 
 def test_a_node_that_is_away_is_named_unless_it_may_vanish_or_was_removed() -> None:
     peers = [{"node": "spot", "state": "down", "ephemeral": True}, {"node": "old", "state": "removed"}]
-    assert verdict.judged(WELL, peers)[0].startswith("all is well")
+    assert summary.judged(WELL, peers)[0].startswith("all is well")
     peers += [{"node": "b", "state": "down"}, {"node": "c", "state": "left"}, {"node": "d", "state": "alive"}]
-    assert verdict.judged(WELL, peers)[1] == "  no answer from b, c; see `spore peers`"
+    assert summary.judged(WELL, peers)[1] == "  no answer from b, c; see `spore peers`"
 
 
 def said() -> str:
@@ -79,7 +79,7 @@ def test_without_an_agent_it_says_what_to_do(directory: Path) -> None:
 
 
 def test_an_agent_that_hangs_does_not_keep_the_help_back(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(verdict, "ANSWER_SECONDS", 0.05)
+    monkeypatch.setattr(summary, "ANSWER_SECONDS", 0.05)
     with ExitStack() as sockets:
         hanging = sockets.enter_context(socket.socket(socket.AF_UNIX))
         hanging.bind(str(directory / "agent.sock"))

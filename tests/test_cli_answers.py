@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from node.admin.door import Facts
-from node.cli.output import in_bytes, in_time, plain
-from node.cli.progress import POLL_SECONDS
+from node.ipc.interface import Facts
+from node.render.text import in_bytes, in_time, plain
+from node.workflows.progress import POLL_SECONDS
 from protocol.chunks import digest_of
 from tests.command_line import (  # noqa: F401 - fixtures
     FIELDS,

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from node.cli import completing
-from node.cli.commands import spore as command
+from node.cli.app import spore as command
+from node.cli.cmd import completion
 from tests.agents import GENEROUS_SECONDS, tool
 from tests.command_line import Agent, agent_fixture, directory_fixture, put, spore  # noqa: F401 - fixtures
 
@@ -60,7 +60,7 @@ def read_until(terminal: int, text: bytes) -> None:
         shown += os.read(terminal, 65_536)
 
 
-@pytest.mark.parametrize("shell", completing.SHELLS)
+@pytest.mark.parametrize("shell", completion.SHELLS)
 def test_tab_completes_commands_options_and_names(agent: Agent, home: Path, shell: str) -> None:
     put(agent, "models/best.pth", b"x")
     assert spore("completion", shell, "--install").exit_code == 0
@@ -97,7 +97,7 @@ def test_no_name_is_offered_that_a_shell_would_interpret(agent: Agent, monkeypat
     for name in ("a1", "a2", "b $(x)", "c;d", "e*", "棋"):
         put(agent, name, b"x")
     assert offered("model/", "rm") == ["model/a1", "model/a2", "model/棋"]
-    monkeypatch.setattr(completing, "NAMES_MAX", 2)
+    monkeypatch.setattr(completion, "NAMES_MAX", 2)
     assert offered("model/", "rm") == ["model/a1", "model/a2", "model/"]  # else Tab would go on to `model/a`
 
 

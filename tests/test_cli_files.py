@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from node.cli.pipeline import Terms
-from node.cli.progress import Position, ProgressLine
-from node.cli.putting import _Display
-from node.cli.sources import Source
+from node.cli.cmd.put import _Display
+from node.workflows.progress import Position, ProgressLine
+from node.workflows.put.pipeline import Terms
+from node.workflows.put.sources import Source
 from protocol.chunks import digest_of
 from tests.command_line import (  # noqa: F401 - fixtures
     Agent,

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from node.config import load_fleet
-from node.trust.identity import Identity, init_identity
-from node.trust.tokens import parse_token
+from node.pki.identity import Identity, init_identity
+from node.pki.tokens import parse_token
 from tests.command_line import HOSTS, Agent, directory_fixture, printed, spore  # noqa: F401 - fixtures
 
 # --- making nodes ---

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from node.cli import removing
-from node.cli.failures import AgentRefused, CommandFailed
+from node.cli.cmd import rm
+from node.ipc.errors import AgentRefused, CommandFailed
 
 BROAD = ("model/", "model", "*", "*/", "*/*", "model/*", "model/**", "model/?*", "m*")
 
@@ -29,5 +29,5 @@ def test_a_script_needs_yes_to_delete_a_whole_kind(pattern: str, yes: bool, monk
     client: Any = SimpleNamespace(ask=ask, rows=lambda command, **fields: [row])
     refused = pattern in BROAD and not yes
     with pytest.raises(CommandFailed, match=r"whole kind.*add --yes") if refused else nullcontext():
-        removing._remove(client, pattern, removing._Options(dry_run=False, yes=yes, as_json=True))
+        rm._remove(client, pattern, rm._Options(dry_run=False, yes=yes, as_json=True))
     assert asked == ([] if refused else ["rm_listed"])

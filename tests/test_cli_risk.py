@@ -2,7 +2,7 @@
 
 import pytest
 
-from node.cli.looking import loss
+from node.cli.cmd.ls import loss
 
 SURVIVAL = {
     "lost_artifacts": 0,

@@ -14,8 +14,8 @@ import jinja2
 import pytest
 import yaml
 
-from node.cli import systemd, units
-from node.local_fleet import ROUTING, free_ports
+from node.demo.local_fleet import ROUTING, free_ports
+from node.workflows import systemd, systemd_unit
 from tests import agents
 from tests.command_line import spore, until
 
@@ -43,7 +43,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setenv("SPORE_DIR", str(folder))
     monkeypatch.setattr(systemd, "BOOTED", tmp_path)
-    monkeypatch.setattr(units, "SYSTEM_FOLDER", tmp_path / "system")
+    monkeypatch.setattr(systemd_unit, "SYSTEM_FOLDER", tmp_path / "system")
     return folder
 
 
@@ -102,7 +102,10 @@ def test_what_cannot_be_done_changes_nothing(node: Path, tmp_path: Path, monkeyp
 
     unit = tmp_path / "config/systemd/user/spore.service"
     unit.parent.mkdir(parents=True)
-    for text, says in (("# Ansible managed\n", "was not written by"), (f"{units.MARK}/srv/b\n", "node at /srv/b")):
+    for text, says in (
+        ("# Ansible managed\n", "was not written by"),
+        (f"{systemd_unit.MARK}/srv/b\n", "node at /srv/b"),
+    ):
         unit.write_text(text)
         assert says in refused("install")
         assert unit.read_text() == text
@@ -179,9 +182,9 @@ def test_an_agent_that_cannot_start_says_why(folders: dict[str, Path]) -> None:
 def test_the_token_of_start_has_the_address_towards_the_other_hosts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.cli.folders._own_address", lambda: "203.0.113.7")
-    monkeypatch.setattr("node.cli.folders._start", lambda place, peers_seconds: 1)
-    monkeypatch.setattr("node.cli.folders._print_joins", lambda *_: None)
+    monkeypatch.setattr("node.cli.cmd.setup._own_address", lambda: "203.0.113.7")
+    monkeypatch.setattr("node.cli.cmd.setup._start", lambda place, peers_seconds: 1)
+    monkeypatch.setattr("node.cli.cmd.setup._print_joins", lambda *_: None)
     for name, options, address in (("old", [], "203.0.113.7:7946"), ("new", ["--start"], "127.0.0.1:7946")):
         assert spore("init", tmp_path / name, "--node", "a", "--host", "b=127.0.0.2:7000", *options).exit_code == 0
         assert (

@@ -16,8 +16,8 @@ from random import Random
 import pytest
 
 import spore
-from node.cli.folder_source import opened_folder
-from node.cli.sources import Source
+from node.workflows.put.folder_source import opened_folder
+from node.workflows.put.sources import Source
 from spore import archives, databases
 from spore.looking import _fits
 from storage.archive import layout

@@ -48,7 +48,7 @@ def test_a_module_is_python_3_9_and_needs_the_standard_library_alone(path: Path)
 
 def test_pip_installs_it_from_git_under_one_name_and_its_import_loads_nothing(tmp_path: Path) -> None:
     repository, site = tmp_path / "repository", tmp_path / "site"
-    for part in ("client", "storage/archive", "node/admin", "node/watching"):
+    for part in ("client", "storage/archive", "node/ipc", "node/ingest"):
         unwanted = shutil.ignore_patterns("__pycache__", "build", "*.egg-info")
         shutil.copytree(ROOT / part, repository / part, symlinks=True, ignore=unwanted)
     shutil.copy(ROOT / "LICENSE", repository)

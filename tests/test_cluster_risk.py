@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-import node.admin.spot_answers as answers
+import node.api.handlers.risk as answers
 import storage.manifest.queries
-from node.admin.spot_answers import SpotAnswers
+from node.api.handlers.risk import SpotAnswers
 from protocol.clock import COUNTER_BITS
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.values import COPIES_ASKED, Batch, Digest, Holding, Member, Record

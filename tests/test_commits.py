@@ -10,16 +10,16 @@ from typing import Any, cast
 
 import pytest
 
-from node.commits import ROWS_UNDER_WAY_MAX, GroupCommitter
-from node.wal_index import RECENT_BYTES_MAX, PendingEntries
+from node.runtime.group_commit import ROWS_UNDER_WAY_MAX, GroupCommitter
+from node.runtime.wal_index import RECENT_BYTES_MAX, PendingEntries
 from protocol.effects import Commit, Entry, Inline, Log
 from protocol.events import Durable, DurableFailed, Event
 from protocol.values import Batch, Holding, Record
 from protocol.values import Rows as HeardRows
-from storage.depot.safekeeping import INLINE_BYTES_MAX
+from storage.blobstore.ingest import INLINE_BYTES_MAX
+from storage.errors import StorageFailed
 from storage.files import FileLayer
 from storage.manifest.manifest import Manifest
-from storage.refusals import StorageFailed
 from storage.wal.entries import encode_entry
 from storage.wal.log import Wal
 
@@ -213,7 +213,7 @@ def test_a_damaged_entry_of_the_log_fails_its_own_artifact_alone(
 ) -> None:
     wal = Wal.open(tmp_path / "wal", FileLayer())
     pending = PendingEntries(wal)
-    monkeypatch.setattr("node.wal_index.RECENT_BYTES_MAX", 0)
+    monkeypatch.setattr("node.runtime.wal_index.RECENT_BYTES_MAX", 0)
     records = [Record(f"npz/{n}", n, "a", n.to_bytes(32, "big"), b"b" * 32, 1) for n in range(3)]
     entries = [Entry(record, Inline(record.digest * 100)) for record in records]
     try:
@@ -264,7 +264,7 @@ def test_a_log_that_cannot_be_read_fails_with_a_sentence_like_any_damaged_one(
 ) -> None:
     wal = Wal.open(tmp_path / "wal", FileLayer())
     pending = PendingEntries(wal)
-    monkeypatch.setattr("node.wal_index.RECENT_BYTES_MAX", 0)
+    monkeypatch.setattr("node.runtime.wal_index.RECENT_BYTES_MAX", 0)
     entry = Entry(Record("npz/a", 1, "a", bytes(32), b"b" * 32, 1), Inline(b"x"))
     try:
         pending.add(entry, wal.append([encode_entry(entry)])[0])

@@ -22,9 +22,9 @@ from node.config import (
     parse_fleet,
     starter_hosts_file,
 )
-from node.config.problems import PROBLEMS_MAX
+from node.config.errors import PROBLEMS_MAX
 from node.config.schema import ENVIRONMENT
-from node.config.starter import kind_line
+from node.config.template import kind_line
 from protocol.fleet import DEFAULT_KINDS, GIB, MIB, Bandwidth, ExternalStorage, Fleet, Host, Routing, Ssh
 from tests.hosts_files import errors, host, sync
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from node.config import parse_fleet
-from node.watching.patterns import KindPatterns
+from node.ingest.patterns import KindPatterns
 from protocol.fleet import ExternalStorage
 from protocol.placement.prices import Site, bucket_site, cost, money, price, price_from
 from tests.hosts_files import errors, host, sync

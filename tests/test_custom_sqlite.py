@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.finding.copies import _answer
-from node.finding.questions import Looked, Question
-from node.watching.rows import continues, sample
-from node.watching.snapshot import SourceDamagedError, connect_at_rest, quick_check, snapshot_database
+from node.dbsearch.copies import _answer
+from node.dbsearch.queries import Looked, Question
+from node.ingest.sqlite.row_sample import continues, sample
+from node.ingest.sqlite.snapshot import SourceDamagedError, connect_at_rest, quick_check, snapshot_database
 
 PAGE_BYTES = 4096
 EDIT = "PRAGMA writable_schema=ON;"

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from node.watching import databases, quiet
-from node.watching.databases import Taken
+from node.ingest.sqlite import offline_copy, scheduler
+from node.ingest.sqlite.scheduler import Taken
 from protocol.effects import Inline
 from protocol.fleet import Host, Kind
 from protocol.values import SNAPSHOT_MARK, Record
-from storage.depot.safekeeping import Accepted
+from storage.blobstore.ingest import Accepted
 from tests.databases import folder_state, games_in, writing
 from tests.depots import Bench
 from tests.intakes import FLEET, LONG_AGO, Node
@@ -139,11 +139,11 @@ def test_what_a_long_transaction_commits_is_taken_up_soon_though_it_was_looked_a
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A look during the transaction finds nothing new, and must not count as the snapshot of this interval."""
-    node, looks, take = Node(tmp_path), ["begin", "commit"], databases.Databases._take
+    node, looks, take = Node(tmp_path), ["begin", "commit"], scheduler.Databases._take
     (node.root / "runs").mkdir()
     intervals = iter([0.2])  # after the first snapshot; the next one is not to wait at all
-    monkeypatch.setattr(databases.Databases, "_interval", lambda _self: next(intervals, 1_000.0))
-    monkeypatch.setattr(databases, "LOCKED_AGAIN_SECONDS", 0.2)
+    monkeypatch.setattr(scheduler.Databases, "_interval", lambda _self: next(intervals, 1_000.0))
+    monkeypatch.setattr(scheduler, "LOCKED_AGAIN_SECONDS", 0.2)
     with writing(node.root / STUDY, "delete") as writer:
 
         def looked(*asked: Any) -> Taken | None:
@@ -152,7 +152,7 @@ def test_what_a_long_transaction_commits_is_taken_up_soon_though_it_was_looked_a
                 writer.tell(looks.pop(0))
             return taken
 
-        monkeypatch.setattr(databases.Databases, "_take", looked)
+        monkeypatch.setattr(scheduler.Databases, "_take", looked)
         writer.tell("play")
         node.live(NAME, until_then=lambda: games_put(node, tmp_path) == 2)
 
@@ -164,8 +164,8 @@ def _must_not_open(*_: object, **__: object) -> None:
 @pytest.fixture
 def _opened_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
     """The process that has a database open is on another host."""
-    monkeypatch.setattr(databases, "opened_here", lambda _path: False)
-    monkeypatch.setattr(databases, "copy_in_use", _must_not_open)
+    monkeypatch.setattr(scheduler, "opened_here", lambda _path: False)
+    monkeypatch.setattr(scheduler, "copy_in_use", _must_not_open)
 
 
 @pytest.mark.usefixtures("_opened_elsewhere")
@@ -184,7 +184,7 @@ def test_a_live_database_of_a_shared_root_is_left_to_the_host_that_has_it_open(t
 def test_what_nobody_has_open_on_a_shared_root_is_copied_unopened_by_one_of_its_hosts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(databases, "copy_quiet", partial(quiet.copy_quiet, quiet_seconds=0.1))
+    monkeypatch.setattr(scheduler, "copy_quiet", partial(offline_copy.copy_quiet, quiet_seconds=0.1))
     first, second = (Node(tmp_path, name, GROUP, shared=True) for name in ("b", "c"))
     (first.root / "runs").mkdir()
     with writing(first.root / STUDY, "wal") as writer:
@@ -206,7 +206,7 @@ def test_what_nobody_has_open_on_a_shared_root_is_copied_unopened_by_one_of_its_
 def test_the_host_that_the_hosts_file_names_copies_and_no_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str
 ) -> None:
-    monkeypatch.setattr(databases, "opened_here", lambda _path: named == "b")
+    monkeypatch.setattr(scheduler, "opened_here", lambda _path: named == "b")
     fleet = replace(GROUP, routing=replace(GROUP.routing, snapshot_host=named))
     nodes = {name: Node(tmp_path, name, fleet, shared=True) for name in ("b", "c")}
     (nodes["b"].root / "runs").mkdir()
@@ -240,14 +240,14 @@ def test_what_a_dead_host_has_left_uncopied_on_a_shared_root_is_told_by_the_othe
     survivor.live(trouble=NAME)
     assert "that b, whose turn it is, has not copied" in survivor.troubles[NAME]
     copied = Record(NAME, int(LONG_AGO + 1) * 1000 << 16, "b", b"d" * 32, b"b" * 32, 1, 0o644)
-    databases._require_copied(survivor.root / STUDY, "b", [copied])
+    scheduler._require_copied(survivor.root / STUDY, "b", [copied])
 
 
 @pytest.mark.usefixtures("_opened_elsewhere")
 def test_a_dead_host_is_told_of_although_nothing_changes_any_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(databases, "LEFT_SECONDS", 2.5)
+    monkeypatch.setattr(scheduler, "LEFT_SECONDS", 2.5)
     survivor = Node(tmp_path, "c", GROUP, shared=True)
     (survivor.root / "runs").mkdir()
     with writing(survivor.root / STUDY, "wal") as writer:

@@ -12,12 +12,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.bulk import blocks as server_side
+from node.bulk import block_delta as server_side
 from node.bulk.client import Job
 from node.bulk.stream import Stream
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
-from protocol.links.blocks import (
+from protocol.links.block_delta import (
     BLOCK_BYTES,
     CHUNK_BLOCKS,
     FAST_BYTES_PER_SECOND,
@@ -27,7 +27,7 @@ from protocol.links.blocks import (
     worth_comparing,
 )
 from protocol.values import Parcel, Record
-from storage.depot.blobs import Blob
+from storage.blobstore.blobs import Blob
 from tests.bulk_world import MIB, Node, World, content_of, record_of, world_in
 
 _numbers = itertools.count(1)
@@ -127,7 +127,7 @@ def test_an_older_version_that_shares_little_is_not_compared_any_further(pair: t
         whole(stream, blob, first, count, buffer)
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("node.bulk.serving.send_hints", send_hints)
+        patched.setattr("node.bulk.server.send_hints", send_hints)
         came, payload = fetched(pair, new)
     assert came == new
     assert payload == len(new)
@@ -140,7 +140,7 @@ def test_a_chunk_that_changed_altogether_does_not_end_the_comparison(pair: tuple
     holds_older(pair[0], old)
     new = content_of(MIB, seed=9) + changed(old, [CHUNK_BLOCKS * 3 + 7])[MIB:] + content_of(2 * MIB, seed=8)
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("node.bulk.fetching.RUN_CHUNKS", 1)
+        patched.setattr("node.bulk.fetcher.RUN_CHUNKS", 1)
         came, payload = fetched(pair, new)
     assert came == new
     assert payload == 3 * MIB + BLOCK_BYTES
@@ -198,7 +198,7 @@ def test_a_holder_that_lies_about_its_blocks_gains_nothing(pair: tuple[Node, Nod
             stream.send(block_hints(old[index * MIB : (index + 1) * MIB]))
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr("node.bulk.serving.send_hints", lies)
+        patched.setattr("node.bulk.server.send_hints", lies)
         came, payload = fetched(pair, new)
     assert came == new
     assert payload == 2 * MIB

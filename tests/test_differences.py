@@ -14,14 +14,14 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.bulk import differences
-from node.bulk.differences import DifferenceReader, DifferenceWriter, unpack_into
+from node.bulk import xor_delta
 from node.bulk.stream import StreamBroken
+from node.bulk.xor_delta import DifferenceReader, DifferenceWriter, unpack_into
 from protocol.chunks import chunk_count
 from protocol.effects import Pull
-from protocol.links.differences import PERCENT_MAX, percent_worth, sample_spans
+from protocol.links.xor_delta import PERCENT_MAX, percent_worth, sample_spans
 from protocol.values import ChunkRange, Parcel, Record
-from storage.depot.blobs import InlineBlob
+from storage.blobstore.blobs import InlineBlob
 from tests.bulk_world import MIB, Node, World, content_of, record_of, world_in
 from tests.folders import bring, folder_name, read_folder, write_folder
 from tests.folders import record_of as record_of_folder
@@ -85,8 +85,8 @@ def test_weights_trained_anew_are_not_packed_and_cost_a_few_bytes_more(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     both_hold(pair, OLD[: 8 * MIB])
-    xor, xored = differences._xor, []
-    monkeypatch.setattr(differences, "_xor", lambda target, other: (xored.append(len(target)), xor(target, other)))
+    xor, xored = xor_delta._xor, []
+    monkeypatch.setattr(xor_delta, "_xor", lambda target, other: (xored.append(len(target)), xor(target, other)))
     new = weights(8 * MIB, seed=5)
     came, payload = fetched(pair, new)
     assert came == new

@@ -17,12 +17,12 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Publication, Pull
 from protocol.values import SNAPSHOT_MARK, ChunkRange, Parcel, Record
 from storage.archive.layout import ALIGNED_BYTES
-from storage.depot import direct_writes, partials
-from storage.depot.blobs import whole
-from storage.depot.direct_writes import DirectWrites, chunk_buffer
-from storage.depot.partials import Partial
+from storage.blobstore import direct_writes, partials
+from storage.blobstore.blobs import whole
+from storage.blobstore.direct_writes import DirectWrites, chunk_buffer
+from storage.blobstore.partials import Partial
+from storage.errors import StorageFailed
 from storage.files import Bytes, FileLayer, file_system_of
-from storage.refusals import StorageFailed
 from tests import folders
 from tests.bulk_world import GENEROUS_SECONDS, World, world_fixture  # noqa: F401 - a fixture
 from tests.depots import Bench, chunks_of, hashed, record_of, some_bytes

@@ -6,8 +6,8 @@ from pathlib import Path
 import click
 import pytest
 
-from node.cli.commands import spore
-from node.cli.rehearsing import FIELDS
+from node.cli.app import spore
+from node.cli.cmd.simulate import FIELDS
 from simulations import SCENARIOS
 from tests.command_line import FIELDS as READING_FIELDS
 

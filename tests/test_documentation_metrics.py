@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from node.metrics import GAUGES
+from node.agent.metrics import GAUGES
 
 PAGE = (Path(__file__).resolve().parent.parent / "docs" / "metrics.md").read_text()
 UNITS = {"works", "artifacts", "bytes", "files", "nodes", "entries", "commits", "effects", "seconds", "0 or 1"}

@@ -11,11 +11,11 @@ from typing import Any, get_args
 
 import pytest
 
-from node.admin.connection import CONTENT_BYTES_MAX, REQUESTS_MAX, UNREAD_BYTES_MAX
-from node.admin.local_socket import INLINE_BYTES_MAX
-from node.admin.requests import COMMANDS, OWNERS_ONLY, Argument
-from node.admin.server import CONNECTIONS_MAX
-from node.local_fleet import LocalFleet
+from node.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX, UNREAD_BYTES_MAX
+from node.api.server import CONNECTIONS_MAX
+from node.demo.local_fleet import LocalFleet
+from node.ipc.address import INLINE_BYTES_MAX
+from node.ipc.requests import COMMANDS, OWNERS_ONLY, Argument
 from protocol import values
 from protocol.messages import Message, Saved, Unsafe
 from protocol.swim.claims import PAGE_CLAIMS_MAX, PROBE_CLAIMS_MAX, Claim

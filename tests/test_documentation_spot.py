@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from node.notices import watching
+from node.preemption import monitor
 from protocol.fleet import OTHER_FLUSH_SECONDS, PROVIDER_FLUSH_SECONDS, WITHOUT_NOTICE
 from tests.agents import running
 
@@ -28,7 +28,7 @@ def test_providers_without_a_notice_are_called_so_and_the_rest_has_its_budget() 
 
 
 def test_the_variables_of_notices_are_all_there_and_no_other() -> None:
-    known = {watching.METADATA_URL, watching.NOTICE_FILE, watching.NOTICE_COMMAND, watching.NOTICE_SECONDS}
+    known = {monitor.METADATA_URL, monitor.NOTICE_FILE, monitor.NOTICE_COMMAND, monitor.NOTICE_SECONDS}
     assert set(re.findall(r"^\| `(SPORE_\w+)` \|", PAGE, re.MULTILINE)) == known
 
 

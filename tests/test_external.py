@@ -12,16 +12,16 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from node.backup.ssh_copy import ExternalCopy, Item, Outcome
+from node.backup.ssh_index import FILE, Notes, note, noted, remote_name, summed
 from node.bulk.client import Job
 from node.config import inspect_fleet
-from node.external.notes import FILE, Notes, note, noted, remote_name, summed
-from node.external.run import ExternalCopy, Item, Outcome
-from node.external.schedules import last_due, next_due
-from node.transports.programs import ProgramFailed
+from node.config.cron import last_due, next_due
 from node.transports.ssh import reach
+from node.transports.subprocesses import ProgramFailed
 from protocol.chunks import digest_of
 from protocol.fleet import Host
-from protocol.placement.outside import (
+from protocol.placement.backup import (
     DONE,
     FAILED,
     RUNNING,

@@ -19,19 +19,19 @@ from typing import Any
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from node.bulk.blocks import _RUN, hints_length, runs_length
+from node.bulk.block_delta import _RUN, hints_length, runs_length
 from node.bulk.breakers import Guards
 from node.bulk.client import Avoided, Job
-from node.bulk.differences import DifferenceWriter
-from node.bulk.fetching import Fetcher
+from node.bulk.fetcher import Fetcher
 from node.bulk.http1 import Head
 from node.bulk.progress import Meter
 from node.bulk.speeds import Speeds
 from node.bulk.stream import Patience, StreamBroken
+from node.bulk.xor_delta import DifferenceWriter
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
-from protocol.links.blocks import BLOCK_BYTES, block_hints
+from protocol.links.block_delta import BLOCK_BYTES, block_hints
 from protocol.values import ChunkRange, Digest, Parcel
-from storage.depot.blobs import InlineBlob
+from storage.blobstore.blobs import InlineBlob
 from storage.files import FileLayer
 from tests.depots import Bench, hashed, record_of, some_bytes
 

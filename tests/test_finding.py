@@ -15,10 +15,10 @@ from typing import Any, cast
 
 import pytest
 
-from node.finding.copies import TIME_IS_UP, Copies, Looked, Question
-from node.finding.questions import NotAsked, _read, answer
-from storage.depot.blobs import Blob, FileBlob, InlineBlob
-from storage.depot.folders import place_of, stamp_of
+from node.dbsearch.copies import TIME_IS_UP, Copies, Looked, Question
+from node.dbsearch.queries import NotAsked, _read, answer
+from storage.blobstore.blobs import Blob, FileBlob, InlineBlob
+from storage.blobstore.safe_paths import place_of, stamp_of
 from storage.files import FileLayer
 
 DIGEST = bytes(32)

@@ -17,10 +17,10 @@ from protocol.names import is_held
 from storage.archive import tree
 from storage.archive.layout import ALIGNED_BYTES
 from storage.archive.tree import Tree, read_tree
-from storage.depot import trees
-from storage.depot.places import Places
+from storage.blobstore import trees
+from storage.blobstore.locations import Places
+from storage.errors import FileChanging
 from storage.files import FileLayer
-from storage.refusals import FileChanging
 from tests.depots import Bench
 from tests.folders import CHECKPOINT, NAME, PATH, bring, inodes, read_folder, record_of, write_folder
 from tests.test_acceptance import PlainFiles

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from node.watching import growing
-from node.watching.growing import Pace, copied_so_far, stays_open
+from node.ingest import open_logs
+from node.ingest.open_logs import Pace, copied_so_far, stays_open
 from protocol.effects import Inline, PrivateCopy
 from protocol.values import NO_DIGEST, OPEN_MARK
-from storage.refusals import FileGone
+from storage.errors import FileGone
 from tests.agents import durable, holds, lines, running
 from tests.depots import Bench
 from tests.intakes import Node
@@ -55,7 +55,7 @@ def test_half_a_line_that_a_copy_left_out_is_taken_once_the_file_is_closed(tmp_p
 
 
 def test_of_a_large_text_the_whole_lines_are_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(growing, "BLOCK_BYTES", 1_000)
+    monkeypatch.setattr(open_logs, "BLOCK_BYTES", 1_000)
     bench = Bench(tmp_path)
     whole = os.urandom(100_000).replace(b"\n", b"-") + b"\n"
     bench.write("a.jsonl", whole + b"x" * 5_000)

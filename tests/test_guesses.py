@@ -15,17 +15,17 @@ from typing import Any
 
 import pytest
 
-from node.bulk.guess_lane import Lane, _Sent
+from node.agent.speculative_upload import Guessing, is_switched_on
+from node.bulk.speculative_sender import Lane, _Sent
 from node.bulk.throttle import Throttle
-from node.config.problems import ConfigError
-from node.guessing import Guessing, is_switched_on
-from node.watching.unfinished import SIZE_BYTES_MIN, Sighting, Unfinished, sightings
+from node.config.errors import ConfigError
+from node.ingest.open_files import SIZE_BYTES_MIN, Sighting, Unfinished, sightings
 from protocol.chunks import CHUNK_BYTES, chunk_digest
-from protocol.copies.guesses import LEASE_SECONDS, WASTE_BYTES_MAX, Waste, receivers, stand_in
 from protocol.fleet import MIB, Kind
+from protocol.replication.speculative import LEASE_SECONDS, WASTE_BYTES_MAX, Waste, receivers, stand_in
 from protocol.values import STAND_IN, Parcel, Record
-from storage.depot.guesses import ORIGINS_MAX
-from storage.depot.room import DiskUsage, RoomLimits
+from storage.blobstore.disk_space import DiskUsage, RoomLimits
+from storage.blobstore.speculative import ORIGINS_MAX
 from storage.files import FileLayer
 from tests import replicas
 from tests.depots import Bench, chunks_of, hashed, record_of, some_bytes
@@ -173,7 +173,7 @@ def test_an_origin_whose_guesses_are_dropped_unused_is_refused_more_for_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It cannot tell by itself: its file became an artifact, with just those chunks."""
-    monkeypatch.setattr("protocol.copies.guesses.WASTE_BYTES_MAX", 5 * MIB)
+    monkeypatch.setattr("protocol.replication.speculative.WASTE_BYTES_MAX", 5 * MIB)
     bench, now_seconds = small_disk(tmp_path, RoomLimits(min_free_bytes=0), staging_bytes_max=20 * MIB), 0.0
     guesses = bench.depot.guesses
     guesses.clock = lambda: now_seconds
@@ -406,8 +406,8 @@ def test_the_switch_is_read_as_people_write_it() -> None:
 def test_nothing_is_looked_at_until_a_file_is_written_or_a_guess_comes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.guessing.IDLE_SECONDS", 0)
-    monkeypatch.setattr("node.guessing.LOOK_SHARE", 0)
+    monkeypatch.setattr("node.agent.speculative_upload.IDLE_SECONDS", 0)
+    monkeypatch.setattr("node.agent.speculative_upload.LOOK_SHARE", 0)
     depot, intake = Bench(tmp_path).depot, SimpleNamespace(writing=asyncio.Event(), watcher=None)
     replica = replicas.Bench().boot().replica
     core: Any = SimpleNamespace(

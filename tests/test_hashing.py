@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from protocol.chunks import CHUNK_BYTES, Hasher
-from storage.depot import hashing
-from storage.depot.copies import Hashed, finish, hash_file
-from storage.depot.hashing import ALONE_CHUNKS, THREADS_MAX, hashed_in_turns, read_by
+from storage.blobstore import hashing
+from storage.blobstore.file_io import Hashed, finish, hash_file
+from storage.blobstore.hashing import ALONE_CHUNKS, THREADS_MAX, hashed_in_turns, read_by
 from storage.files import FileLayer
 from tests import folders
 from tests.depots import Bench, some_bytes

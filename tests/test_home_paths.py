@@ -8,13 +8,13 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from node.buckets.credentials.issuers import text_of
-from node.cli.completing import PATH_TEXT
+from node.cli.cmd.completion import PATH_TEXT
 from node.cli.options import folder_option
 from node.config import parse_fleet
-from node.loading import StartRefused
-from node.notices.watching import sources_for
-from node.own_host import root_of, unexpanded_root
+from node.config.local_host import root_of, unexpanded_root
+from node.objectstore.credentials.issuers import text_of
+from node.pki.load_node import StartRefused
+from node.preemption.monitor import sources_for
 from protocol.fleet import Host
 from tests.folders import write_folder
 

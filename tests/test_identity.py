@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from node.trust import identity as identity_module
-from node.trust import secret_files
-from node.trust.certificates import (
+from node.host import atomic_files
+from node.pki import identity as identity_module
+from node.pki.certificates import (
     BACKDATED_SECONDS,
     DAY_SECONDS,
     CertificateError,
@@ -28,14 +28,7 @@ from node.trust.certificates import (
     key_matches,
     renewal_due,
 )
-from node.trust.identity import (
-    Identity,
-    IdentityError,
-    begin_join,
-    init_identity,
-    install_identity,
-    replace_certificate,
-)
+from node.pki.identity import Identity, IdentityError, begin_join, init_identity, install_identity, replace_certificate
 from protocol.names import NameRefused
 
 NOW = 1_800_000_000
@@ -351,7 +344,7 @@ def test_a_failed_replacement_leaves_the_old_file_whole_and_nothing_beside_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:
     path = tmp_path / "node.pem"
-    secret_files.replace_file(path, b"old")
+    atomic_files.replace_file(path, b"old")
 
     def fail(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
@@ -359,7 +352,7 @@ def test_a_failed_replacement_leaves_the_old_file_whole_and_nothing_beside_it(
     with monkeypatch.context() as patch:
         patch.setattr(Path if failing == "rename" else os, failing, fail)
         with pytest.raises(OSError, match="No space left"):
-            secret_files.replace_file(path, b"new")
+            atomic_files.replace_file(path, b"new")
     assert path.read_bytes() == b"old"
     assert [entry.name for entry in tmp_path.iterdir()] == ["node.pem"]
 
@@ -380,7 +373,7 @@ def test_a_replacement_is_synced_before_it_is_named_and_its_folder_after(
 
     monkeypatch.setattr(os, "fsync", noted_fsync)
     monkeypatch.setattr(Path, "rename", noted_rename)
-    secret_files.replace_file(tmp_path / "x", b"new")
+    atomic_files.replace_file(tmp_path / "x", b"new")
     assert order == ["file", "rename", "folder"]
 
 
@@ -388,7 +381,7 @@ def test_a_leftover_of_a_crash_is_overwritten_and_a_planted_link_not_followed(tm
     victim = tmp_path / "victim"
     victim.write_bytes(b"untouched")
     (tmp_path / ".node.key.new").symlink_to(victim)
-    secret_files.replace_file(tmp_path / "node.key", b"new")
+    atomic_files.replace_file(tmp_path / "node.key", b"new")
     assert victim.read_bytes() == b"untouched"
     assert (tmp_path / "node.key").read_bytes() == b"new"
     assert not (tmp_path / "node.key").is_symlink()

@@ -19,17 +19,10 @@ from pathlib import Path
 
 import pytest
 
-from node.trust.admission import PeerRefused, check_peer, explain_handshake_error
-from node.trust.certificates import BACKDATED_SECONDS, DAY_SECONDS, create_csr, describe
-from node.trust.identity import (
-    Identity,
-    IdentityError,
-    begin_join,
-    init_identity,
-    install_identity,
-    replace_certificate,
-)
-from node.trust.tls import (
+from node.pki.admission import PeerRefused, check_peer, explain_handshake_error
+from node.pki.certificates import BACKDATED_SECONDS, DAY_SECONDS, create_csr, describe
+from node.pki.identity import Identity, IdentityError, begin_join, init_identity, install_identity, replace_certificate
+from node.pki.tls import (
     JOIN_ALPN,
     CheckedContext,
     IdentityContexts,

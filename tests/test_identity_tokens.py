@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.trust.certificates import csr_key_sha256
-from node.trust.identity import begin_join, init_identity, install_identity
-from node.trust.tokens import BOOK_FILE, Token, TokenBook, TokenBookDamaged, TokenError, TokenRefused, parse_token
+from node.pki.certificates import csr_key_sha256
+from node.pki.identity import begin_join, init_identity, install_identity
+from node.pki.tokens import BOOK_FILE, Token, TokenBook, TokenBookDamaged, TokenError, TokenRefused, parse_token
 
 NOW = 1_800_000_000
 PIN = "ab" * 32
@@ -180,7 +180,7 @@ def test_joins_at_the_same_moment_never_take_more_uses_than_there_are(tmp_path: 
 def test_expired_tokens_are_forgotten_after_a_week_and_the_number_is_bounded(
     tmp_path: Path, book: TokenBook, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.trust.tokens.TOKENS_MAX", 2)
+    monkeypatch.setattr("node.pki.tokens.TOKENS_MAX", 2)
     old = create(book, ttl_seconds=60)
     create(book, now=NOW + 8 * 24 * 3600)
     assert refusal(book, old, now=NOW + 8 * 24 * 3600) == "unknown"

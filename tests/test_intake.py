@@ -13,15 +13,15 @@ from typing import Any, cast
 
 import pytest
 
-from node.watching import intake
-from node.watching.found import Found
-from node.watching.intake import TOGETHER_MAX, Intake
+from node.ingest import ingestor
+from node.ingest.found import Found
+from node.ingest.ingestor import TOGETHER_MAX, Intake
 from protocol.effects import Answer, Inline, PrivateCopy, Report
 from protocol.events import Event, Put, Withdrawn
 from protocol.fleet import Fleet, Host, Kind, Routing
 from protocol.names import held_path
 from protocol.values import Place, Record
-from storage.depot.safekeeping import INLINE_BYTES_MAX, Accepted
+from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
 from storage.manifest.manifest import Manifest
 from tests import intakes
 from tests.depots import Bench
@@ -116,7 +116,7 @@ def test_small_files_are_taken_in_together_and_one_that_fails_holds_up_no_other(
 def test_what_only_a_dead_member_had_recorded_is_taken_in_and_outranks_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(intake, "UNHEARD_SECONDS", 0.0)
+    monkeypatch.setattr(ingestor, "UNHEARD_SECONDS", 0.0)
     group = replace(intakes.FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
     survivor, dead = (intakes.Node(tmp_path, name, group, shared=True) for name in ("b", "c"))
     survivor.live()  # so that the file is a new one to it
@@ -171,7 +171,7 @@ def test_a_file_that_is_found_once_more_while_it_is_taken_in_is_not_taken_in_aga
 def test_nor_is_a_large_file_that_is_found_while_its_record_is_on_its_way_to_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("storage.depot.safekeeping.try_reflink", lambda *_: False)
+    monkeypatch.setattr("storage.blobstore.ingest.try_reflink", lambda *_: False)
     bench, events = Bench(tmp_path), list[Event]()
     size = 2 * INLINE_BYTES_MAX
     status = bench.write("runs/a", bytes(size)).stat()

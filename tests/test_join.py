@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from node.trust.certificates import DAY_SECONDS, create_csr
-from node.trust.identity import Identity, IdentityError, begin_join
-from node.trust.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRefused, JoinRequest, Standing
-from node.trust.join import HOSTS_FILE, Joined, JoinError, join_cluster
-from node.trust.tls import join_server_context, unverified_join_context
-from node.trust.tokens import BOOK_FILE, TokenBook, parse_token
+from node.enrollment.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRefused, JoinRequest, Standing
+from node.enrollment.join import HOSTS_FILE, Joined, JoinError, join_cluster
+from node.pki.certificates import DAY_SECONDS, create_csr
+from node.pki.identity import Identity, IdentityError, begin_join
+from node.pki.tls import join_server_context, unverified_join_context
+from node.pki.tokens import BOOK_FILE, TokenBook, parse_token
 from tests.net import NOW, Node, get, issuer_identity, plain_socket, read_to_end, run, until
 
 
@@ -166,7 +166,7 @@ def test_a_join_cut_short_can_be_repeated_without_another_use(
             issuer.listed.add("b")
             token = issuer.token(uses=1)
             with monkeypatch.context() as patch:
-                patch.setattr("node.trust.join.install_identity", die)
+                patch.setattr("node.enrollment.join.install_identity", die)
                 await refused(token, tmp_path / "b")
             brought = await join(token, tmp_path / "b")
             assert brought.identity.node == "b"
@@ -389,7 +389,9 @@ def test_without_the_secret_nobody_learns_which_names_are_taken(a: Identity) -> 
 def test_a_joiner_who_says_nothing_is_closed(
     a: Identity, monkeypatch: pytest.MonkeyPatch, bound: str, said: bytes, answer: bytes
 ) -> None:
-    monkeypatch.setattr(f"node.trust.issuer.{bound}", 0.2)  # one at a time: a head that comes late is no half a body
+    monkeypatch.setattr(
+        f"node.enrollment.issuer.{bound}", 0.2
+    )  # one at a time: a head that comes late is no half a body
 
     def wait_for_the_end(port: int) -> bytes:
         with plain_socket(port) as raw, unverified_join_context().wrap_socket(raw) as tls:

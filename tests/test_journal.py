@@ -2,7 +2,7 @@
 
 import asyncio
 
-from node.recent_reports import KEPT_MAX, Journal
+from node.runtime.event_log import KEPT_MAX, Journal
 from protocol.effects import Report
 
 

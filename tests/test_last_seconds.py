@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from node import run
+from node import daemon
 from protocol.effects import Report
 from tests.replicas import Bench
 
 THREADS = """
 import os, threading
-from node.priority import go_first
+from node.host.priority import go_first
 over = threading.Event()
 threading.Thread(target=over.wait).start()
 go_first()
@@ -36,16 +36,16 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Any:
         raise Ended(code)
 
     monkeypatch.setattr(os, "_exit", end)
-    monkeypatch.setattr(run, "go_first", lambda: None)
+    monkeypatch.setattr(daemon, "go_first", lambda: None)
     alpha = Bench().boot()
     alpha.done(alpha.put("npz/training/only", 1))
-    made = run._Process.__new__(run._Process)
+    made = daemon._Process.__new__(daemon._Process)
     said: list[Report] = []
     fleet = SimpleNamespace(flush_seconds=lambda node: 1_000.0)
     made.agent = SimpleNamespace(replica=alpha.replica, node="alpha", fleet=fleet, store_trouble=lambda: "")
     made.agent.store = SimpleNamespace(root="files")
     made.agent.external = SimpleNamespace(buckets=SimpleNamespace(each={}, having=lambda record: []))
-    made.last, made.restarts = run.LastFlush(made.agent), run.Restarts.inherited({})
+    made.last, made.restarts = daemon.LastFlush(made.agent), daemon.Restarts.inherited({})
     made.announced = SimpleNamespace(ending=SimpleNamespace(budget_seconds=lambda seconds: seconds))  # type: ignore[assignment]
     made.report, made.told, made.over_at, made.signalled_at = said.append, False, 0.0, None
     made.stopping = SimpleNamespace(is_set=lambda: False, set=lambda: None)  # type: ignore[assignment]
@@ -72,7 +72,7 @@ def test_a_process_that_could_not_end_by_itself_names_what_is_not_safe(process: 
     made, said = process
     with pytest.raises(Ended) as ended:
         made._time_is_over()
-    assert ended.value.args == (run.EXIT_UNSAFE,)
+    assert ended.value.args == (daemon.EXIT_UNSAFE,)
     unchecked, artifact = [report.message for report in said if report.event == "unsafe"]
     assert ("not checked in time" in unchecked, "npz/training/only" in artifact) == (True, True)
 
@@ -92,7 +92,7 @@ def test_a_process_whose_core_is_at_work_when_its_time_is_over_ends_all_the_same
     debts.open = Changing(debts.open)
     with pytest.raises(Ended) as ended:
         made._time_is_over()
-    assert ended.value.args == (run.EXIT_UNSAFE,)
+    assert ended.value.args == (daemon.EXIT_UNSAFE,)
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux") or os.geteuid() != 0, reason="needs the right to do so")

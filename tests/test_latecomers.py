@@ -16,12 +16,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.watching import intake, liveness, root_known, scan, watcher
-from node.watching.latecomers import Latecomers
-from node.watching.stability import FileIdentity
+from node.ingest import ingestor, initial_scan, provenance, scan, watcher
+from node.ingest.preexisting import Latecomers
+from node.ingest.stability import FileIdentity
 from protocol.fleet import DEFAULT_KINDS, Kind
 from protocol.values import Place
-from storage.refusals import StorageFailed
+from storage.errors import StorageFailed
 from tests.intakes import FLEET, LONG_AGO, Node
 
 
@@ -163,7 +163,7 @@ def test_a_file_saved_during_the_first_scan_is_new(node: Node, monkeypatch: pyte
 def test_more_old_files_than_are_remembered_are_told_by_their_times(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(liveness, "OLD_FILES_MAX", 3)
+    monkeypatch.setattr(provenance, "OLD_FILES_MAX", 3)
     node.old("runs/target")
     with ExitStack() as writers:
         for number in range(10):
@@ -208,7 +208,7 @@ def test_a_file_that_cannot_be_taken_in_is_told_of_once(node: Node, monkeypatch:
         raise StorageFailed(f"the disk has {next(free)} bytes free")
 
     node.old("runs/epoch-1")
-    monkeypatch.setattr(intake, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)
     monkeypatch.setattr(node.bench.depot, "accept_file", full)
     tries: list[None] = []
     node.live(until_then=lambda: (tries.append(None), len(tries) > 50)[1])
@@ -227,7 +227,7 @@ def test_a_manifest_that_cannot_be_read_for_a_moment_ends_no_taking_in(
         return place(path)
 
     node.old("runs/epoch-1")
-    monkeypatch.setattr(intake, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)
     monkeypatch.setattr(node.memory, "place", unreadable)
     node.live("run/runs/epoch-1", until_then=lambda: bool(node.intake and [ended.extend(node.intake.ended())]))
     assert (problems, ended) == ([], [])
@@ -238,7 +238,7 @@ def test_a_file_that_cannot_be_looked_up_now_is_looked_at_again(tmp_path: Path) 
         raise sqlite3.OperationalError("disk I/O error")
 
     (tmp_path / "a").touch()
-    assert root_known._known_by_now(is_known, tmp_path, ["a", "gone"]) == ["gone"]
+    assert initial_scan._known_by_now(is_known, tmp_path, ["a", "gone"]) == ["gone"]
 
 
 def test_a_folder_that_was_read_is_noted_at_once_though_a_file_of_it_still_waits() -> None:

@@ -28,24 +28,24 @@ BELOW = {
 # The rooms of a package from below, a floor a line: each room imports only from floors under its own.
 FLOORS = {
     "protocol": """
-        names multimap meaning
+        names multimap config_hash
         values fleet
-        chunks clock writers
+        chunks clock frameworks
         sketch swim placement links
-        catalogue messages verdict
-        recent effects wire
+        catalog messages verdict
+        catalog_cache effects wire
         events context
         gossip
-        copies
+        replication
         transfers
-        departure upkeep
-        replica
+        shutdown maintenance
+        core
     """,
     "storage": """
-        files mounts refusals
+        files mounts errors
         archive
-        wal manifest depot
-        left
+        wal manifest blobstore
+        offline_disk
     """,
 }
 
@@ -59,13 +59,13 @@ PURE = {
 # Libraries that one module of ours knows, so that all others speak of our values.
 ONLY = {
     "msgpack": "protocol/wire/codec.py",
-    "cryptography": "node/trust/certificates.py",
+    "cryptography": "node/pki/certificates.py",
     "yaml": "node/config/__init__.py",
-    "prometheus_client": "node/metrics.py",
+    "prometheus_client": "node/agent/metrics.py",
     "pydantic": "node/config/schema.py",
-    "asyncinotify": "node/watching/watches.py node/mirrors/notifications.py",  # on the agent's loop; in a user's thread
-    "zstandard": "node/bulk/differences.py",
-    "cronsim": "node/external/schedules.py",
+    "asyncinotify": "node/ingest/inotify.py node/mirror/inotify.py",  # on the agent's loop; in a user's thread
+    "zstandard": "node/bulk/xor_delta.py",
+    "cronsim": "node/config/cron.py",
 }
 
 

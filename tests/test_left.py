@@ -7,7 +7,7 @@ import pytest
 
 from protocol.effects import Entry, Inline
 from storage.files import FileLayer
-from storage.left import LeftDisk
+from storage.offline_disk import LeftDisk
 from storage.wal.entries import encode_entry
 from storage.wal.log import Wal
 from tests.replicas import record

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from node.buckets.transfer.landing import Spot
-from node.buckets.transfer.orders import Refusal
-from node.buckets.values import Info
-from node.mirrors.ends.access import Access
+from node.mirror.endpoint.access import Access
+from node.objectstore.values import Info
+from node.transfer.download_dir import Spot
+from node.transfer.jobs import Refusal
 from tests.command_line import Agent, agent_fixture, directory_fixture, put, spore  # noqa: F401 - fixtures
 from tests.mirrors import mirrored
 

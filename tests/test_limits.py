@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.admin.door import DoorError
-from node.bulk.limits import Limits
-from node.cli.limiting import _node_and_rate
+from node.agent.rate_limits import Limits
+from node.cli.cmd.sync import _node_and_rate
+from node.ipc.interface import DoorError
 from protocol.fleet import Bandwidth, Fleet, Host, Routing
 from protocol.links.egress import Flow
 

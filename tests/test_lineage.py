@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.watching.lineage import APART_MAX, APART_SECONDS, Judged, Lineage
-from node.watching.rows import SAMPLED, Sample, continues, sample
+from node.ingest.sqlite.reset_detection import APART_MAX, APART_SECONDS, Judged, Lineage
+from node.ingest.sqlite.row_sample import SAMPLED, Sample, continues, sample
 from protocol.names import NAME_BYTES_MAX
 from protocol.values import Record
 from protocol.wire.fields import META_BYTES_MAX, as_meta

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 import spore
-from node.cli.folder_source import opened_folder
-from node.cli.sources import Source, SourceFailed
-from node.watching.folder_contents import save_time_ns
+from node.ingest.checkpoints.contents import save_time_ns
+from node.workflows.put.folder_source import opened_folder
+from node.workflows.put.sources import Source, SourceFailed
 from protocol.effects import PrivateCopy
 from protocol.names import folder_name
 from protocol.values import LINK_MARK, OPEN_MARK

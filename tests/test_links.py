@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from node.local_fleet import LocalFleet
-from node.watching import intake
+from node.demo.local_fleet import LocalFleet
+from node.ingest import ingestor
 from protocol.values import LINK_MARK, NO_DIGEST
-from storage.depot.safekeeping import Accepted
+from storage.blobstore.ingest import Accepted
 from tests.agents import GENEROUS_SECONDS, copies_below, durable, holds, lines, running, written
 from tests.intakes import Node
 from tests.test_agents_mounts import sent_bytes
@@ -91,8 +91,8 @@ def test_a_link_that_leads_to_no_file_of_the_root_is_left_alone(node: Node, targ
 def test_a_link_on_a_shared_root_is_left_to_the_host_that_takes_its_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(intake, "CLAIM_PATIENCE_SECONDS", 0.0)
-    monkeypatch.setattr(intake, "RETRY_SECONDS", 0.001)  # were it tried again like a file
+    monkeypatch.setattr(ingestor, "CLAIM_PATIENCE_SECONDS", 0.0)
+    monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)  # were it tried again like a file
     first, second = (Node(tmp_path, name, shared=True) for name in ("b", "c"))
     first.bench.write("unwatched/step-1.pt", b"weights")
     first.root.joinpath("runs").mkdir()

@@ -12,11 +12,11 @@ import pytest
 
 from node.network.connections import ConnectionLimits
 from node.network.listener import BULK_ALPN, Listener, ListenError
-from node.trust.certificates import DAY_SECONDS
-from node.trust.identity import Identity
-from node.trust.refusals import RefusalLog
-from node.trust.renewal import RenewalFailed, renew_certificate
-from node.trust.tls import JOIN_ALPN, unverified_join_context
+from node.pki.certificates import DAY_SECONDS
+from node.pki.identity import Identity
+from node.pki.rejection_log import RefusalLog
+from node.pki.renewal import RenewalFailed, renew_certificate
+from node.pki.tls import JOIN_ALPN, unverified_join_context
 from protocol.effects import Report
 from tests.net import (  # noqa: F401 - fixtures
     NOW,

@@ -13,7 +13,7 @@ import pytest
 from blake3 import blake3
 
 from node.demo.game import SCHEMA, SelfPlay, count_games
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, durable, lines, running
 from tests.databases import writing
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import storage.mounts
-from protocol.catalogue import SHARERS_MAX
+from protocol.catalog import SHARERS_MAX
 from protocol.values import Batch, Rows, State
 from storage.manifest.manifest import START, Manifest, ManifestDamaged, ManifestFailed, ManifestRefused, rebuild
 from storage.manifest.migrations import MIGRATIONS

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from node.mirrors import ends, lane
-from node.mirrors.ends import ledger, sender, staging, tree
-from node.mirrors.ends.access import STATE, of_this_login
-from node.mirrors.ends.channel import Broken, Channel, Refused
-from node.mirrors.ends.original import BEING_WRITTEN
-from node.mirrors.ends.receiver import CHANGED_THERE
+from node.mirror import destination, endpoint
+from node.mirror.endpoint import index, sender, staging, tree
+from node.mirror.endpoint.access import STATE, of_this_login
+from node.mirror.endpoint.channel import Broken, Channel, Refused
+from node.mirror.endpoint.receiver import CHANGED_THERE
+from node.mirror.endpoint.source_file import BEING_WRITTEN
 from tests.mirrors import far_end, mirrored, read, write
 
 MIB = 1 << 20
@@ -29,7 +29,7 @@ LARGE = Random(1).randbytes(6 * MIB + 17)
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(lane, "AGAIN_SECONDS", 0)
+    monkeypatch.setattr(destination, "AGAIN_SECONDS", 0)
     return write(tmp_path / "here", {"a": b"one", "lib/b": b"two"})
 
 
@@ -235,7 +235,7 @@ def test_a_database_in_use_goes_as_a_snapshot_and_replaces_none_in_use(here: Pat
 
 def test_a_receiver_that_died_after_its_renames_knows_its_own_files(here: Path, there: Path) -> None:
     mirrored(write(here, {"a": b"second"}), there)
-    book = there / STATE / ledger.NAME
+    book = there / STATE / index.NAME
     book.write_bytes(book.read_bytes()[:-20])
     mirrored(write(here, {"a": b"the third"}), there)
     assert read(there) == read(here)
@@ -245,10 +245,10 @@ def test_a_lost_ledger_costs_no_bytes_and_a_long_one_is_written_anew(
     here: Path, there: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mirrored(write(here, {"large": LARGE}), there)
-    book = there / STATE / ledger.NAME
+    book = there / STATE / index.NAME
     book.write_bytes(Random(2).randbytes(5000))
     assert mirrored(here, there).facts()["bytes"] < 3_000
-    monkeypatch.setattr(ledger, "SPARE_ROWS", 0)
+    monkeypatch.setattr(index, "SPARE_ROWS", 0)
     for number in range(30):
         mirrored(write(here, {"a": b"x" * number}), there)
     assert book.stat().st_size < 3_000
@@ -391,11 +391,11 @@ def test_noise_is_no_message(tmp_path: Path) -> None:
 
 
 def test_what_is_sent_over_ssh_is_python_3_8_and_imports_only_what_came_before() -> None:
-    folder = Path(ends.__file__).parent
-    assert {file.stem for file in folder.glob("[!_]*.py")} == set(ends.MODULES)
+    folder = Path(endpoint.__file__).parent
+    assert {file.stem for file in folder.glob("[!_]*.py")} == set(endpoint.MODULES)
     known = set(sys.stdlib_module_names)
-    for name in ends.MODULES:
+    for name in endpoint.MODULES:
         nodes = list(ast.walk(ast.parse((folder / f"{name}.py").read_text(), feature_version=(3, 8))))
         assert {node.module for node in nodes if isinstance(node, ast.ImportFrom)} <= known
         assert {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names} <= known
-        known.add(f"{ends.__name__}.{name}")
+        known.add(f"{endpoint.__name__}.{name}")

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from node.mirrors.ends import generations
-from node.mirrors.ends.access import READ, STATE, WRITE, Access
-from node.mirrors.ends.channel import Refused
-from node.mirrors.outputs import outputs
-from node.mirrors.runs import SERIES, Load, Selection, loads_of
+from node.mirror.endpoint import generations
+from node.mirror.endpoint.access import READ, STATE, WRITE, Access
+from node.mirror.endpoint.channel import Refused
+from node.mirror.outputs import outputs
+from node.mirror.runs import SERIES, Load, Selection, loads_of
 from tests import test_mirror_ends
 from tests.loop_disks import MIB, loop_disk
 from tests.mirrors import git, mirrored, read, write

@@ -8,11 +8,11 @@ from random import Random
 import pytest
 
 from node.config import inspect_fleet, parse_fleet
-from node.mirrors.addresses import Address, read_address
-from node.mirrors.ends.channel import Refused
-from node.mirrors.mirror import Debounce
-from node.mirrors.plans import Plan, source_path
-from node.mirrors.tasks import sky_pairs, with_osmo
+from node.mirror.addresses import Address, read_address
+from node.mirror.endpoint.channel import Refused
+from node.mirror.mirror import Debounce
+from node.mirror.plans import Plan, source_path
+from node.mirror.task_files import sky_pairs, with_osmo
 from tests.mirrors import write
 
 TASK = """name: pipeline

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from node.mirrors.ends.access import NONE, READ, WRITE, Access, of_this_login
-from node.mirrors.ends.channel import Refused
-from node.mirrors.ends.place import Place
-from node.mirrors.ends.receiver import Receiver
-from node.mirrors.rights import access_of
+from node.mirror.endpoint.access import NONE, READ, WRITE, Access, of_this_login
+from node.mirror.endpoint.channel import Refused
+from node.mirror.endpoint.destination import Place
+from node.mirror.endpoint.receiver import Receiver
+from node.mirror.permissions import access_of
 from protocol.fleet import Routing
 from tests.mirrors import far_end, mirrored, read, write
 
@@ -39,7 +39,7 @@ def test_the_longest_prefix_wins_and_the_workspace_is_always_open(tmp_path: Path
     assert {path: access.right(str(tmp_path / path)) for path in expected} == expected
 
 
-@pytest.mark.parametrize("opened", ["", "node", "node/identity", "node/files", "node/files/.spore", "node/mirrors"])
+@pytest.mark.parametrize("opened", ["", "node", "node/identity", "node/files", "node/files/.spore", "node/mirror"])
 def test_no_hosts_file_opens_a_nodes_own_files_or_lets_artifacts_be_written(tmp_path: Path, opened: str) -> None:
     access = allowing(tmp_path / "far", {opened: True})
     before = read(tmp_path / "far/node")

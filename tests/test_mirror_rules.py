@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from node.mirrors.mirror import Source
-from node.mirrors.patterns import Patterns
-from node.mirrors.plans import Plan
+from node.mirror.gitignore import Patterns
+from node.mirror.mirror import Source
+from node.mirror.plans import Plan
 from tests.mirrors import git, write
 
 NAMES = ["a", "b", "ab", "A", "a.py", "b.o", "1", "a b", "a ", "#a", "!a", "[a]", "*", "é", "-", "]", ".a", "a\\"]

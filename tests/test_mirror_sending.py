@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from node.mirrors.runs import SERIES, VERSIONS, belongs, fields, outgrown
+from node.mirror.runs import SERIES, VERSIONS, belongs, fields, outgrown
 from tests.agents import GENEROUS_SECONDS, durable, lines, logged, running, started
 from tests.checkpoints import EXIT, wandb_log
 from tests.command_line import spore

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import yaml
 
+from node.agent.metrics import GAUGES
 from node.config import parse_fleet
-from node.metrics import GAUGES
 from tests.agents import tool
 
 ROOT = Path(__file__).resolve().parent.parent

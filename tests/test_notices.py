@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from node.notices import watching
-from node.notices.aws import Aws
-from node.notices.azure import Azure
-from node.notices.detection import AZURE_CHASSIS_TAG, Machine, detect
-from node.notices.ending import Ending
-from node.notices.gcp import Gcp
-from node.notices.hooks import CommandHook, FileHook
-from node.notices.metadata import Metadata
-from node.notices.seen import Coming, Seen, SourceTrouble, read_time
-from node.notices.watching import NoticePoller, notice_seconds, sources_for
+from node.host.cloud_detection import AZURE_CHASSIS_TAG, Machine, detect
+from node.preemption import monitor
+from node.preemption.aws import Aws
+from node.preemption.azure import Azure
+from node.preemption.ending import Ending
+from node.preemption.gcp import Gcp
+from node.preemption.hooks import CommandHook, FileHook
+from node.preemption.metadata import Metadata
+from node.preemption.monitor import NoticePoller, notice_seconds, sources_for
+from node.preemption.seen import Coming, Seen, SourceTrouble, read_time
 from protocol.effects import Report
 from tests.metadata_servers import AwsService, AzureService, GcpService, serving
 
@@ -99,7 +99,7 @@ def test_a_service_that_fails_or_is_gone_is_trouble() -> None:
 
 
 def test_a_service_that_is_slow_is_trouble_and_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.notices.aws.ASK_SECONDS_MAX", 0.2)
+    monkeypatch.setattr("node.preemption.aws.ASK_SECONDS_MAX", 0.2)
     service = AwsService()
     service.delay_seconds = 3.0
     with serving(service) as url, pytest.raises(SourceTrouble, match="timed out"):
@@ -108,7 +108,7 @@ def test_a_service_that_is_slow_is_trouble_and_not_waited_for(monkeypatch: pytes
 
 def test_a_token_that_never_arrives_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a hop limit of 1 the answer does not reach a container."""
-    monkeypatch.setattr("node.notices.aws.ASK_SECONDS_MAX", 0.2)
+    monkeypatch.setattr("node.preemption.aws.ASK_SECONDS_MAX", 0.2)
     service = AwsService()
     service.delay_seconds = 3.0
     with serving(service) as url, pytest.raises(SourceTrouble, match="--http-put-response-hop-limit 2"):
@@ -257,7 +257,7 @@ def test_an_event_of_azure_without_a_time_leaves_thirty_seconds(azure: tuple[Azu
 
 def test_the_first_question_to_azure_has_patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """It switches the service on, and may take two minutes."""
-    monkeypatch.setattr("node.notices.azure.ASK_SECONDS_MAX", 0.3)
+    monkeypatch.setattr("node.preemption.azure.ASK_SECONDS_MAX", 0.3)
     service = AzureService()
     service.first_seconds = 1.0
     with serving(service) as url:
@@ -394,7 +394,7 @@ class Script:
 
 
 def watched(monkeypatch: pytest.MonkeyPatch, *steps: Seen | str) -> tuple[list[object], list[str], list[Report]]:
-    monkeypatch.setattr(watching, "TROUBLE_SECONDS", 0.0)
+    monkeypatch.setattr(monitor, "TROUBLE_SECONDS", 0.0)
     script = Script(*steps)
     coming: list[object] = []
     spots: list[str] = []
@@ -421,7 +421,7 @@ def test_trouble_is_reported_once_and_so_is_its_end(monkeypatch: pytest.MonkeyPa
 
 
 def test_what_cannot_be_read_is_known_while_it_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "TROUBLE_SECONDS", 0.0)
+    monkeypatch.setattr(monitor, "TROUBLE_SECONDS", 0.0)
     script = Script(Seen(), "it is away", Seen())
     told: list[dict[str, str]] = []
     watch = NoticePoller({"x": script}, lambda *_: None, lambda _: None, lambda _: told.append(dict(watch.blind)))

@@ -1,7 +1,7 @@
 """A provider is asked often enough for its shortest notice."""
 
-from node.notices.gcp import PREEMPTED_PATH, Gcp
-from node.notices.metadata import Metadata
+from node.preemption.gcp import PREEMPTED_PATH, Gcp
+from node.preemption.metadata import Metadata
 from tests.metadata_servers import GcpService, serving
 
 

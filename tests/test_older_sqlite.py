@@ -12,7 +12,7 @@ import pytest
 from protocol.messages import TableRows
 from protocol.values import Batch
 from storage.manifest.rows import holding_row
-from storage.manifest.tables import sift
+from storage.manifest.snapshot_pages import sift
 from tests.replicas import holding, rows_of
 from tests.table_readers import manifest_of
 

@@ -3,8 +3,8 @@
 import pytest
 
 from node.config import ConfigError, parse_fleet
-from node.notices.detection import Machine
-from node.own_host import on_this_machine
+from node.config.local_host import on_this_machine
+from node.host.cloud_detection import Machine
 from protocol.fleet import Bandwidth, Fleet, Host
 
 NOTHING = Machine()

@@ -117,16 +117,17 @@ def test_psutil_is_one_that_needs_nothing_of_proc_but_processes() -> None:
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
 def test_the_metrics_of_the_process_are_read_where_proc_shows_processes_alone() -> None:
     """As the unit's `ProcSubset=pid` mounts it."""
-    read = (
-        "from node.metrics import Metrics; print(Metrics()._process.memory_info().rss, Metrics()._process.cpu_times())"
-    )
+    read = "from node.agent.metrics import Metrics; p = Metrics()._process; print(p.memory_info().rss, p.cpu_times())"
     script = 'mount -t proc -o subset=pid proc /proc && test ! -e /proc/stat && exec "$0" -c "$1"'
     enclosed = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", script, sys.executable, read]
     done = subprocess.run(enclosed, capture_output=True, text=True, check=False, timeout=60, cwd=ROOT)
     assert done.returncode == 0, done.stderr
 
 
-ASK = "import sys; from storage.depot.leases import writer_of; f = open(sys.argv[1]); print(writer_of(f.fileno()).name)"
+ASK = """import sys
+from storage.blobstore.leases import writer_of
+f = open(sys.argv[1])
+print(writer_of(f.fileno()).name)"""
 
 
 @pytest.mark.root

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holders, plain, running, started, stopped, written
 from tests.browser import Browser, Tab, browser, chromium
 from tests.buckets import s3_store

@@ -13,11 +13,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.admin.door import DoorError, Facts
-from node.page import errands, fleet_map, pace, pictures
-from node.page.feed import Feed
-from node.page.tokens import TOKENS_MAX, VALID_SECONDS, Tokens
-from node.page.verdict import YES_SECONDS, Check, Evidence, grounds
+from node.dashboard import actions, fleet_map, poll_rate
+from node.dashboard.feed import Feed
+from node.dashboard.safety import YES_SECONDS, Check, Evidence, grounds
+from node.dashboard.tokens import TOKENS_MAX, VALID_SECONDS, Tokens
+from node.ipc.interface import DoorError, Facts
+from node.render import charts
 from tests.admin_world import until
 from tests.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401
 
@@ -155,7 +156,7 @@ def test_tabs_share_their_questions_and_none_is_asked_once_they_are_gone(monkeyp
             await tab.aclose()
         await until(lambda: asyncio.all_tasks() == before)
 
-    monkeypatch.setattr("node.page.feed.LINGER_SECONDS", 0.01)
+    monkeypatch.setattr("node.dashboard.feed.LINGER_SECONDS", 0.01)
     asyncio.run(story())
 
 
@@ -175,7 +176,7 @@ def test_answers_that_come_in_a_burst_are_drawn_once(monkeypatch: pytest.MonkeyP
         later.cancel()
         await feed.stop()
 
-    monkeypatch.setattr("node.page.feed.TICK_SECONDS", 3600)
+    monkeypatch.setattr("node.dashboard.feed.TICK_SECONDS", 3600)
     asyncio.run(asyncio.wait_for(story(), 60))
 
 
@@ -258,7 +259,7 @@ def test_a_damaged_file_of_tokens_lets_nobody_in(tmp_path_factory: pytest.TempPa
 @pytest.mark.parametrize("body", [b'{"do":"rm","name":"a/b"}', b'{"do":"browse"}\n{"do":"rm","name":"a/b"}', b"\xff"])
 def test_only_one_request_passes_and_only_what_the_page_offers(body: bytes) -> None:
     with pytest.raises(DoorError):
-        errands.checked(body)
+        actions.checked(body)
 
 
 def test_a_question_that_costs_more_is_asked_more_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -268,21 +269,21 @@ def test_a_question_that_costs_more_is_asked_more_seldom(monkeypatch: pytest.Mon
         slept.append(seconds)
 
     async def story() -> None:
-        paced = pace.Pace(1.0, clock=iter([0.0, 50.0, 0.0, 0.0]).__next__)
+        paced = poll_rate.Pace(1.0, clock=iter([0.0, 50.0, 0.0, 0.0]).__next__)
         for _ in range(2):
             paced.hurry()
             async with paced.turn():
                 pass
 
-    monkeypatch.setattr(pace.asyncio, "sleep", sleep)
+    monkeypatch.setattr(poll_rate.asyncio, "sleep", sleep)
     asyncio.run(story())
-    assert slept == [0, pytest.approx(50 * pace.HURRIED_REST, rel=0.1)]
+    assert slept == [0, pytest.approx(50 * poll_rate.HURRIED_REST, rel=0.1)]
 
 
 def test_bars_lie_where_the_axis_says_and_names_stay_text() -> None:
     name = "m/<b a='\"&amp;\x1b/"
     rows = [{"prefix": name, "age_seconds": age, "stale": ["b"] * (age == 60)} for age in (0, 60, 1e12)]
-    svg = ElementTree.fromstring(pictures.ages(rows))
+    svg = ElementTree.fromstring(charts.ages(rows))
     texts = {text.text: text.attrib for text in svg.iter(f"{SVG}text")}
     bars = [rect.attrib for rect in svg.iter(f"{SVG}rect") if rect.attrib["class"] != "track"]
     assert [(bar["width"], bar["class"]) for bar in bars] == [

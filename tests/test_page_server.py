@@ -21,10 +21,10 @@ from typing import Any
 import psutil
 import pytest
 
-from node.cli import ui
-from node.local_fleet import LocalFleet
-from node.page.entrance import Entrance
-from node.page.server import CONNECTIONS_MAX
+from node.cli.cmd import ui
+from node.dashboard.launcher import Entrance
+from node.dashboard.server import CONNECTIONS_MAX
+from node.demo.local_fleet import LocalFleet
 from protocol.effects import Report
 from tests import admin_world
 from tests.agents import GENEROUS_SECONDS, durable, process_id, running, written
@@ -33,7 +33,7 @@ from tests.fake_door import FakeDoor
 from tests.pages import Visitor
 
 ROOT = Path(__file__).parents[1]
-FILES = sorted(path.name for path in (ROOT / "node/page/files").iterdir())
+FILES = sorted(path.name for path in (ROOT / "node/dashboard/files").iterdir())
 API = (("GET", "/api/stream"), ("GET", "/api/nodes"), ("POST", "/api/check"), ("POST", "/api/ask"))
 DRAIN = b'{"do": "drain", "deadline_seconds": 0.1}'
 
@@ -73,8 +73,10 @@ def test_nothing_listens_until_somebody_asks_then_only_on_loopback_and_not_after
 
 
 def test_an_agent_loads_nothing_of_the_page_but_its_entrance() -> None:
-    script = "import sys, node.run; print(*sorted(name for name in sys.modules if name.startswith('node.page.')))"
-    assert subprocess.check_output([sys.executable, "-c", script], text=True, cwd=ROOT) == "node.page.entrance\n"
+    script = (
+        "import sys, node.daemon; print(*sorted(name for name in sys.modules if name.startswith('node.dashboard.')))"
+    )
+    assert subprocess.check_output([sys.executable, "-c", script], text=True, cwd=ROOT) == "node.dashboard.launcher\n"
 
 
 def test_another_local_user_gets_no_fact_and_cannot_read_the_tokens(fleet: LocalFleet, visitor: Visitor) -> None:
@@ -139,7 +141,7 @@ def test_the_page_is_one_small_answer_and_may_load_nothing_from_elsewhere(visito
     assert re.match(r"default-src 'none'; script-src 'sha256-[^ ]+'; style-src 'sha256-[^ ]+'; img-src data:;", policy)
     html = gzip.decompress(packed).decode()
     assert re.findall(r' (?:src|href)="(.*?)"', html) == ["data:,"]
-    assert [name for name in FILES if (ROOT / "node/page/files" / name).read_text()[-40:] not in html] == []
+    assert [name for name in FILES if (ROOT / "node/dashboard/files" / name).read_text()[-40:] not in html] == []
     assert len(packed) < 30_000  # the other half of 60 KB is for headers and the first facts
 
 
@@ -147,11 +149,11 @@ def test_the_files_are_in_the_wheel(tmp_path: Path) -> None:
     for name in ("pyproject.toml", "README.md", "LICENSE", "node/__init__.py"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
-    shutil.copytree(ROOT / "node/page", tmp_path / "node/page")
+    shutil.copytree(ROOT / "node/dashboard", tmp_path / "node/dashboard")
     script = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
     subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, capture_output=True)
     with zipfile.ZipFile(next((tmp_path / "dist").glob("*.whl"))) as wheel:
-        assert {f"node/page/files/{name}" for name in FILES} <= set(wheel.namelist())
+        assert {f"node/dashboard/files/{name}" for name in FILES} <= set(wheel.namelist())
 
 
 def test_pages_of_artifacts_have_files_and_folders_in_one_order_each_once(fleet: LocalFleet, tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from collections.abc import Coroutine
 from types import SimpleNamespace
 from typing import Any, cast
 
-from node.agent import Agent
-from node.performer import Performer
+from node.agent.agent import Agent
+from node.agent.effects import Performer
 from protocol.effects import ComparePrints
 from protocol.messages import Message, Prints
 from protocol.values import NodeId, Rows

@@ -9,11 +9,11 @@ from xml.etree import ElementTree
 import pytest
 from click.testing import CliRunner
 
-from node.cli.commands import spore
-from node.cli.run_picture import draw
-from node.svg import LEFT, RIGHT, WIDTH, Curve, Panel, picture
+from node.cli.app import spore
+from node.cli.views.simulation_plot import draw
+from node.render.svg import LEFT, RIGHT, WIDTH, Curve, Panel, picture
 from simulations import Case, run_sampled
-from simulations.samples import theory
+from simulations.reporting.samples import theory
 
 SVG = "{http://www.w3.org/2000/svg}"
 PANEL = Panel("Copies", "seconds", "stores", (Curve("mean", ((0, 0), (5, 2), (10, 4)), "a"),), 4, marks=((5, "cut"),))

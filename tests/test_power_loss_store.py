@@ -15,8 +15,8 @@ import pytest
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import PrivateCopy, Publication, Referenced
 from protocol.values import Parcel, Record
-from storage.depot.publication import SYNC_EACH_MAX
-from storage.depot.store import open_store
+from storage.blobstore.publication import SYNC_EACH_MAX
+from storage.blobstore.store import open_store
 from storage.files import FileLayer
 from tests.depots import Bench, chunks_of, hashed, record_of, some_bytes
 from tests.recording import CrashState, RecordingFiles, crash_states

@@ -11,12 +11,12 @@ import pytest
 
 from protocol.effects import PrivateCopy
 from protocol.values import Digest
-from storage.depot import last_saves
-from storage.depot.blobs import whole
-from storage.depot.last_saves import SAVING_SECONDS, UNUSED_SECONDS
-from storage.depot.places import DepotLookups
-from storage.depot.predecessors import Predecessors
-from storage.depot.room import DiskUsage, RoomLimits
+from storage.blobstore import delta_base_cache
+from storage.blobstore.blobs import whole
+from storage.blobstore.delta_base import Predecessors
+from storage.blobstore.delta_base_cache import SAVING_SECONDS, UNUSED_SECONDS
+from storage.blobstore.disk_space import DiskUsage, RoomLimits
+from storage.blobstore.locations import DepotLookups
 from storage.manifest.manifest import Manifest
 from storage.manifest.thread_lookups import NEAR_ROWS_MAX
 from tests.depots import Bench, some_bytes
@@ -136,7 +136,7 @@ def test_of_a_file_overwritten_in_place_the_copy_is_kept_once_that_was_seen(trai
 def test_no_copy_is_made_beyond_copy_max(tmp_path: Path) -> None:
     trainer = Trainer(tmp_path, copy_max_bytes=MIB)
     with closing(trainer.bench.depot), pytest.MonkeyPatch.context() as patched:
-        patched.setattr("storage.depot.safekeeping.try_reflink", lambda *_: False)
+        patched.setattr("storage.blobstore.ingest.try_reflink", lambda *_: False)
         digests = [trainer.save(content, rename=False) for content in SAVES]
         assert (trainer.spent(), trainer.has(digests[-2])) == (0, None)
 
@@ -156,7 +156,7 @@ def test_nothing_is_kept_that_the_owner_did_not_allow(trainer: Trainer, rename: 
 
 
 def test_only_a_few_files_of_weights_are_kept_open(trainer: Trainer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(last_saves, "PATHS_MAX", 2)
+    monkeypatch.setattr(delta_base_cache, "PATHS_MAX", 2)
     for path in ("a.pt", "b.PTH", "c.safetensors", "games.db"):
         first = trainer.save(path.encode() + SAVES[0], True, path)
         trainer.save(SAVES[1], True, path)

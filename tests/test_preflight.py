@@ -62,7 +62,7 @@ def run(stage: str, facts: dict[str, Any]) -> tuple[int, str]:
 
 
 def test_a_host_on_which_nothing_is_wrong_says_what_is_there(facts: dict[str, Any], tmp_path: Path) -> None:
-    from node.trust.identity import init_identity
+    from node.pki.identity import init_identity
 
     systemd = {"systemd": Path("/run/systemd/system").is_dir(), "service": False, "running": False}
     systemd["python"] = sys.executable
@@ -117,7 +117,7 @@ def test_an_excluded_host_needs_no_room_for_others(facts: dict[str, Any]) -> Non
 
 
 def test_an_identity_of_another_node_is_noticed(facts: dict[str, Any], tmp_path: Path) -> None:
-    from node.trust.identity import init_identity
+    from node.pki.identity import init_identity
 
     init_identity(tmp_path / "node", "fleet", "somebody", now=time.time())
     assert "holds the identity of ['somebody'], not of a: is this the right machine?" in says("host", facts)

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from node.trust.identity import begin_join, init_identity
-from node.trust.secret_files import open_lock
+from node.host.atomic_files import open_lock
+from node.pki.identity import begin_join, init_identity
 from storage.manifest.file import rebuild
 from storage.manifest.manifest import Manifest
 

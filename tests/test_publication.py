@@ -12,10 +12,10 @@ import pytest
 
 from protocol.effects import Publication
 from protocol.values import Parcel, Place
-from storage.depot.folders import stamp_of
-from storage.depot.publication import SYNC_EACH_MAX, Outcome
+from storage.blobstore.publication import SYNC_EACH_MAX, Outcome
+from storage.blobstore.safe_paths import stamp_of
+from storage.errors import ClaimedElsewhere
 from storage.files import FileLayer
-from storage.refusals import ClaimedElsewhere
 from tests.depots import NEW, OLD, Bench, record_of
 from tests.recording import FailingFiles
 

@@ -10,15 +10,15 @@ import pytest
 
 from protocol.effects import Publication
 from protocol.values import Record
-from storage.depot.blobs import whole
-from storage.depot.depot import Depot
-from storage.depot.folders import stamp_of
-from storage.depot.places import DepotLookups
-from storage.depot.publication import SYNC_EACH_MAX, Outcome
-from storage.depot.room import Room, RoomLimits
-from storage.depot.store import open_store
+from storage.blobstore.blobs import whole
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.disk_space import Room, RoomLimits
+from storage.blobstore.locations import DepotLookups
+from storage.blobstore.publication import SYNC_EACH_MAX, Outcome
+from storage.blobstore.safe_paths import stamp_of
+from storage.blobstore.store import open_store
+from storage.errors import StorageFailed
 from storage.files import FileLayer
-from storage.refusals import StorageFailed
 from tests.depots import NEW, OLD, Bench, empty_disk, record_of, some_bytes
 
 PATH, BESIDE = "models/best.pth", "peers/model/best.pth"

@@ -13,8 +13,8 @@ import pytest
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Entry, PrivateCopy, Publication, Referenced
 from protocol.values import Place
-from storage.depot.copies import hash_from_disk
-from storage.refusals import BlobChanged
+from storage.blobstore.file_io import hash_from_disk
+from storage.errors import BlobChanged
 from tests.depots import NEW, OLD, Bench, record_of
 from tests.recording import FailingFiles
 
@@ -99,7 +99,7 @@ def test_a_file_that_is_replaced_while_its_damage_is_found_stays(
         os.rename(bench.root / "models/.draft", bench.root / PATH)
         return found
 
-    monkeypatch.setattr("storage.depot.recognition.hash_from_disk", meanwhile)
+    monkeypatch.setattr("storage.blobstore.revalidation.hash_from_disk", meanwhile)
     assert "changed" in bench.depot.verify(place)
     assert (bench.root / PATH).read_bytes() == OLD
 
@@ -114,7 +114,7 @@ def test_a_damaged_file_that_cannot_be_set_aside_is_no_copy_either(
     def fails(*arguments: Any) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr("storage.depot.quarantine.entry_status", fails)
+    monkeypatch.setattr("storage.blobstore.quarantine.entry_status", fails)
     assert "stays there" in bench.depot.verify(place)
     assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place]
 

@@ -12,12 +12,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from protocol.catalogue import HOLDERS_MAX, VERSIONS_MAX
+from protocol.catalog import HOLDERS_MAX, VERSIONS_MAX
+from protocol.catalog_cache import ANSWER_ROWS_MAX, KEPT_MAX, Recent
 from protocol.context import Context
 from protocol.fleet import Fleet
-from protocol.recent import ANSWER_ROWS_MAX, KEPT_MAX, Recent
 from protocol.values import NO_DIGEST, Batch, HoldingKey, RecordKey, Rows
-from simulations.memory import MemoryCatalogue
+from simulations.fakes.manifest import MemoryCatalogue
 from tests.catalogues import (
     CLUSTER,
     D1,

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Place
-from storage.depot.depot import Depot
-from storage.depot.folders import Stamp, looks_like, place_of, same_file, stamp_of
-from storage.depot.recognition import CHUNKS_COMPARED
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.revalidation import CHUNKS_COMPARED
+from storage.blobstore.safe_paths import Stamp, looks_like, place_of, same_file, stamp_of
 from tests.agents import GENEROUS_SECONDS, durable, holders, holds, plain, running, started, written
 from tests.depots import Bench, record_of, some_bytes
 

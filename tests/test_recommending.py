@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from protocol.copies.repair import Danger
 from protocol.fleet import Kind
+from protocol.maintenance.recommendations import Advice, Newest, members_summary, recommend
 from protocol.placement.explanation import Candidate, plan
-from protocol.upkeep.advice import Advice, Newest, members_summary, recommend
+from protocol.replication.repair import Danger
 from protocol.values import Member
 from tests.replicas import digest, record, store_of
 

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from node.cli import rehearsing
-from node.cli.commands import spore
+from node.cli.app import spore
+from node.cli.cmd import simulate as rehearsing
 from node.config import load_fleet
 from protocol.fleet import Bandwidth, Fleet, Host, Routing
 from simulations import SCENARIOS, Case, Report, Request, run, run_case, run_sampled
-from simulations.remedies import remedies
+from simulations.reporting.remedies import remedies
+from simulations.reporting.shrink import rules, shrink
 from simulations.scenarios import build_case
-from simulations.shrink import rules, shrink
 
 HOSTS = Path(__file__).parent.parent / "distributed_hosts.yaml"
 SWARM_SEEDS, CHUNK = 150, 5

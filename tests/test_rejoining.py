@@ -10,15 +10,15 @@ from random import Random
 
 import pytest
 
-from node.trust.identity import Identity
-from node.trust.join import JoinError, join_cluster
+from node.enrollment.join import JoinError, join_cluster
+from node.pki.identity import Identity
 from protocol.effects import Inline
 from protocol.events import Put, Remove
 from protocol.values import Batch, Holding, Member, NodeId, Place, Record, Rows, State
-from simulations.driver import SimNode
-from simulations.fleets import Shape, invent_fleet
+from simulations.checks.oracle import Request
+from simulations.fakes.node import SimNode
 from simulations.options import Options
-from simulations.oracle import Request
+from simulations.workloads.fleets import Shape, invent_fleet
 from simulations.world import World
 from storage.manifest.manifest import Manifest
 from storage.manifest.rejoining import forget_cluster

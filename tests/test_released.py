@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, HOSTS, ROUTING, started
 
 ARCHIVES = sorted((Path(__file__).parent / "released").glob("*.tar.gz"))
@@ -40,8 +40,8 @@ def left(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
         earlier_seconds = int(time.time()) - then
         (tmp_path / "sitecustomize.py").write_text(CLOCK.format(earlier_seconds))
         clock = SimpleNamespace(time=lambda: float(then), monotonic=time.monotonic, sleep=time.sleep)
-        monkeypatch.setattr("node.local_fleet.time", clock)
-        monkeypatch.setattr("node.local_fleet.CLUSTER", expected["cluster"])
+        monkeypatch.setattr("node.demo.local_fleet.time", clock)
+        monkeypatch.setattr("node.demo.local_fleet.CLUSTER", expected["cluster"])
         env = {"PYTHONPATH": str(tmp_path)}
         with LocalFleet(tmp_path / "fleet", HOSTS, {**ROUTING, "copy_max": "128 KiB"}, env=env) as fleet:
             unpack(archive, fleet.folder)

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 import yaml
 
-from simulations.history import sources
-from simulations.released import COMMIT
+from simulations.compat.history import sources
+from simulations.compat.released import COMMIT
 from tests.agents import GENEROUS_SECONDS, running, started, written
 from tests.released import keep_released, python, released_spore
 
@@ -54,7 +54,7 @@ def test_what_is_gone_or_another_thing_is_named_and_what_is_new_is_not() -> None
 
 def commands() -> Table:
     """By command and option: what it takes. What a command cannot do without is a list, which must not grow."""
-    from node.cli.commands import spore
+    from node.cli.app import spore
 
     def taken(parameter: Any) -> Table:
         choices = dict.fromkeys(getattr(parameter.type, "choices", ()), True)
@@ -73,7 +73,7 @@ def commands() -> Table:
 
 def requests() -> Table:
     """By command of the local socket: its arguments."""
-    from node.admin.requests import COMMANDS
+    from node.ipc.requests import COMMANDS
 
     return {
         command: {
@@ -92,7 +92,7 @@ def settings() -> Table:
 
 
 def metrics() -> Table:
-    from node.metrics import GAUGES
+    from node.agent.metrics import GAUGES
 
     return dict.fromkeys(GAUGES, True)
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from node.config import parse_fleet
-from node.reloading import needing_restart, overridden
+from node.config.reloading import needing_restart, overridden
 from protocol.fleet import Fleet
 
 

@@ -10,13 +10,13 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Answer
 from protocol.events import Remove
 from protocol.values import Digest, Record, State
-from simulations.clients import Clients
-from simulations.driver import SimNode
-from simulations.fleets import Shape, invent_fleet
+from simulations.checks.oracle import Request
+from simulations.compat.released import ReleasedReplica
+from simulations.fakes.node import SimNode
 from simulations.options import Options
-from simulations.oracle import Request
-from simulations.released import ReleasedReplica
 from simulations.scenarios import Case, build_case
+from simulations.workloads.clients import Clients
+from simulations.workloads.fleets import Shape, invent_fleet
 from simulations.world import World
 from tests.replicas import Bench, digest, only
 

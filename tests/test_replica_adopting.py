@@ -5,8 +5,8 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.copies.retention import TOMBSTONE_MS
-from protocol.copies.siblings import set_apart
+from protocol.replication.conflicts import set_apart
+from protocol.replication.retention import TOMBSTONE_MS
 from protocol.values import Record
 from tests.replicas import NOW, Bench, fleet, holding, only, private, record, sent, store_of
 from tests.test_replica_series import swept

@@ -9,9 +9,9 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.departure.audits import AUDIT
 from protocol.fleet import ExternalStorage, Fleet, Host, Routing
 from protocol.gossip.members import MAY_END_MS, STORE_FAILED_MS
+from protocol.shutdown.audits import AUDIT
 from protocol.transfers.outbound import SMALL_BYTES
 from protocol.values import FAILED_STORE
 from tests.replicas import Bench, digest, fleet, holding, member, offers, only, place, record, sent, store_of

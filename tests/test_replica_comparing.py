@@ -8,7 +8,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.gossip.anti_entropy import FED_MS, QUIET_MS, RETRY_MS_MAX, STREAM_MS_MIN
-from protocol.gossip.news import pages
+from protocol.gossip.rumors import pages
 from protocol.sketch.cells import PREFIX_CELLS
 from protocol.values import Record, Rows
 from tests.replicas import Bench, hello, holding, only, record, sent

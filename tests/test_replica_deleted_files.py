@@ -6,9 +6,9 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
-from protocol.copies.user_files import PUT_FROM_ROOT_MARK
 from protocol.fleet import Kind
 from protocol.names import rescued_path
+from protocol.replication.user_files import PUT_FROM_ROOT_MARK
 from protocol.transfers.publication import FOUND
 from protocol.values import Place, Record
 from tests.replicas import Bench, digest, fleet, holding, only, place, private, record

@@ -3,8 +3,8 @@
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.departure.drain import NEWS_MS
 from protocol.fleet import Fleet, Host
+from protocol.shutdown.drain import NEWS_MS
 from protocol.values import Record
 from tests.replicas import Bench, holding, only, place, record, sent
 

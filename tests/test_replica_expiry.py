@@ -9,7 +9,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.clock import scanned
 from protocol.fleet import Host, Kind
-from protocol.upkeep.sweep import FIRST_MS
+from protocol.maintenance.sweep import FIRST_MS
 from protocol.values import Batch, Record, State
 from tests.replicas import NOW, Bench, digest, fleet, holding, member, only, place, private, record, sent
 

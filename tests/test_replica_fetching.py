@@ -8,9 +8,9 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.copies.declarations import pin_name
 from protocol.fleet import Host, Kind
 from protocol.gossip.anti_entropy import FED_MS
+from protocol.replication.control_records import pin_name
 from protocol.transfers.inbound import ASK_COUNT, ASK_MS, RETRY_MS
 from protocol.transfers.inbound_state import PUSH_GRACE_MS
 from protocol.transfers.outbound import SMALL_BYTES
@@ -141,7 +141,7 @@ def test_what_is_pinned_here_is_fetched_whatever_the_strategy_says() -> None:
 def test_what_was_pinned_in_an_earlier_life_is_pinned_however_many_pins_there_are(
     monkeypatch: pytest.MonkeyPatch, remembered: int
 ) -> None:
-    monkeypatch.setattr("protocol.copies.declarations.REMEMBERED_MAX", remembered)
+    monkeypatch.setattr("protocol.replication.control_records.REMEMBERED_MAX", remembered)
     pin = replace(record(pin_name("alpha", NAME), 0, meta=(("pinned", 1),)), digest=NO_DIGEST)
     alpha = Bench(of=fleet(kinds=(Kind("npz", strategy="pull"),))).has(pin).boot().connect("beta")
     assert (

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from node.performer import Performer
+from node.agent.effects import Performer
 from protocol import effects as f
 from protocol import events as e
-from protocol.copies.deletion import DISK_FULL, UNLINK_MS
 from protocol.names import held_path
+from protocol.replication.deletion import DISK_FULL, UNLINK_MS
 from protocol.values import Place
 from tests.replicas import NOW, Bench, digest, only, place
 from tests.test_second_names import Story

@@ -5,9 +5,9 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.copies.retention import ROOT_KNOWN_MS_MAX
 from protocol.fleet import Host
-from protocol.upkeep.sweep import FIRST_MS
+from protocol.maintenance.sweep import FIRST_MS
+from protocol.replication.retention import ROOT_KNOWN_MS_MAX
 from protocol.values import Place, Record
 from tests.replicas import NOW, Bench, fleet, holding, only, place, private, record, sent
 

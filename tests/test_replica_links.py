@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from node.admin.put_source import put_meta
-from protocol.copies.user_files import PUT_FROM_ROOT_MARK
+from node.api.put_source import put_meta
 from protocol.names import folder_name, is_rescued
+from protocol.replication.user_files import PUT_FROM_ROOT_MARK
 from protocol.values import DELETED_BYTES, NO_DIGEST, Digest, Place, Record, State
 from storage.archive.tree import read_tree
-from storage.depot import replica_links
-from storage.depot.folders import stamp_of
-from storage.depot.inventory import Inventory
+from storage.blobstore import replica_links
+from storage.blobstore.inventory import Inventory
+from storage.blobstore.safe_paths import stamp_of
+from storage.errors import FileChanging
 from storage.files import FileLayer
-from storage.refusals import FileChanging
 from tests import folders
 from tests.depots import NEW, OLD, Bench, record_of
 

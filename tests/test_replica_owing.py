@@ -10,7 +10,7 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS
 from protocol.gossip.members import REPAIR_GRACE_MS
-from protocol.upkeep.sweep import BURST_GAP_MS, BURST_MS_MAX, BURST_RECORDS, FIRST_MS, PAGE, PAGE_IN_DISORDER
+from protocol.maintenance.sweep import BURST_GAP_MS, BURST_MS_MAX, BURST_RECORDS, FIRST_MS, PAGE, PAGE_IN_DISORDER
 from protocol.values import Presence, Record, State
 from tests.replicas import NOW, Bench, commits, holding, member, only, place, private, record, sent
 

@@ -9,8 +9,8 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Routing
 from protocol.gossip.members import REPAIR_GRACE_MS
+from protocol.maintenance.sweep import FIRST_MS
 from protocol.transfers.outbound import BUSY_MS, RECEIPT_MS_MAX, REFUSED_MS, TAKE_MS_MAX
-from protocol.upkeep.sweep import FIRST_MS
 from protocol.values import Holding, Record
 from tests.replicas import (
     Bench,
@@ -304,7 +304,7 @@ def test_a_peer_that_comes_to_many_debts_is_planned_for_in_bounded_steps(monkeyp
 
 
 def test_debts_that_a_new_hosts_file_settles_are_settled_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("protocol.copies.debts.RECOUNTS_PER_TICK", 3)
+    monkeypatch.setattr("protocol.replication.pending.RECOUNTS_PER_TICK", 3)
     alpha = ready("beta", "gamma")
     for number in range(1, 8):
         alpha.receipt("beta", alpha.accepted(f"npz/{number}", number))

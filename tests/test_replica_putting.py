@@ -10,10 +10,10 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS, HLC_MAX, SCANNED_MAX
-from protocol.copies.lineage import LINEAGE
-from protocol.copies.user_files import IN_ROOT_MARK
 from protocol.fleet import Host
 from protocol.names import check_name
+from protocol.replication.lineage import LINEAGE
+from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import MODIFIED, Batch, Holding, Parcel, Record, RecordKey, Rows
 from tests.replicas import (
     NOW,

@@ -5,11 +5,11 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.copies.repair import BURST_SECONDS, SHARE
 from protocol.fleet import Bandwidth, Host, Kind
 from protocol.gossip.members import REPAIR_GRACE_MS
+from protocol.maintenance.sweep import FIRST_MS
 from protocol.placement.ranking import weight
-from protocol.upkeep.sweep import FIRST_MS
+from protocol.replication.repair import BURST_SECONDS, SHARE
 from protocol.values import Record
 from tests.replicas import Bench, digest, fleet, holding, only, place, record, sent
 

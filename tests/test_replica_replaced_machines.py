@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from protocol import events as e
-from protocol.copies.lineage import KNOWN_HEX, NOTE, UNSEEN_MAX
-from protocol.copies.siblings import LABELS_MAX, WRITER_MS
 from protocol.fleet import Kind
+from protocol.replication.conflicts import LABELS_MAX, WRITER_MS
+from protocol.replication.lineage import KNOWN_HEX, NOTE, UNSEEN_MAX
 from protocol.values import OPEN_MARK, SNAPSHOT_MARK, Holding, Record, State
 from tests.replicas import Bench, fleet, holding, record, store_of
 

@@ -8,7 +8,7 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
-from protocol.catalogue import SHARERS_MAX
+from protocol.catalog import SHARERS_MAX
 from protocol.fleet import Kind
 from protocol.names import folder_name
 from protocol.values import Batch, Digest, Record, RecordKey, State

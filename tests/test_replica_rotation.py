@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from node.admin.door import PutRequest
-from node.admin.version_answers import stated_meta
+from node.api.handlers.version import stated_meta
+from node.ipc.interface import PutRequest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.copies.lineage import Lineages
-from protocol.copies.rotation import ON_DISK
-from protocol.copies.undeletion import restored_record
 from protocol.fleet import Host, Kind
+from protocol.replication.lineage import Lineages
+from protocol.replication.rotation import ON_DISK
+from protocol.replication.undeletion import restored_record
 from protocol.values import COPIES_ASKED, ROOM_MARK, ROTATED_MARK, Record, State
-from storage.depot.room import DiskUsage, Room, RoomLimits
+from storage.blobstore.disk_space import DiskUsage, Room, RoomLimits
 from tests.replicas import (
     NOW,
     Bench,

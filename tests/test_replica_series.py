@@ -10,11 +10,11 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.clock import SCANNED_MAX
-from protocol.copies.declarations import broadcast_name, pin_name, version_meta
-from protocol.copies.series import series_of
 from protocol.fleet import Kind, Routing
+from protocol.maintenance.sweep import FIRST_MS
 from protocol.names import folder_name
-from protocol.upkeep.sweep import FIRST_MS
+from protocol.replication.control_records import broadcast_name, pin_name, version_meta
+from protocol.replication.series import series_of
 from protocol.values import COPIES_ASKED, NO_DIGEST, OPEN_MARK, ROTATED_MARK, SAVED, Digest, Record
 from tests.replicas import NOW, Bench, digest, fleet, holding, member, offered_to, only, place, record, sent
 

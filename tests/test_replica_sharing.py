@@ -6,8 +6,8 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Host, Kind
+from protocol.maintenance.shared_root import CACHED_MS_MAX, LOOK_MS
 from protocol.transfers.holders import holders
-from protocol.upkeep.mates import CACHED_MS_MAX, LOOK_MS
 from tests.replicas import NOW, Bench, digest, fleet, holding, only, place, record, sent, store_of
 
 KINDS = (Kind("npz"),)

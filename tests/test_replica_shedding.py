@@ -8,10 +8,10 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.copies.declarations import pin_name
 from protocol.fleet import Kind, Routing
-from protocol.upkeep.eviction import ASK_MS, PROMISE_MS, TRIM_SWEEPS
-from protocol.upkeep.sweep import FIRST_MS
+from protocol.maintenance.eviction import ASK_MS, PROMISE_MS, TRIM_SWEEPS
+from protocol.maintenance.sweep import FIRST_MS
+from protocol.replication.control_records import pin_name
 from protocol.values import NO_DIGEST, Batch, Place, Record
 from tests.replicas import NOW, Bench, digest, fleet, holding, member, only, place, private, record, rows_of, sent
 

@@ -8,9 +8,9 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol.clock import SCANNED_MAX
-from protocol.copies.siblings import WRITER_MS, set_apart
 from protocol.fleet import Host, Kind
 from protocol.names import check_name, name_apart, publishable
+from protocol.replication.conflicts import WRITER_MS, set_apart
 from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, Record, State
 from tests.replicas import NOW, Bench, digest, fleet, holding, member, only, place, record, store_of
 

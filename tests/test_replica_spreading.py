@@ -14,7 +14,7 @@ from protocol import messages as m
 from protocol.clock import COUNTER_BITS, FUTURE_MS_MAX
 from protocol.fleet import Host, Routing
 from protocol.gossip.members import DIAL_MS_MAX, RESTATE_MS_MIN
-from protocol.gossip.news import PAGE_ROWS
+from protocol.gossip.rumors import PAGE_ROWS
 from protocol.values import NO_DIGEST, Batch, Member, Rows, State
 from tests.replicas import (
     NAMES,

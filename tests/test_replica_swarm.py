@@ -9,9 +9,9 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.chunks import CHUNK_BYTES
-from protocol.copies.broadcast_time import Bound, bound
-from protocol.copies.declarations import broadcast_name, version_meta
 from protocol.fleet import DEFAULT_KINDS, Host
+from protocol.replication.broadcast_time import Bound, bound
+from protocol.replication.control_records import broadcast_name, version_meta
 from protocol.transfers.outbound import PULL_MS_MAX
 from protocol.transfers.swarms import HOPELESS_MS
 from protocol.values import ChunkRange, Parcel, Record

@@ -134,7 +134,7 @@ def test_who_goes_away_before_the_put_is_durable_leaves_no_wait_behind() -> None
 
 
 def test_waits_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("protocol.copies.debts.WAITS_MAX", 10)
+    monkeypatch.setattr("protocol.replication.pending.WAITS_MAX", 10)
     alpha = ready()
     alpha.accepted(NAME, 5)
     for request in range(1, 11):

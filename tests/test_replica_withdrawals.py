@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from protocol.copies import withdrawals
-from protocol.copies.withdrawals import HEARD_MS
 from protocol.fleet import Kind
+from protocol.replication import withdrawals
+from protocol.replication.withdrawals import HEARD_MS
 from protocol.values import Holding
 from simulations import Case, run
 from simulations.scenarios import build_case

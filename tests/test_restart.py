@@ -11,12 +11,12 @@ from typing import NoReturn
 
 import pytest
 
-from node import restart
-from node.agent import Agent
-from node.core import INTERNAL_ERROR
-from node.loading import load_node
-from node.local_fleet import LocalFleet
-from node.restart import Restarts
+from node.agent.agent import Agent
+from node.demo.local_fleet import LocalFleet
+from node.host import restart
+from node.host.restart import Restarts
+from node.pki.load_node import load_node
+from node.runtime.context import INTERNAL_ERROR
 from protocol import effects as f
 from protocol import events as e
 from protocol.values import Batch, Record, Rows

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from protocol.fleet import Routing
-from storage.depot.room import BLOCK_BYTES, Allowance, DiskUsage, Room, RoomLimits, disk_usage
+from storage.blobstore.disk_space import BLOCK_BYTES, Allowance, DiskUsage, Room, RoomLimits, disk_usage
+from storage.errors import NoRoom
 from storage.files import FileLayer
-from storage.refusals import NoRoom
 
 K = 100 * BLOCK_BYTES  # a disk of 100 such units makes a unit one percent
 A, B, C = (bytes([n]) * 32 for n in (1, 2, 3))

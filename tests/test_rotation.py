@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from node.trust import rotation
-from node.trust.certificates import ca_pin, describe
-from node.trust.identity import Identity, IdentityError, replace_certificate
-from node.trust.tls import IdentityContexts, pinned_join_context
+from node.pki import rotation
+from node.pki.certificates import ca_pin, describe
+from node.pki.identity import Identity, IdentityError, replace_certificate
+from node.pki.tls import IdentityContexts, pinned_join_context
 from tests.test_identity_tls import ALPN, NOW, Node, joined, meet
 
 
@@ -19,7 +19,7 @@ class Fleet:
     """An issuer and two members; `renew` is what a renewal does, without the network."""
 
     def __init__(self, folder: Path) -> None:
-        from node.trust.identity import init_identity
+        from node.pki.identity import init_identity
 
         self.nodes = {"a": Node(init_identity(folder / "a", "fleet", "a", now=NOW))}
         for name in ("b", "c"):
@@ -162,7 +162,7 @@ def test_a_crash_between_the_files_of_a_renewal_leaves_a_whole_identity(
 
     The node was an issuer once: the key that it kept goes with the old authority.
     """
-    from node.trust import identity as module
+    from node.pki import identity as module
 
     key = shutil.copy(fleet.identity("a").folder / "ca.key", fleet.identity("b").folder)
     fleet.step("begin")

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from node.watching import wall_clock
-from node.watching.folder_contents import save_time_ns
+from node.ingest import wall_clock
+from node.ingest.checkpoints.contents import save_time_ns
 from protocol.clock import COUNTER_BITS, saved_stamp
-from protocol.copies.save_times import save_order
+from protocol.replication.save_times import save_order
 from protocol.values import SAVED_NS, Record
 from storage.archive.tree import read_tree
 from tests.folders import write_folder

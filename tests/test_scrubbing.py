@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.upkeep.scrub_round import (
+from protocol.maintenance.scrub_round import (
     DAY_MS,
     RATE_BYTES_PER_SECOND_MIN,
     WAIT_MS_MAX,

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from node.config import few_issuers, inspect_fleet, parse_fleet, starter_hosts_file
-from node.trust.identity import CA_KEY, IdentityError, begin_join, init_identity, install_identity
-from node.trust.second_issuer import take_key
-from node.trust.tls import IdentityContexts
+from node.pki.identity import CA_KEY, IdentityError, begin_join, init_identity, install_identity
+from node.pki.second_issuer import take_key
+from node.pki.tls import IdentityContexts
 from tests.agents import GENEROUS_SECONDS, running
 
 ALONE = "cluster: x\nsync_routing: {min_copies: 1}\nhosts: {a: {address: a, issuer: true}, b: {address: b}}"

@@ -16,10 +16,10 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Entry, Referenced
 from protocol.names import check_path, held_facts, held_path, is_held
 from protocol.values import Record
-from storage.depot.copies import Hashed, hash_file
-from storage.depot.safekeeping import Accepted
+from storage.blobstore.file_io import Hashed, hash_file
+from storage.blobstore.ingest import Accepted
+from storage.errors import FileChanging
 from storage.files import FileLayer
-from storage.refusals import FileChanging
 from storage.wal.entries import decode_entry, encode_entry
 from tests.agents import GENEROUS_SECONDS, HOSTS, durable, holds, lines, logged, plain, running, started, written
 from tests.depots import Bench, record_of, some_bytes
@@ -96,7 +96,7 @@ def test_a_checkpoint_that_is_rotated_away_while_it_is_hashed_is_accepted(
         rotate(tmp_path / "files" / PATH)
         return hash_file(files, fd)
 
-    monkeypatch.setattr("storage.depot.safekeeping.hash_file", meanwhile)
+    monkeypatch.setattr("storage.blobstore.ingest.hash_file", meanwhile)
     story = Story(tmp_path)
     assert story.bench.read(story.digest) == LARGE
     assert story.bench.staged() == []
@@ -110,7 +110,7 @@ def test_a_checkpoint_that_is_written_to_while_it_is_hashed_is_not_accepted_yet(
             file.write(b"more")
         return hash_file(files, fd)
 
-    monkeypatch.setattr("storage.depot.safekeeping.hash_file", meanwhile)
+    monkeypatch.setattr("storage.blobstore.ingest.hash_file", meanwhile)
     with pytest.raises(FileChanging):
         Story(tmp_path)
     assert list((tmp_path / "files/.spore/versions").iterdir()) == []

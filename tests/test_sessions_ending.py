@@ -14,7 +14,7 @@ import msgpack
 import pytest
 
 from node.network.session import SessionLimits
-from node.trust.identity import Identity
+from node.pki.identity import Identity
 from protocol.events import DialFailed, Event, Received, SessionDown
 from protocol.messages import Hello, RowsMessage, UploadRequest
 from protocol.values import Member, Record, Rows

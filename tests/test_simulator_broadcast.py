@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from simulations import run
-from simulations.broadcast import Broadcast
 from simulations.scenarios import Case, build_case
+from simulations.workloads.broadcast import Broadcast
 from simulations.world import World
 
 GIGABYTE = 1_000_000_000

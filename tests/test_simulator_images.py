@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
-from simulations.driver import SimNode
-from simulations.fleets import invent_fleet
+from simulations.fakes.node import SimNode
 from simulations.options import Options
+from simulations.workloads.fleets import invent_fleet
 from simulations.world import World
 
 OLD, NEW = b"o" * 32, b"n" * 32

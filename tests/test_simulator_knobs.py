@@ -14,14 +14,14 @@ from protocol.fleet import Bandwidth, Fleet, Host
 from protocol.messages import Goodbye, Lacking, Message, Prints, RowsMessage
 from protocol.values import Holding, Rows
 from protocol.wire import codec as wire
-from simulations.chance import between
-from simulations.disks import StoreDisk
-from simulations.fleets import ROUTING, Shape, invent_fleet
-from simulations.frames import Frames
-from simulations.links import Cut, Links, Weather
+from simulations.checks.oracle import Request
+from simulations.engine.disks import StoreDisk
+from simulations.engine.frames import Frames
+from simulations.engine.links import Cut, Links, Weather
+from simulations.engine.rng import between
 from simulations.options import FAULT_NAMES, RATES, STORE_FAULTS, SWARM_WEIGHTS, Options, only, swarm
-from simulations.oracle import Request
-from simulations.script import Action
+from simulations.workloads.fleets import ROUTING, Shape, invent_fleet
+from simulations.workloads.script import Action
 from simulations.world import World
 
 SHORT = Options(nodes=5, busy_ms=8_000, operations=15)

@@ -20,10 +20,10 @@ from protocol import effects, events, messages, values
 from protocol.fleet import Fleet, Host, Kind
 from protocol.wire import codec as wire
 from simulations import Case, run
-from simulations.crossing import Crossing, Unknown
-from simulations.disks import LocalDisk, StoreDisk
-from simulations.memory import MemoryCatalogue
-from simulations.released import PACKAGE, ReleasedDepot, ReleasedReplica, released
+from simulations.compat.released import PACKAGE, ReleasedDepot, ReleasedReplica, released
+from simulations.compat.value_mapping import Crossing, Unknown
+from simulations.engine.disks import LocalDisk, StoreDisk
+from simulations.fakes.manifest import MemoryCatalogue
 from simulations.scenarios import build_case
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from protocol.copies.deletion import Deletions
-from protocol.upkeep.eviction import Candidate, Eviction
+from protocol.maintenance.eviction import Candidate, Eviction
+from protocol.replication.deletion import Deletions
 from protocol.values import ROTATED_MARK, Record
 from simulations.scenarios import Case, build_case, run_case
 

@@ -6,9 +6,9 @@ import pytest
 
 from protocol.fleet import Bandwidth, Fleet, Host, Priority
 from protocol.links.egress import WEIGHTS, Egress
-from simulations.oracle import Oracle
-from simulations.schedule import Schedule
-from simulations.uplinks import Uplinks
+from simulations.checks.oracle import Oracle
+from simulations.engine.schedule import Schedule
+from simulations.engine.uplinks import Uplinks
 
 MB = 1_000_000
 PEERS: dict[str, Priority] = {"b": "low", "c": "normal", "d": "high", "e": "critical"}

@@ -7,13 +7,13 @@ from random import Random
 import pytest
 
 from protocol.chunks import CHUNK_BYTES
-from protocol.copies.guesses import LEASE_SECONDS
 from protocol.fleet import Fleet, Host
+from protocol.replication.speculative import LEASE_SECONDS
 from protocol.values import Digest
 from simulations import run
-from simulations.contents import MINIATURE_BYTES, Chunks, changed, digest_of
-from simulations.fleets import ROUTING
+from simulations.engine.contents import MINIATURE_BYTES, Chunks, changed, digest_of
 from simulations.options import Options
+from simulations.workloads.fleets import ROUTING
 from simulations.world import World
 
 SEEDS_MAX = 100  # the rarest of these strikes in one seed of six

@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 from deploy.bundle import build
-from node.cli.client import Client
-from node.cli.failures import CommandFailed
+from node.ipc.client import Client
+from node.ipc.errors import CommandFailed
 from tests.agents import tool
 from tests.fleet import base
 

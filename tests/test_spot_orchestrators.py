@@ -20,7 +20,7 @@ import pytest
 import yaml
 
 from deploy.bundle import build
-from node.local_fleet import FOREIGN, LocalFleet, free_ports
+from node.demo.local_fleet import FOREIGN, LocalFleet, free_ports
 from tests.agents import GENEROUS_SECONDS, copies_below, running, tool
 
 ROOT = Path(__file__).resolve().parents[1]

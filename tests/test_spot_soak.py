@@ -7,7 +7,7 @@ from statistics import quantiles
 
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.agents import GENEROUS_SECONDS, running, started
 from tests.ending_machines import ended
 from tests.last_flushes import GOING, contents, end, hosts, put_all, troubled

@@ -6,8 +6,8 @@ from itertools import combinations
 import pytest
 
 from simulations import Request
-from simulations.losses import durable_losses, judge_storm
-from simulations.perils import Copies
+from simulations.reporting.further_failures import Copies
+from simulations.reporting.losses import durable_losses, judge_storm
 from simulations.scenarios import build, build_case, run
 from tests.test_rehearsal import fleet_of, rehearsal
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from node.watching.openers import opened_here
-from storage.depot.leases import OpenState, writer_of
+from node.ingest.sqlite.openers import opened_here
+from storage.blobstore.leases import OpenState, writer_of
 from storage.files import FileLayer
 from tests.sshd import Sshd
 from tests.test_agents_mounts import mounted, sshd

@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import ChunkRange, Parcel, Record
-from storage.depot.chunkmap import ChunkSet, decode_map, encode_map
-from storage.depot.partials import MARK_CHUNKS
-from storage.depot.room import DiskUsage, RoomLimits
-from storage.depot.staging import NOTHING_MISSING, QUIET_SECONDS, STALE_SECONDS
+from storage.blobstore.chunkmap import ChunkSet, decode_map, encode_map
+from storage.blobstore.disk_space import DiskUsage, RoomLimits
+from storage.blobstore.partials import MARK_CHUNKS
+from storage.blobstore.staging import NOTHING_MISSING, QUIET_SECONDS, STALE_SECONDS
+from storage.errors import NotReserved, StorageFailed, WrongBytes
 from storage.files import FileLayer
-from storage.refusals import NotReserved, StorageFailed, WrongBytes
 from tests.depots import Bench, Manifest, chunks_of, hashed, record_of, some_bytes
 from tests.recording import FailingFiles
 
@@ -356,7 +356,7 @@ def test_the_sweep_at_start_removes_old_private_versions_that_nothing_names(
 
     keep = {names[pending]}
     assert next_life(Manifest(places)).depot.sweep(keep=keep) == 0, "it is too young"
-    monkeypatch.setattr("storage.depot.private.ORPHAN_SECONDS", 0.0)
+    monkeypatch.setattr("storage.blobstore.private.ORPHAN_SECONDS", 0.0)
     assert next_life(Manifest()).depot.sweep(keep=keep) == 0, "the manifest was rebuilt and proves nothing"
     assert next_life(Manifest(places)).depot.sweep() == 0, "what the log still needs is not known"
     assert next_life(Manifest(places)).depot.sweep(starting=False, keep=keep) == 0, "only the last life's are orphans"
@@ -369,7 +369,7 @@ def test_the_sweep_at_start_removes_old_private_versions_that_nothing_names(
 
 
 def test_a_private_version_that_a_put_counts_on_is_no_orphan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("storage.depot.private.ORPHAN_SECONDS", 0.0)
+    monkeypatch.setattr("storage.blobstore.private.ORPHAN_SECONDS", 0.0)
     bench = Bench(tmp_path)
     _private(bench, BIG[:100])
     digest = bench.depot.accept_bytes(BIG).digest

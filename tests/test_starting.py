@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from node.cli.client import patient
-from node.cli.commands import spore
-from node.cli.failures import AgentStarts, NoAgent
-from node.starting import NAME, NOTE_BYTES, Phases, Starting, starting_at
+from node.agent.startup import NAME, NOTE_BYTES, Phases, Starting, starting_at
+from node.cli.app import spore
+from node.ipc.client import patient
+from node.ipc.errors import AgentStarts, NoAgent
 
 
 @pytest.fixture

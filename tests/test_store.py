@@ -10,10 +10,10 @@ from uuid import UUID
 
 import pytest
 
-from storage.depot.claims import CLAIM_SECONDS_MAX, Claims
-from storage.depot.store import open_store
+from storage.blobstore.claims import CLAIM_SECONDS_MAX, Claims
+from storage.blobstore.store import open_store
+from storage.errors import ClaimedElsewhere, StoreRefused
 from storage.files import FileLayer
-from storage.refusals import ClaimedElsewhere, StoreRefused
 from tests.depots import failing_once
 from tests.recording import FailingFiles
 

@@ -10,9 +10,9 @@ from uuid import uuid4
 
 import pytest
 
-from node import store_monitor
-from node.store_monitor import StoreMonitor
-from storage.depot.store import Health, open_store
+from node.agent import store_monitor
+from node.agent.store_monitor import StoreMonitor
+from storage.blobstore.store import Health, open_store
 from storage.files import FileLayer
 from tests.net import GENEROUS_SECONDS, run, until
 

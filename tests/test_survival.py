@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from node.admin.spot_answers import SpotAnswers
+from node.api.handlers.risk import SpotAnswers
 from protocol import effects as f
-from protocol.copies.debts import Debt
-from protocol.copies.survival import CARRIED_BYTES_MIN, is_too_much, is_urgent, measure
-from protocol.departure.evacuation import Evacuation
 from protocol.fleet import Bandwidth, Fleet, Host
 from protocol.gossip.members import FOR_EVER_MS
 from protocol.placement.ranking import Seat
+from protocol.replication.exposure import CARRIED_BYTES_MIN, is_too_much, is_urgent, measure
+from protocol.replication.pending import Debt
+from protocol.shutdown.evacuation import Evacuation
 from protocol.transfers.uplink import Uplink
 from tests.replicas import Bench, fleet, only, record, store_of
 

@@ -10,10 +10,10 @@ from random import Random
 
 import pytest
 
-from protocol.swim.circle import HEALTH_MAX, TICK_MS
 from protocol.swim.claims import Ack, Changed, Claim, Claims, Ping, PingRequest, Say, Verdict
 from protocol.swim.machine import Swim
 from protocol.swim.rings import Rings
+from protocol.swim.state import HEALTH_MAX, TICK_MS
 from protocol.swim.view import Base, Belief
 from tests.swimming import ALIVE, DEAD, DOMAINS, LEFT, SUSPECT, World, alone_with, answering, domain_of, names, world
 

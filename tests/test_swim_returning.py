@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from protocol.swim.circle import TICK_MS
 from protocol.swim.claims import (
     REFUTATION_BITS,
     Ack,
@@ -26,6 +25,7 @@ from protocol.swim.claims import (
 from protocol.swim.machine import Swim
 from protocol.swim.reconnection import REAP_MS
 from protocol.swim.rings import Rings
+from protocol.swim.state import TICK_MS
 from protocol.swim.view import Base, Belief
 from tests.swimming import ALIVE, DEAD, SUSPECT, World, alone_with, answering, domain_of, names, world
 

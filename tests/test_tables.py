@@ -15,17 +15,17 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS
-from protocol.copies.declarations import broadcast_name, pin_name, version_meta
-from protocol.copies.siblings import set_apart
 from protocol.fleet import Fleet, Host, Kind
 from protocol.gossip.anti_entropy import FED_MS, QUIET_MS
-from protocol.gossip.tables import ANSWER_MS, MARGIN_MS, PAGES_MAX, PAUSE_MS
+from protocol.gossip.snapshot_sync import ANSWER_MS, MARGIN_MS, PAGES_MAX, PAUSE_MS
+from protocol.maintenance import snapshot_apply
+from protocol.replication.conflicts import set_apart
+from protocol.replication.control_records import broadcast_name, pin_name, version_meta
 from protocol.sketch.sketch import Sketch
-from protocol.upkeep import table_intake
 from protocol.values import NO_DIGEST, Batch, HoldingKey, Record, State
 from protocol.wire.codec import MESSAGE_BYTES_MAX, decode, encode
 from protocol.wire.fields import WireError
-from storage.manifest import tables
+from storage.manifest import snapshot_pages
 from storage.manifest.rows import holding_row, record_row
 from tests.replicas import NOW, Bench, digest, fleet, holding, only, place, record, rows_of, sent, store_of
 from tests.table_readers import MILLION, AtOnce, bench_on, by_row, by_table, manifest_of, meets
@@ -44,8 +44,8 @@ KINDS = (
 
 @pytest.fixture
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tables, "RECORD_ROWS", PAGE_ROWS)
-    monkeypatch.setattr(tables, "TABLE_ROWS_MAX", PAGE_ROWS)
+    monkeypatch.setattr(snapshot_pages, "RECORD_ROWS", PAGE_ROWS)
+    monkeypatch.setattr(snapshot_pages, "TABLE_ROWS_MAX", PAGE_ROWS)
 
 
 def mixed_fleet(kinds: tuple[Kind, ...] = KINDS) -> Fleet:
@@ -171,7 +171,7 @@ def test_plain_rows_come_past_the_commits_of_news_and_are_seen_at_once(tmp_path:
 def test_of_much_that_is_to_lie_here_some_is_fetched_at_once_and_a_sweep_follows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table_intake, "WANTED_AT_ONCE", PAGE_ROWS)
+    monkeypatch.setattr(snapshot_apply, "WANTED_AT_ONCE", PAGE_ROWS)
     with manifest_of(tmp_path / "beta", "beta") as theirs, manifest_of(tmp_path / "alpha", "alpha") as ours:
         theirs.apply([Batch(rows_of(*(record(f"model/{number}", number) for number in range(1, 21))))])
         alpha = bench_on(ours, mixed_fleet()).boot()
@@ -196,8 +196,8 @@ def test_a_page_has_only_what_was_stamped_since_and_fits_a_message(tmp_path: Pat
     records = [record(f"npz/{long}/{n:04}", n, at_ms=NOW + n, meta=(("note", "x" * 2_000),)) for n in range(1_500)]
     with manifest_of(tmp_path, "beta") as theirs:
         theirs.apply([Batch(rows_of(*records, holding("beta", 1, 5), holding("beta", 2, 6)))])
-        page = tables.read_page(theirs.path, m.TableWanted(m.BEFORE_RECORDS, records[10].hlc))
-        assert tables.read_page(theirs.path, m.TableWanted(m.BEFORE_HOLDINGS, 6)).columns[3] == [6]
+        page = snapshot_pages.read_page(theirs.path, m.TableWanted(m.BEFORE_RECORDS, records[10].hlc))
+        assert snapshot_pages.read_page(theirs.path, m.TableWanted(m.BEFORE_HOLDINGS, 6)).columns[3] == [6]
     assert len(encode(page)) < MESSAGE_BYTES_MAX // 2
     assert list(zip(*page.columns, strict=True)) == list(map(record_row, records[10 : 10 + len(page.columns[0])])) != []
 

@@ -10,7 +10,7 @@ import pytest
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.gossip.tables import PAUSE_MS
+from protocol.gossip.snapshot_sync import PAUSE_MS
 from storage.manifest.rows import holding_row, record_row
 from tests.replicas import Bench, holding, only, record, sent
 from tests.table_readers import bench_on, manifest_of, meets

@@ -15,7 +15,7 @@ import pytest
 from node.bulk import tls_socket
 from node.bulk.stream import Patience, Stream
 from node.bulk.tls_socket import RECORD_BYTES, TlsSocket
-from node.trust.tls import CheckedContext, IdentityContexts
+from node.pki.tls import CheckedContext, IdentityContexts
 from tests.net import GENEROUS_SECONDS, issuer_identity, joined
 
 ANSWER = b"HTTP/1.1 403 it is not for you\r\n\r\n"

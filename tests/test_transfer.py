@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from node.buckets.locations import read_location
-from node.buckets.transfer import files
-from node.buckets.transfer.alone import download
-from node.buckets.transfer.orders import Order
-from node.buckets.transfer.shares import Entry
-from node.buckets.transfer.ways import FromFolder
-from node.mirrors.ends.access import of_this_login
+from node.mirror.endpoint.access import of_this_login
+from node.objectstore.locations import read_location
+from node.transfer import upload_dir
+from node.transfer.directions import FromFolder
+from node.transfer.jobs import Order
+from node.transfer.local import download
+from node.transfer.partition import Entry
 from tests.agents import GENEROUS_SECONDS, one_sentence
 from tests.buckets import Store, azure_store, s3_store
 from tests.gates import Asked, Reply, error
@@ -263,7 +263,7 @@ def test_the_retry_goes_to_the_same_server_and_says_what_has_gone(store: Store, 
 def test_a_retry_fails_again_where_a_folder_above_cannot_be_read(
     store: Store, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(files, "walk", lambda *_: iter([Entry("a/", 0, problem="a/ cannot be read")]))
+    monkeypatch.setattr(upload_dir, "walk", lambda *_: iter([Entry("a/", 0, problem="a/ cannot be read")]))
     with store.open(url) as bucket:
         way = FromFolder(Order(str(tmp_path), url, only=("a/b",)), bucket, of_this_login())
         assert [entry.name for entry in way.entries()] == ["a/"]

@@ -17,7 +17,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.local_fleet import LocalFleet
+from node.demo.local_fleet import LocalFleet
 from tests.buckets import Store, s3_store
 from tests.gates import Asked
 from tests.minio import minio

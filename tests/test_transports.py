@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from node.bulk.client import Job
-from node.transports import aria2, choice, rsync
-from node.transports.relay_desk import RelayDesk
+from node.transports import aria2, rsync, selection
+from node.transports.relay_server import RelayDesk
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Record
 from tests.bulk_world import MIB, Node, World, leaves_of, record_of
@@ -31,9 +31,9 @@ from tests.transporting import (  # noqa: F401 - fixtures
 
 @pytest.fixture
 def two_sources(world: World, monkeypatch: pytest.MonkeyPatch) -> tuple[Fetcher, Record, Node, Node]:
-    if not choice or aria2.lacking("aria2c"):
+    if not selection or aria2.lacking("aria2c"):
         pytest.skip("aria2c is not installed")
-    monkeypatch.setattr(choice, "ARIA2_BYTES_MIN", 4 * MIB)
+    monkeypatch.setattr(selection, "ARIA2_BYTES_MIN", 4 * MIB)
     a, c, b = world.node("a"), world.node("c"), world.node("b")
     record = a.shelf.hold(CONTENT)
     c.shelf.hold(CONTENT)
@@ -174,7 +174,7 @@ def test_errands_are_bounded_and_one_that_nobody_asks_after_is_dropped(
     digests = [bytes([number]) * 32 for number in range(3)]
     assert [desk.ask("b", digest)[0] for digest in digests] == [200, 200, 503]
     assert "carries 2 artifacts for others and 2 is its most" in str(desk.ask("b", digests[2])[1]["error"])
-    monkeypatch.setattr("node.transports.relay_desk.FORGOTTEN_SECONDS", -1.0)
+    monkeypatch.setattr("node.transports.relay_server.FORGOTTEN_SECONDS", -1.0)
     desk.tidy()
     assert desk.facts() == []
     assert desk.ask("b", digests[2])[0] == 200
@@ -231,7 +231,7 @@ def test_what_the_last_life_left_is_swept(tmp_path: Path) -> None:
 
 
 def test_a_program_gets_no_environment_of_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from node.transports.programs import Program
+    from node.transports.subprocesses import Program
 
     monkeypatch.setenv("http_proxy", "http://elsewhere")
     monkeypatch.setenv("SSH_AUTH_SOCK", "/tmp/agent")
@@ -242,7 +242,7 @@ def test_a_program_gets_no_environment_of_ours(tmp_path: Path, monkeypatch: pyte
 
 
 def test_a_program_that_says_nothing_for_too_long_is_ended_with_all_it_started(tmp_path: Path) -> None:
-    from node.transports.programs import Program, ProgramFailed
+    from node.transports.subprocesses import Program, ProgramFailed
 
     script = "sleep 600 & echo $! > started; mv started child; wait"
     with Program(["sh", "-c", script], Job(), tmp_path) as program:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.transports.choice import ARIA2_BYTES_MIN, Situation, Source, Way, ways
+from node.transports.selection import ARIA2_BYTES_MIN, Situation, Source, Way, ways
 
 SMALL, LARGE = 1_000, ARIA2_BYTES_MIN + 1
 SHUT = "b is left alone over p2p_http for 9 s after failures in a row: no route to host"

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from protocol.values import DELETED_BYTES, NO_DIGEST, ROOM_MARK, SNAPSHOT_MARK, Parcel, Place, Record, State
-from storage.depot import trash as trash_module
-from storage.depot.blobs import whole
-from storage.depot.room import DiskUsage, RoomLimits
-from storage.depot.trash import KEPT_SECONDS, SECOND_NS, SNAPSHOTS_MAX, SUPERSEDED_MAX, Dropped, Reason
+from storage.blobstore import trash as trash_module
+from storage.blobstore.blobs import whole
+from storage.blobstore.disk_space import DiskUsage, RoomLimits
+from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, SNAPSHOTS_MAX, SUPERSEDED_MAX, Dropped, Reason
+from storage.errors import NoRoom
 from storage.files import FileLayer
-from storage.refusals import NoRoom
 from tests.depots import Bench, record_of, some_bytes
 
 KIB = 1 << 10

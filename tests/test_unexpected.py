@@ -15,20 +15,21 @@ from pathlib import Path
 
 import pytest
 
-from node import core, upkeep
-from node.admin.service import Service
-from node.agent import Agent
+from node.agent import periodic
+from node.agent.agent import Agent
+from node.api.service import Service
 from node.config import HOSTS_FILE_NAME, load_fleet
-from node.local_fleet import LocalFleet
+from node.daemon import _logger, unexpected
+from node.demo.local_fleet import LocalFleet
 from node.network.listener import WEB_ALPN
-from node.run import _logger, unexpected
-from node.trust.identity import Identity
-from node.trust.tls import JOIN_ALPN, client_context, unverified_join_context
+from node.pki.identity import Identity
+from node.pki.tls import JOIN_ALPN, client_context, unverified_join_context
+from node.runtime import context as core
 from protocol.effects import Report
 from protocol.values import Digest
+from storage.errors import StorageFailed
 from storage.manifest.manifest import ManifestFailed
 from storage.manifest.queries import Listed
-from storage.refusals import StorageFailed
 from tests.agents import HOSTS, ROUTING
 from tests.kills import _whole
 from tests.net import GENEROUS_SECONDS, MemoryBlob, Node, issuer_identity, joined, plain_socket, run, until
@@ -164,7 +165,7 @@ def test_a_work_that_ended_and_should_not_have_is_told_by_status_metrics_and_the
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reports: list[Report] = []
-    monkeypatch.setattr(upkeep, "WATCH_SECONDS", 0.01)
+    monkeypatch.setattr(periodic, "WATCH_SECONDS", 0.01)
     fleet = LocalFleet(tmp_path, HOSTS, ROUTING)
     fleet.prepare()
     folder = fleet.nodes["a"].folder
@@ -196,7 +197,7 @@ def test_a_disk_that_fails_for_a_moment_ends_no_work_for_good(tmp_path: Path, mo
         sqlite3.OperationalError("disk I/O error"),
     ]
     asked: list[str] = []
-    monkeypatch.setattr(upkeep, "WATCH_SECONDS", 0.01)
+    monkeypatch.setattr(periodic, "WATCH_SECONDS", 0.01)
     monkeypatch.setattr(core, "AGAIN_SECONDS", 0.01)
     fleet = LocalFleet(tmp_path, HOSTS, ROUTING)
     fleet.prepare()

@@ -10,7 +10,7 @@ import pytest
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Parcel, Record
 from storage.archive import tree
-from storage.depot.partials import ChunkedPartial
+from storage.blobstore.partials import ChunkedPartial
 from tests.depots import Bench, chunks_of, hashed, record_of, some_bytes
 from tests.folders import NAME, PATH, read_folder, write_folder
 from tests.folders import record_of as folder_record_of

@@ -14,15 +14,15 @@ from pathlib import Path
 
 import pytest
 
-from node.admin.unprotected_answers import kind_lines
+from node.api.handlers.unprotected import kind_lines
 from node.config import parse_fleet
-from node.watching import scan, unmatched, unprotected
-from node.watching.patterns import KindPatterns
-from node.watching.stability import FileIdentity
-from node.watching.units import Units
-from node.watching.unmatched import Count
-from node.watching.unprotected import Group
-from node.watching.watcher import Watcher
+from node.ingest import scan, unmatched, unprotected
+from node.ingest.checkpoints.matcher import Units
+from node.ingest.patterns import KindPatterns
+from node.ingest.stability import FileIdentity
+from node.ingest.unmatched import Count
+from node.ingest.unprotected import Group
+from node.ingest.watcher import Watcher
 from tests.watched_folders import Agent, agent_fixture, root_fixture, until, watching  # noqa: F401 - fixtures
 
 TICK_SECONDS = 0.02  # above that of any clock that stamps local files
@@ -56,7 +56,7 @@ def summed(groups: Sequence[Group]) -> list[tuple[str, str, int, int]]:
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine a look may take long; none of these tests is about that."""
-    monkeypatch.setattr("node.watching.unprotected.LOOK_SECONDS_MAX", 60.0)
+    monkeypatch.setattr("node.ingest.unprotected.LOOK_SECONDS_MAX", 60.0)
 
 
 def test_files_of_no_kind_are_told_by_folder_and_those_of_a_kind_are_not(root: Path, agent: Agent) -> None:
@@ -184,7 +184,7 @@ def test_who_asks_while_the_watcher_stops_is_told_what_it_saw_last(
             await watcher.unprotected.now(watcher.rescan)
             asking = asyncio.create_task(watcher.unprotected.now(watcher.rescan))
             await asyncio.sleep(0)
-        monkeypatch.setattr("node.watching.unprotected.LOOK_SECONDS_MAX", 0.01)
+        monkeypatch.setattr("node.ingest.unprotected.LOOK_SECONDS_MAX", 0.01)
         for found in (await asking, await watcher.unprotected.now(watcher.rescan), await watcher.unprotected.now()):
             assert summed(found.groups) == [("notes", "no kind", 1, 10)]
 
@@ -262,7 +262,7 @@ def test_in_a_folder_that_has_not_changed_scans_see_what_is_of_a_kind_and_what_m
     tmp_path: Path,
 ) -> None:
     monkeypatch.setattr(unmatched, "TICK_NS", TICK_SECONDS * 1e9)
-    monkeypatch.setattr("node.watching.watches._open_inotify", lambda: None)
+    monkeypatch.setattr("node.ingest.inotify._open_inotify", lambda: None)
     written(root, "training/a.npz", "training/a.log", "training/deep/b.npz", "training/deep/b.log")
     (root / "training/later.npz").symlink_to(root / "data.bin")
 

@@ -5,7 +5,7 @@ import sqlite3
 import time
 from pathlib import Path
 
-from node.unreadable import PATIENCE_SECONDS, Unreadable
+from node.runtime.manifest_health import PATIENCE_SECONDS, Unreadable
 from protocol.effects import Report
 from storage.manifest.manifest import Manifest
 

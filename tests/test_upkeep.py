@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from node import upkeep
-from storage.depot.room import DiskUsage, Room, RoomLimits
+from node.agent import periodic
+from storage.blobstore.disk_space import DiskUsage, Room, RoomLimits
 from tests.net import run
 
 K = 1024
@@ -50,9 +50,9 @@ def test_what_arrives_between_two_counts_is_counted_once(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
     with pytest.raises(Ended):
-        run(lambda: upkeep.count_held(core))
+        run(lambda: periodic.count_held(core))
     assert said == [8 * K, 10 * K, 10 * K, 8 * K]
-    assert pauses == [upkeep.COUNT_SECONDS, *[upkeep.COMMITTED_SECONDS] * 2, *[upkeep.COUNT_SECONDS] * 2]
+    assert pauses == [periodic.COUNT_SECONDS, *[periodic.COMMITTED_SECONDS] * 2, *[periodic.COUNT_SECONDS] * 2]
 
 
 def test_a_full_disk_that_can_only_be_read_is_told_and_nothing_is_removed_from_it(
@@ -77,7 +77,7 @@ def test_a_full_disk_that_can_only_be_read_is_told_and_nothing_is_removed_from_i
     )
     monkeypatch.setattr(asyncio, "sleep", sleep)
     with pytest.raises(Ended):
-        run(lambda: upkeep.look_at_disk(core))
+        run(lambda: periodic.look_at_disk(core))
     assert told == ["store_failed"]
 
 
@@ -96,8 +96,8 @@ def test_a_certificate_that_no_issuer_renewed_is_asked_for_again_soon_and_then_e
             raise Ended
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    monkeypatch.setattr(upkeep, "renewal_due", lambda facts, now: True)
+    monkeypatch.setattr(periodic, "renewal_due", lambda facts, now: True)
     contexts = SimpleNamespace(identity=SimpleNamespace(facts=None))
     with pytest.raises(Ended):
-        run(lambda: upkeep.look_at_certificate(SimpleNamespace(contexts=contexts, renew=renew)))
-    assert pauses == [2, 4, 8, 16, 32, 60, 60, upkeep.RENEWAL_LOOK_SECONDS, 2]
+        run(lambda: periodic.look_at_certificate(SimpleNamespace(contexts=contexts, renew=renew)))
+    assert pauses == [2, 4, 8, 16, 32, 60, 60, periodic.RENEWAL_LOOK_SECONDS, 2]

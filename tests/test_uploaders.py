@@ -6,7 +6,8 @@ from random import Random
 import pytest
 
 from protocol.fleet import LIVE, ExternalStorage
-from protocol.placement.outside import (
+from protocol.maintenance.recommendations import Advice, priced, upload
+from protocol.placement.backup import (
     ASKED_SECONDS,
     AT_ONCE,
     BACKLOG_SECONDS,
@@ -30,7 +31,6 @@ from protocol.placement.outside import (
     runner,
     step,
 )
-from protocol.upkeep.advice import Advice, priced, upload
 from tests.replicas import record
 
 MADE = record("model/models/a.pt", 5, "origin")

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from node.watching.found import Found
-from node.watching.stability import FileIdentity
-from node.watching.watcher import Watcher
+from node.ingest.found import Found
+from node.ingest.stability import FileIdentity
+from node.ingest.watcher import Watcher
 from tests.watched_folders import PATTERNS, SETTLE_SECONDS, Agent, agent_fixture, quiet, root_fixture, until, watching  # noqa: F401 - fixtures
 
 # What is reported, and when.

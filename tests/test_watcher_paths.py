@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-import node.watching.scan
-from node.watching.patterns import KindPatterns, PatternRefused
-from node.watching.watcher import Watcher
+import node.ingest.scan
+from node.ingest.patterns import KindPatterns, PatternRefused
+from node.ingest.watcher import Watcher
 from tests.watched_folders import PATTERNS, SETTLE_SECONDS, Agent, agent_fixture, quiet, root_fixture, until, watching  # noqa: F401 - fixtures
 
 # What is refused.
@@ -110,7 +110,7 @@ def test_an_unreadable_file_is_refused_with_what_to_do(
 
     async def scenario() -> None:
         (root / "models" / "private.pth").write_bytes(b"x")
-        monkeypatch.setattr(node.watching.scan, "look", denied)
+        monkeypatch.setattr(node.ingest.scan, "look", denied)
         async with watching(root, agent) as watcher:
             await watcher.rescan()
             await until(lambda: watcher.facts.candidates == 0)

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-import node.watching.scan
-import node.watching.stability
-import storage.depot.leases
-from storage.depot.leases import OpenState
+import node.ingest.scan
+import node.ingest.stability
+import storage.blobstore.leases
+from storage.blobstore.leases import OpenState
 from tests.watched_folders import PATIENCE_SECONDS, Agent, agent_fixture, root_fixture, until, watching  # noqa: F401 - fixtures
 
 # Where the kernel cannot tell.
@@ -37,7 +37,7 @@ def test_without_leases_a_file_is_ready_when_two_looks_agree(
         return bool(agent.found)
 
     async def scenario() -> None:
-        monkeypatch.setattr(node.watching.stability, "writer_of", no_answer)
+        monkeypatch.setattr(node.ingest.stability, "writer_of", no_answer)
         async with watching(root, agent, clock=lambda: now_seconds[0], settle_seconds=1.0) as watcher:
             path = root / "models" / "growing.pth"
             for size in range(1, 6):
@@ -65,13 +65,13 @@ def test_a_refused_lease_is_read_as_the_kernel_means_it(
 ) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"x")
-    assert node.watching.stability.look(str(path))[1] is OpenState.NONE
+    assert node.ingest.stability.look(str(path))[1] is OpenState.NONE
 
     def refuse(*_: object) -> int:
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(storage.depot.leases.fcntl, "fcntl", refuse)
-    assert node.watching.stability.look(str(path))[1] is expected
+    monkeypatch.setattr(storage.blobstore.leases.fcntl, "fcntl", refuse)
+    assert node.ingest.stability.look(str(path))[1] is expected
 
 
 NFS = 0x6969
@@ -85,8 +85,8 @@ def a_share_without_delegations(monkeypatch: pytest.MonkeyPatch) -> None:
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         return fcntl.fcntl(descriptor, command, argument)
 
-    monkeypatch.setattr(storage.depot.leases, "fcntl", SimpleNamespace(**{**vars(fcntl), "fcntl": no_lease}))
-    monkeypatch.setattr(storage.depot.leases, "file_system_of", lambda _descriptor: NFS)
+    monkeypatch.setattr(storage.blobstore.leases, "fcntl", SimpleNamespace(**{**vars(fcntl), "fcntl": no_lease}))
+    monkeypatch.setattr(storage.blobstore.leases, "file_system_of", lambda _descriptor: NFS)
 
 
 def test_a_share_that_gives_nobody_a_lease_has_its_files_taken_when_they_stand_still(
@@ -123,7 +123,7 @@ def test_a_log_on_such_a_share_that_never_stands_still_is_copied_as_it_is(
 
 LEASE_UNDER_FIRE = """
 import sys
-from node.watching.stability import OpenState, look
+from node.ingest.stability import OpenState, look
 seen = {OpenState.NONE: 0, OpenState.PRESENT: 0}
 while min(seen.values()) < 3000:
     seen[look(sys.argv[1])[1]] += 1
@@ -185,7 +185,7 @@ def test_the_limit_of_watches_is_said_once_and_scans_go_on_faster(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("asyncinotify.Inotify.add_watch", no_watch)
-    monkeypatch.setattr("node.watching.watcher.LIMITED_RESCAN_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("node.ingest.watcher.LIMITED_RESCAN_SECONDS_MAX", 0.05)
 
     async def scenario() -> None:
         async with watching(root, agent) as watcher:
@@ -269,11 +269,11 @@ def test_files_of_a_folder_that_could_not_be_read_are_old_when_it_can(
     async def scenario() -> None:
         (root / "models" / "hidden.pth").write_bytes(b"old")
         (root / "training" / "seen.npz").write_bytes(b"old")
-        monkeypatch.setattr(node.watching.scan.os, "scandir", guarded)
+        monkeypatch.setattr(node.ingest.scan.os, "scandir", guarded)
         async with watching(root, agent) as watcher:
             await watcher.rescan()
             assert agent.paths() == ["training/seen.npz"]
-            monkeypatch.setattr(node.watching.scan.os, "scandir", real)
+            monkeypatch.setattr(node.ingest.scan.os, "scandir", real)
             await watcher.rescan()
             await until(lambda: len(agent.found) == 2)
             assert [(found.path, found.live) for found in agent.found][1] == ("models/hidden.pth", False)

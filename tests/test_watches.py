@@ -3,8 +3,8 @@ news."""
 
 import errno
 
-from node.watching.unfinished import SIZE_BYTES_MIN
-from node.watching.watches import SAVED_MAX, Change, FileEvent, Watches
+from node.ingest.inotify import SAVED_MAX, Change, FileEvent, Watches
+from node.ingest.open_files import SIZE_BYTES_MIN
 from tests.depots import Bench
 from tests.net import run
 

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from node.watching import whole_folders, writers
-from node.watching.looks import look
+from node.ingest.barrier import look
+from node.ingest.checkpoints import frameworks, ingest
 from protocol.events import Put
 from protocol.fleet import Host, Kind
 from protocol.names import called, folder_name
 from protocol.values import OPEN_MARK
 from storage.archive.tree import Tree
-from storage.depot.depot import Depot
-from storage.depot.safekeeping import Accepted
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.ingest import Accepted
 from tests.checkpoints import COMPLETE, EXIT, STATE, WEIGHTS, wandb_log
 from tests.folders import read_folder, write_folder
 from tests.intakes import FOLDERS, Node
@@ -106,7 +106,7 @@ def test_an_incomplete_folder_is_named_with_what_it_lacks_and_nothing_of_it_is_t
 def test_one_that_is_never_completed_is_kept_under_a_name_that_says_so(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(whole_folders, "INCOMPLETE_SECONDS", 0.2)
+    monkeypatch.setattr(ingest, "INCOMPLETE_SECONDS", 0.2)
     write_folder(node.root / STEP, {path: FILES[path] for path in FILES if path != "trainer_state.json"})
     node.live(f"{NAME}~incomplete")
     assert list(node.puts) == [f"{NAME}~incomplete"]
@@ -114,8 +114,8 @@ def test_one_that_is_never_completed_is_kept_under_a_name_that_says_so(
 
 
 def test_one_that_a_file_beside_it_completes_gets_its_own_name(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(whole_folders, "INCOMPLETE_SECONDS", 0.2)
-    monkeypatch.setattr(whole_folders, "UNCHANGED_SECONDS", 0.0)
+    monkeypatch.setattr(ingest, "INCOMPLETE_SECONDS", 0.2)
+    monkeypatch.setattr(ingest, "UNCHANGED_SECONDS", 0.0)
     step, name = "checkpoints/global_step200", folder_name("checkpoint/checkpoints/global_step200")
     write_folder(node.root / step, COMPLETE["DeepSpeed"][1])
     (node.root / "checkpoints/latest").write_text("global_step100")
@@ -280,7 +280,7 @@ def test_a_run_that_logs_into_its_folder_has_copies_until_it_ends(node: Node) ->
 
 
 def test_a_run_that_was_killed_is_taken_in_once_it_has_been_silent(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writers, "SILENT_SECONDS", 1.5)
+    monkeypatch.setattr(frameworks, "SILENT_SECONDS", 1.5)
     path, files = COMPLETE["wandb"]
     name = folder_name(f"checkpoint/{path}")
     write_folder(node.root / path, files | {"run-1pyrmq9e.wandb": wandb_log(b"\x08\x01")})
@@ -336,7 +336,7 @@ def test_what_a_member_of_the_group_claims_is_left_to_it_unless_it_died(
     ends = time.monotonic() + 1
     survivor.live(until_then=lambda: time.monotonic() > ends)
     assert survivor.puts == {}
-    monkeypatch.setattr(whole_folders, "UNHEARD_SECONDS", 0.1)
+    monkeypatch.setattr(ingest, "UNHEARD_SECONDS", 0.1)
     survivor.live(NAME)
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from node.local_fleet import COMMAND_SECONDS_MAX, LocalFleet
+from node.demo.local_fleet import COMMAND_SECONDS_MAX, LocalFleet
 from tests.agents import process_id, running
 from tests.buckets import Store
 

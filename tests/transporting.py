@@ -12,8 +12,8 @@ import pytest
 
 from node.bulk.client import Job
 from node.bulk.progress import Meter
-from node.transports.carrier import Carrier
-from node.transports.order import Kit
+from node.transports.base import Kit
+from node.transports.failover import Carrier
 from protocol.effects import Fetch
 from protocol.fleet import Fleet, Host
 from protocol.values import Record

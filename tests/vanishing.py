@@ -16,11 +16,11 @@ from random import Random
 
 from blake3 import blake3
 
-from node.cli.client import Client, request_line
-from node.cli.failures import CommandFailed
 from node.config import HOSTS_FILE_NAME
-from node.local_fleet import LocalFleet, Node, free_ports
-from node.trust.identity import Identity
+from node.demo.local_fleet import LocalFleet, Node, free_ports
+from node.ipc.client import Client, request_line
+from node.ipc.errors import CommandFailed
+from node.pki.identity import Identity
 from tests.agents import started
 from tests.last_flushes import held_by
 

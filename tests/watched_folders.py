@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from node.watching.found import Found
-from node.watching.stability import FileIdentity
-from node.watching.watcher import Watcher
+from node.ingest.found import Found
+from node.ingest.stability import FileIdentity
+from node.ingest.watcher import Watcher
 
 PATTERNS: Mapping[str, Sequence[str]] = {
     "game": ["games/**/*.db"],

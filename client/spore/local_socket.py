@@ -1,1 +1,1 @@
-../../node/admin/local_socket.py
+../../node/ipc/address.py

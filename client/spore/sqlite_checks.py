@@ -1,1 +1,1 @@
-../../node/watching/sqlite_checks.py
+../../node/ingest/sqlite/checks.py

@@ -19,8 +19,8 @@ from node.bulk.http1 import BULK_ALPN, SENTENCE_BYTES_MAX, BadHead, Head, read_h
 from node.bulk.speeds import SPEEDS_MAX, Speeds
 from node.bulk.stream import Patience, Stream, StreamBroken, sentence_of
 from node.bulk.tls_socket import TlsSocket
-from node.trust.admission import explain_handshake_error
-from node.trust.tls import IdentityContexts
+from node.pki.admission import explain_handshake_error
+from node.pki.tls import IdentityContexts
 from protocol.values import NodeId
 
 CONNECT_SECONDS = 5.0  # three SYNs; a host that does not answer them is for the membership to judge

@@ -15,21 +15,21 @@ import threading
 import time
 from collections.abc import Callable
 
-from node.bulk.blocks import Delta, NoDelta
+from node.bulk.block_delta import Delta, NoDelta
 from node.bulk.client import Connection, Job
-from node.bulk.differences import DifferenceReader, ask_difference
 from node.bulk.http1 import BadHead, Head
 from node.bulk.progress import DISK, NETWORK, Meter
 from node.bulk.speeds import Speeds
 from node.bulk.store import BulkDepot
+from node.bulk.xor_delta import DifferenceReader, ask_difference
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_length, split_leaves
-from protocol.links.blocks import COMPARED_BYTES_MIN, HINTS_CHUNKS_MAX, SAVED_SHARE_MIN, worth_comparing
-from protocol.links.differences import percent_worth
+from protocol.links.block_delta import COMPARED_BYTES_MIN, HINTS_CHUNKS_MAX, SAVED_SHARE_MIN, worth_comparing
+from protocol.links.xor_delta import percent_worth
 from protocol.values import DIGEST_BYTES, ChunkRange, Digest, NodeId, Record
-from storage.depot.blobs import Blob
-from storage.depot.direct_writes import chunk_buffer
-from storage.depot.partials import Partial
-from storage.refusals import StoreError, WrongBytes
+from storage.blobstore.blobs import Blob
+from storage.blobstore.direct_writes import chunk_buffer
+from storage.blobstore.partials import Partial
+from storage.errors import StoreError, WrongBytes
 
 WAITED_SHARE_MAX = 0.2  # of a run's time, for the disk: what it says of the link is true until then
 RUN_CHUNKS = HINTS_CHUNKS_MAX  # chunks asked for at once: a round trip every 64 MiB costs little

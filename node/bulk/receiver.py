@@ -17,9 +17,9 @@ from node.bulk.stream import StreamBroken, sentence_of
 from node.bulk.upload_frames import Chunk, Close, End, Frame, FrameReader, Gone, Large, ListPage, Small
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, chunk_length, list_matches
 from protocol.values import DIGEST_BYTES, Digest, Record
-from storage.depot.partials import Chunk as ChunkBytes
-from storage.depot.partials import Partial
-from storage.refusals import StoreError, WrongBytes
+from storage.blobstore.partials import Chunk as ChunkBytes
+from storage.blobstore.partials import Partial
+from storage.errors import StoreError, WrongBytes
 
 BATCH_BYTES = 8 << 20  # small artifacts handed to the store at once: one offer's worth (see transfers/outbound.py)
 BATCH_COUNT = 1_000  # as many as an offer holds

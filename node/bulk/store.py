@@ -1,4 +1,5 @@
-"""What the bulk path needs of the store: the part of `storage.depot.depot.Depot` that moves bytes, as a protocol.
+"""What the bulk path needs of the store: the part of `storage.blobstore.blobstore.Depot` that moves bytes, as a
+protocol.
 
 Every method blocks and is called from bulk threads, several at once. Whatever fails raises a `StoreError` (or an
 `OSError`), whose message is a sentence fit for the peer and the log.
@@ -9,10 +10,10 @@ from __future__ import annotations
 from typing import Protocol
 
 from protocol.values import Digest, Record
-from storage.depot.blobs import Blob, PartialBlob
-from storage.depot.partials import Chunk, Partial
-from storage.depot.predecessors import Predecessors
-from storage.refusals import BlobChanged
+from storage.blobstore.blobs import Blob, PartialBlob
+from storage.blobstore.delta_base import Predecessors
+from storage.blobstore.partials import Chunk, Partial
+from storage.errors import BlobChanged
 
 
 class BulkDepot(Protocol):

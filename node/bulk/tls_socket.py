@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from node.trust.tls import CheckedContext
+from node.pki.tls import CheckedContext
 
 RECORD_BYTES = 16 << 10  # the most that a record holds
 SENT_BYTES = 64 << 10  # what a peer must take within the socket's time-out

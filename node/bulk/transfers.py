@@ -14,18 +14,18 @@ from functools import partial
 
 from node.bulk.breakers import Guards
 from node.bulk.client import Avoided, Connections, Job, Unreached
-from node.bulk.elsewhere import Elsewhere
-from node.bulk.fetching import Fetcher
+from node.bulk.fetcher import Fetcher
 from node.bulk.inbox import asked_bytes
 from node.bulk.progress import LOGGED_BYTES_MIN, Meter, Progress
-from node.bulk.pulling import Puller
+from node.bulk.puller import Puller
+from node.bulk.remote_ranges import Elsewhere
 from node.bulk.store import BulkDepot
 from node.bulk.stream import Patience, StreamBroken, sentence_of
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
-from node.bulk.uploading import Refused, Uploader, begin_push, end_push
+from node.bulk.uploader import Refused, Uploader, begin_push, end_push
 from node.bulk.workers import Workers
-from node.transports.carrier import Carrier
-from node.trust.tls import IdentityContexts
+from node.pki.tls import IdentityContexts
+from node.transports.failover import Carrier
 from protocol.effects import Fetch, Report, Upload
 from protocol.events import Arrived, Pulled, Uploaded
 from protocol.values import Digest, NodeId, Parcel, Record

@@ -24,7 +24,7 @@ import sys
 
 def main() -> None:
     """The `spore` command."""
-    from node.cli.commands import spore
+    from node.cli.app import spore
 
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
         sys.stdout.reconfigure(errors="backslashreplace")  # names and tables have more than this locale can print

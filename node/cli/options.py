@@ -72,7 +72,7 @@ class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic since click
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, int | float):
             return float(value)
-        from node.config.problems import BadValueError
+        from node.config.errors import BadValueError
         from node.config.values import DURATION_UNITS, read_quantity
 
         try:

@@ -17,10 +17,10 @@ from pathlib import Path as FilePath
 import yaml
 
 from node.config.checks import build_fleet, few_issuers, routing_stated
-from node.config.former import is_former, translated, written
-from node.config.problems import BadValueError, ConfigError, Findings, Path, Problem, shown
+from node.config.errors import BadValueError, ConfigError, Findings, Path, Problem, shown
+from node.config.legacy import is_former, translated, written
 from node.config.schema import ENVIRONMENT, HOST_ENVIRONMENT, HostSettings, SharedSettings, read_section, stated
-from node.config.starter import starter_text
+from node.config.template import starter_text
 from node.config.values import read_address, read_cluster, read_node
 from protocol.fleet import Fleet, Host, Routing
 

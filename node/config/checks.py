@@ -6,7 +6,7 @@ Builders read section after section, so that one mistake hides no other; checks 
 from dataclasses import replace
 from typing import Any
 
-from node.config.problems import BadValueError, Findings, Path, did_you_mean
+from node.config.errors import BadValueError, Findings, Path, did_you_mean
 from node.config.schema import (
     FileSettings,
     HostSettings,

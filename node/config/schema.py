@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, PlainValidator, ValidationErr
 from pydantic_core import ErrorDetails
 
 from node.config import values
-from node.config.problems import PROBLEMS_MAX, BadValueError, Findings, Path, did_you_mean, shown
+from node.config.errors import PROBLEMS_MAX, BadValueError, Findings, Path, did_you_mean, shown
 from protocol.fleet import GIB, MIB, Bandwidth, Host, Kind, Priority, Routing, Ssh, Target
 
 DAY_SECONDS = 86400.0  # no timer of an agent is meant to be rarer than daily

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from glob import escape
 
-from node.config.problems import Findings, Path, did_you_mean
+from node.config.errors import Findings, Path, did_you_mean
 from node.config.schema import ExternalSettings, stated
 from protocol.fleet import LIVE, OUTPUT_KIND, ExternalStorage, Fleet, Kind, Ssh
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from ipaddress import ip_address
 
-from node.config.problems import BadValueError, did_you_mean, shown
+from node.config.errors import BadValueError, did_you_mean, shown
 from protocol.fleet import LIVE, MEGABYTE, PORT_DEFAULT, RESERVED_FOLDERS, Bandwidth, parse_megabytes_per_second
 
 NUMBER = r"(\d{1,15}(?:\.\d{1,9})?)"
@@ -232,7 +232,7 @@ def read_schedule(text: str) -> str:
     if len(text.split()) != 5:
         raise BadValueError(f"{shown(text)} has not five fields", hint)
     try:
-        from node.external.schedules import check_schedule
+        from node.config.cron import check_schedule
     except ImportError:
         return text
     try:

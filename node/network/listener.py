@@ -25,9 +25,9 @@ from collections.abc import Callable
 
 from node.network.clienthello import HELLO_BYTES_MAX, ClientHello, HelloRefused, parse
 from node.network.connections import ConnectionCount, ConnectionLimits, CountedSocket
-from node.trust.admission import HandshakeFault, explain_handshake_error
-from node.trust.refusals import RefusalLog
-from node.trust.tls import JOIN_ALPN, IdentityContexts
+from node.pki.admission import HandshakeFault, explain_handshake_error
+from node.pki.rejection_log import RefusalLog
+from node.pki.tls import JOIN_ALPN, IdentityContexts
 from protocol.effects import Report
 
 BULK_ALPN = "spore-bulk"

@@ -18,7 +18,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from node.trust.tls import told_by
+from node.pki.tls import told_by
 from protocol.messages import Hello
 from protocol.values import NodeId
 

@@ -24,7 +24,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from node.network.dialling import FRAME_BYTES_MAX, REASON_HEADER, ClientSocket, DialError, new_client, open_socket
+from node.network.dialer import FRAME_BYTES_MAX, REASON_HEADER, ClientSocket, DialError, new_client, open_socket
 from node.network.session import (
     CODE_DUPLICATE,
     CODE_REFUSED,
@@ -38,10 +38,10 @@ from node.network.session import (
     ending,
 )
 from node.network.unreached import Unreached
-from node.trust.admission import PeerRefused
-from node.trust.certificates import CertificateFacts
-from node.trust.refusals import RefusalLog
-from node.trust.tls import IdentityContexts, shown_certificate
+from node.pki.admission import PeerRefused
+from node.pki.certificates import CertificateFacts
+from node.pki.rejection_log import RefusalLog
+from node.pki.tls import IdentityContexts, shown_certificate
 from protocol.effects import Report
 from protocol.events import Challenged, DialFailed, Event, Received, SessionDown, SessionUp
 from protocol.messages import Hello, Message

@@ -7,9 +7,10 @@
 | `GET /v1/session` | the WebSocket of `sessions.py` |
 | `POST /v1/renew` | on issuers: a new certificate for the node that asks, against a signing request |
 | `POST /v1/authority` | takes the key of the cluster's authority from an issuer |
-| `POST /v1/rows` | whether databases that lie here have a key, and how many rows: see `node.finding` |
+| `POST /v1/rows` | whether databases that lie here have a key, and how many rows: see `node.dbsearch` |
 | `POST /v1/safe` | this node's verdict, for `spore safe --with`: see `node.safety.group` |
-| `POST /v1/trash`, `GET /v1/trash/{digest}` | a page of this node's trash; the bytes of an entry: see `node.trash` |
+| `POST /v1/trash`, `GET /v1/trash/{digest}` | a page of this node's trash; the bytes of an entry: see
+`node.agent.trash` |
 | `GET /v1/healthz`, `GET /metrics` | a line of JSON; Prometheus text |
 
 Every request's certificate is checked again, so that revocation reaches connections that stand. A file that changes
@@ -30,19 +31,19 @@ from aiohttp import web
 
 from node.bulk.store import read_checked
 from node.bulk.throttle import PRIORITY_HEADER
-from node.metrics_port import TEXT
 from node.network.app_server import AppServer
-from node.trust.admission import PeerRefused
-from node.trust.certificates import REQUEST_BYTES_MAX, CertificateFacts
-from node.trust.identity import IdentityError
-from node.trust.refusals import RefusalLog
-from node.trust.second_issuer import take_key
-from node.trust.tls import IdentityContexts, shown_certificate
+from node.network.metrics_port import TEXT
+from node.pki.admission import PeerRefused
+from node.pki.certificates import REQUEST_BYTES_MAX, CertificateFacts
+from node.pki.identity import IdentityError
+from node.pki.rejection_log import RefusalLog
+from node.pki.second_issuer import take_key
+from node.pki.tls import IdentityContexts, shown_certificate
 from protocol.chunks import LIST_PAGE_CHUNKS
 from protocol.effects import Report
 from protocol.values import Digest
-from storage.depot.blobs import Blob
-from storage.refusals import StoreError
+from storage.blobstore.blobs import Blob
+from storage.errors import StoreError
 
 PIECE_BYTES = 1 << 20  # one read and one write; what a connection holds in memory at a time
 STREAMS_MAX = 32  # blobs sent at once, of two pieces each: 64 MiB; further ones wait
@@ -64,7 +65,7 @@ T = TypeVar("T")
 
 
 class BlobStore(Protocol):
-    """What of `storage.depot.depot.Depot` is read here; its methods block."""
+    """What of `storage.blobstore.blobstore.Depot` is read here; its methods block."""
 
     def open_blob(self, digest: Digest) -> Blob | None: ...
 

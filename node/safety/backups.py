@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from heapq import nlargest
 from typing import TYPE_CHECKING
 
-from node.external.buckets import Buckets, Fate
+from node.backup.buckets import Buckets, Fate
 from protocol.values import Record, RecordKey
 from protocol.verdict import Shortfall
 
 if TYPE_CHECKING:
-    from node.external.uploads import Uploads
+    from node.backup.uploads import Uploads
 
 ASKED_AGAIN_MAX = 1_000  # this many of the newest objects are checked again; if one is gone, all are
 AGAIN_SECONDS_MIN = 0.5  # for that check, when uploads have used up the time

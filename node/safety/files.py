@@ -13,13 +13,13 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from node.watching.looks import look
-from node.watching.unprotected import IN_PROGRESS, Group
+from node.ingest.barrier import look
+from node.ingest.unprotected import IN_PROGRESS, Group
 from protocol.names import NameRefused, folder_name, is_folder_path, name_of
 from protocol.values import NO_DIGEST, Digest, Place, Record, State
 
 if TYPE_CHECKING:
-    from node.agent import Agent
+    from node.agent.agent import Agent
 
 SHARED_ROOT_SECONDS = 0.2  # between checks for files that another node on our root is ingesting
 NOT_COMMITTED = "the disk has not recorded it; free some space or repair the disk, then ask again"
@@ -91,8 +91,8 @@ class FileCheck:
 
     def _in_workspace(self, until: float) -> list[Group] | None:
         """Runs in a thread. Returns None if the time runs out."""
-        from node.mirrors.outputs import outputs
-        from node.mirrors.rights import workspace_of
+        from node.mirror.outputs import outputs
+        from node.mirror.permissions import workspace_of
 
         agent = self._agent
         workspace = workspace_of(agent.fleet.routing_for(agent.node), agent.directory)

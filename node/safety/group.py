@@ -12,14 +12,14 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from node.finding.questions import NotAsked, request
+from node.dbsearch.queries import NotAsked, request
 from node.safety.inspection import OVERTIME_SECONDS, Inspection
 from protocol.fleet import matches_any
 from protocol.values import NodeId
 from protocol.verdict import MemberVerdict
 
 if TYPE_CHECKING:
-    from node.agent import Agent
+    from node.agent.agent import Agent
 
 SECONDS_MAX = 86_400.0  # of one inspection; nobody works on for a caller that has long gone
 RESPONSE_BYTES_MAX = 1 << 16  # one reason, which may contain a name and a path

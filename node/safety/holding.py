@@ -14,7 +14,7 @@ from protocol.events import HeldChecked
 from protocol.values import Digest
 
 if TYPE_CHECKING:
-    from node.core import Core
+    from node.runtime.context import Core
 
 PROBE_SECONDS = 3.0  # a store that takes longer to answer confirms nothing
 

@@ -15,7 +15,7 @@ from protocol.events import Audit
 from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, Verdict, decide
 
 if TYPE_CHECKING:
-    from node.agent import Agent
+    from node.agent.agent import Agent
 
 INGEST_SHARE = 0.5  # the largest share of the time for ingestion; replication runs meanwhile
 STEP_SECONDS_MIN = 0.5  # for a probe, a survey or an audit, even if earlier steps have used up the time

@@ -17,15 +17,15 @@ import time
 from pathlib import Path
 from typing import Any
 
-from node.bulk.fetching import Fetcher
+from node.bulk.fetcher import Fetcher
 from node.bulk.progress import CONNECTING, NETWORK
 from node.bulk.stream import sentence_of
 from node.bulk.throttle import PRIORITY_HEADER
-from node.transports.order import Kit, Order
-from node.transports.programs import LOOK_SECONDS, Program, ProgramFailed, lacking
+from node.transports.base import Kit, Order
 from node.transports.scratch import FILE, Scratch, ScratchRefused, absorb, scratch_for
+from node.transports.subprocesses import LOOK_SECONDS, Program, ProgramFailed, lacking
 from protocol.values import NodeId
-from storage.refusals import StoreError
+from storage.errors import StoreError
 
 START_SECONDS = 10.0  # until its RPC answers
 STALL_SECONDS = 60.0  # without a byte from any source

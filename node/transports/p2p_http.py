@@ -1,9 +1,9 @@
-"""Our own bulk protocol: chunk lists and ranges over mutual TLS, each chunk verified (`node.bulk.fetching`)."""
+"""Our own bulk protocol: chunk lists and ranges over mutual TLS, each chunk verified (`node.bulk.fetcher`)."""
 
 from __future__ import annotations
 
-from node.bulk.fetching import Fetcher
-from node.transports.order import Kit, Order
+from node.bulk.fetcher import Fetcher
+from node.transports.base import Kit, Order
 from protocol.values import NodeId
 
 

@@ -11,10 +11,10 @@ import json
 import time
 
 from node.bulk.client import Connection
-from node.bulk.fetching import Fetcher
+from node.bulk.fetcher import Fetcher
 from node.bulk.progress import CONNECTING
 from node.bulk.stream import StreamBroken, sentence_of
-from node.transports.order import Kit, Order
+from node.transports.base import Kit, Order
 from protocol.values import NodeId
 
 ASK_SECONDS = 0.5  # between questions how far the carrier is

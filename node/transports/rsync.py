@@ -15,15 +15,15 @@ from typing import Any
 from node.bulk.breakers import Guards
 from node.bulk.progress import CONNECTING, NETWORK
 from node.bulk.stream import sentence_of
-from node.transports.choice import RSYNC
-from node.transports.order import Kit, Order
-from node.transports.programs import Program, ProgramFailed, lacking
+from node.transports.base import Kit, Order
 from node.transports.scratch import Scratch, ScratchRefused, absorb, prepare, scratch_for
+from node.transports.selection import RSYNC
 from node.transports.ssh import ALIAS, CONFIG, RSYNC_ENVIRONMENT, configure, reach, remote
+from node.transports.subprocesses import Program, ProgramFailed, lacking
 from protocol.chunks import CHUNK_BYTES, split_leaves
 from protocol.messages import WRONG_BYTES
 from protocol.values import NodeId
-from storage.refusals import StoreError, WrongBytes
+from storage.errors import StoreError, WrongBytes
 
 LEND_SECONDS = 60.0  # the peer may have to hash the file for its chunk list: then it says that it works
 STALL_SECONDS = 60.0  # without a byte: ssh has its own limit of 30 s for a host that does not answer

@@ -19,13 +19,13 @@ from pathlib import Path
 
 from node.bulk.progress import DISK
 from node.bulk.stream import sentence_of
-from node.transports.order import Kit, Order
+from node.transports.base import Kit, Order
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_digest, chunk_length
 from protocol.values import ChunkRange, Digest
-from storage.depot.partials import ChunkedPartial, Partial
-from storage.depot.staged_bytes import StagedBytes
+from storage.blobstore.partials import ChunkedPartial, Partial
+from storage.blobstore.staged_bytes import StagedBytes
+from storage.errors import StoreError, WrongBytes
 from storage.files import FileLayer
-from storage.refusals import StoreError, WrongBytes
 
 FILE = "content"
 

@@ -30,7 +30,7 @@ from protocol import messages as m
 from protocol.context import Context
 from protocol.effects import ComparePrints, StreamPrints, StreamRows
 from protocol.gossip.members import Membership
-from protocol.gossip.tables import MANY_ROWS, Tables
+from protocol.gossip.snapshot_sync import MANY_ROWS, Tables
 from protocol.sketch.cells import CELLS_MAX, PREFIX_CELLS
 from protocol.sketch.differences import DIFFERENCES_MAX, cells_for, decode, estimate
 from protocol.values import NodeId

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from protocol.swim.circle import Circle
 from protocol.swim.claims import (
     BUCKETS,
     PAGE_CLAIMS_MAX,
@@ -24,6 +23,7 @@ from protocol.swim.claims import (
     ViewPage,
     Wake,
 )
+from protocol.swim.state import Circle
 from protocol.swim.view import folded
 from protocol.values import NodeId
 

@@ -22,7 +22,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
 
-from protocol.swim.circle import TICK_MS, Circle
 from protocol.swim.claims import (
     Ack,
     Claim,
@@ -41,11 +40,12 @@ from protocol.swim.claims import (
     first_incarnation,
 )
 from protocol.swim.dissemination import Dissemination, ViewComparison
-from protocol.swim.hearsay import Hearsay
-from protocol.swim.own_life import OwnLife
+from protocol.swim.incarnation import OwnLife
 from protocol.swim.probes import DIRECT_MS, Probes
 from protocol.swim.reconnection import Reconnection
 from protocol.swim.rings import Rings
+from protocol.swim.stale_reports import Hearsay
+from protocol.swim.state import TICK_MS, Circle
 from protocol.swim.suspicions import Suspicions
 from protocol.swim.view import NOTHING, Base, Belief, View
 from protocol.values import NodeId

@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from protocol.swim.circle import TICK_MS, Circle
 from protocol.swim.claims import Ack, Claim, Nack, Ping, PingRequest
 from protocol.swim.dissemination import Dissemination
+from protocol.swim.state import TICK_MS, Circle
 from protocol.values import NodeId
 
 DIRECT_MS = TICK_MS - 100  # a tick that comes a little early does not double the time-out

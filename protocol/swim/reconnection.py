@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from protocol.swim.circle import Circle
 from protocol.swim.claims import Changed
 from protocol.swim.rings import dials
+from protocol.swim.state import Circle
 from protocol.values import NodeId
 
 PEER_DIALS_TICKS = 3  # a peer whose part it is to dial and that has not, perhaps cannot reach us

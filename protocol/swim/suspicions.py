@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from protocol.swim.circle import Circle
 from protocol.swim.claims import Claim, Claims, Standing
 from protocol.swim.dissemination import Dissemination
+from protocol.swim.state import Circle
 from protocol.swim.view import Belief
 from protocol.values import NodeId
 

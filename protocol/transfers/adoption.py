@@ -13,15 +13,15 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from protocol.context import Context
-from protocol.copies.acceptance import Acceptance
-from protocol.copies.debts import Debts
-from protocol.copies.retention import TOMBSTONE_MS
-from protocol.copies.siblings import is_void, lacking
 from protocol.effects import Answer, Entry, Inline, Referenced
 from protocol.events import Adopt
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.names import publishable
+from protocol.replication.acceptance import Acceptance
+from protocol.replication.conflicts import is_void, lacking
+from protocol.replication.pending import Debts
+from protocol.replication.retention import TOMBSTONE_MS
 from protocol.transfers.publication import Publications
 from protocol.values import Batch, Record, Rows, State
 

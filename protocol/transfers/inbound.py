@@ -12,16 +12,16 @@ from random import Random
 
 from protocol import messages as m
 from protocol.context import Context
-from protocol.copies.policy import Policy
 from protocol.effects import Answer, Fetch, Reserve, Unreserve
 from protocol.events import Arrived, Reserved
 from protocol.gossip.members import Membership
-from protocol.transfers.errands import Errands
+from protocol.replication.policy import Policy
 from protocol.transfers.holders import holders
 from protocol.transfers.inbound_state import PUSH_GRACE_MS, WANTED_MAX, Expected, Failures, Incoming, Wanted
 from protocol.transfers.outbound import RECEIPT_MS_MAX, SMALL_BYTES, UPLOAD_BYTES_PER_SECOND_MIN
 from protocol.transfers.publication import Publications
 from protocol.transfers.swarms import Swarms
+from protocol.transfers.upload_requests import Errands
 from protocol.values import Batch, ChunkRange, Digest, NodeId, Parcel, Record, Rows
 
 INCOMING_MAX = 64  # transfers being received: 4 from each of 16 peers; each has staging files and a thread

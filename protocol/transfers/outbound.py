@@ -13,8 +13,6 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate, islice
 
 from protocol.context import Context
-from protocol.copies.debts import Debt, Debts
-from protocol.copies.survival import Survival, is_urgent, measure
 from protocol.effects import Abandon, ReadAgain, Upload
 from protocol.fleet import PRIORITIES, Priority
 from protocol.gossip.members import Membership
@@ -31,8 +29,10 @@ from protocol.messages import (
     UploadRequest,
 )
 from protocol.placement.ranking import counted, counting_seats, lacking, pool, targets, unranked
-from protocol.transfers.inquiries import Inquiries
-from protocol.transfers.outlets import Outlets
+from protocol.replication.exposure import Survival, is_urgent, measure
+from protocol.replication.pending import Debt, Debts
+from protocol.transfers.egress_capacity import Outlets
+from protocol.transfers.indirect_queries import Inquiries
 from protocol.transfers.pieces import Layout
 from protocol.transfers.uplink import Uplink
 from protocol.values import Digest, Holding, NodeId, Parcel, Record, RecordKey

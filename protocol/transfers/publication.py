@@ -10,12 +10,12 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from protocol.context import Context
-from protocol.copies.deletion import Deletions
-from protocol.copies.policy import Policy
-from protocol.copies.removals import names_removed
-from protocol.copies.user_files import PUT_FROM_ROOT_MARK, was_rescued
 from protocol.effects import Answer, Publication, Publish
 from protocol.events import Follow, Published
+from protocol.replication.deletion import Deletions
+from protocol.replication.policy import Policy
+from protocol.replication.removals import names_removed
+from protocol.replication.user_files import PUT_FROM_ROOT_MARK, was_rescued
 from protocol.transfers.inbound_state import Incoming
 from protocol.values import ROTATED_MARK, Batch, Digest, NodeId, Place, Record, RecordKey, Rows, State
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from protocol.context import Context
-from protocol.copies.debts import Debts
-from protocol.copies.deletion import Deletions
-from protocol.copies.policy import is_snapshot
-from protocol.copies.removals import names_removed
-from protocol.copies.user_files import IN_ROOT_MARK
 from protocol.effects import Release
 from protocol.names import is_held, is_rescued
+from protocol.replication.deletion import Deletions
+from protocol.replication.pending import Debts
+from protocol.replication.policy import is_snapshot
+from protocol.replication.removals import names_removed
+from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.transfers.publication import Publications
 from protocol.values import Digest, Place, Record
 

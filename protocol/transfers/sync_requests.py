@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from protocol.context import Context
-from protocol.copies.debts import Debts
 from protocol.gossip.members import Membership
 from protocol.messages import BUSY, FETCHING, HAVE, LEAVING
+from protocol.replication.pending import Debts
 from protocol.transfers.holders import holders
 from protocol.transfers.inbound import Inbound
 from protocol.transfers.inbound_state import Wanted

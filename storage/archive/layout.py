@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 
 from protocol.chunks import CHUNK_BYTES
 from storage.archive.headers import BLOCK, ZEROS, Entry, Type, comment, header, is_plain, padding
-from storage.refusals import StoreError
+from storage.errors import StoreError
 
 FORMAT = 1
 ALIGNED_BYTES = 16 << 20  # of a file that begins at a border: the padding costs at most a sixteenth of it

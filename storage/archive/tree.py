@@ -22,8 +22,8 @@ from blake3 import blake3
 from storage.archive.headers import ZEROS, Entry
 from storage.archive.layout import Layout, Listing, stays_inside
 from storage.archive.link_targets import DANGLING, LINK_OUT, WEIGHTS, LinkError, LinkTarget, resolve
+from storage.errors import WrongBytes
 from storage.files import FileLayer
-from storage.refusals import WrongBytes
 
 MODE_MASK = 0o777  # permission bits; set-user-id and its kin never travel
 WRITABLE = 0o700  # of our folders while they are filled

@@ -1,4 +1,4 @@
-"""Bounded look-ups by key over one SQLite connection: the manifest's side of `protocol.catalogue.Catalogue`.
+"""Bounded look-ups by key over one SQLite connection: the manifest's side of `protocol.catalog.Catalogue`.
 
 Each look-up is one statement that an index answers, fetched whole, so that no read transaction outlives it and the
 next look-up sees everything committed since.
@@ -15,7 +15,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
-from protocol.catalogue import HOLDERS_MAX, MANY_ROWS_MAX, SHARERS_MAX, VERSIONS_MAX, Holders, StoredPage
+from protocol.catalog import HOLDERS_MAX, MANY_ROWS_MAX, SHARERS_MAX, VERSIONS_MAX, Holders, StoredPage
 from protocol.names import FOLDER_KIND
 from protocol.values import Digest, Holding, HoldingKey, Member, NodeId, Place, Record, RecordKey, StoreId
 from storage.manifest.rows import (

@@ -23,9 +23,8 @@ from protocol.messages import TableRows
 from protocol.sketch.fingerprints import cluster_key
 from protocol.sketch.sketch import Sketch
 from protocol.values import Batch, Digest, Hlc, Holding, NodeId, Place, Record, Rows
-from storage.manifest.differences import Differences
+from storage.manifest.counters import Ledger
 from storage.manifest.file import ManifestDamaged, ManifestRefused, prepare, rebuild
-from storage.manifest.ledger import Ledger
 from storage.manifest.lookups import BUSY_SECONDS, ManifestReader, connect_reader
 from storage.manifest.queries import Queries
 from storage.manifest.row_writer import RowWriter
@@ -39,7 +38,8 @@ from storage.manifest.rows import (
     member_of,
     record_of,
 )
-from storage.manifest.sketchbook import Sketchbook
+from storage.manifest.set_diff import Differences
+from storage.manifest.sketch_store import Sketchbook
 from storage.manifest.thread_lookups import ThreadLookups
 from storage.manifest.writer import Applied, ManifestFailed, Quarantined, Writer
 

@@ -18,7 +18,7 @@ from itertools import pairwise
 
 import aiosqlite
 
-from protocol.catalogue import HOLDERS_MAX
+from protocol.catalog import HOLDERS_MAX
 from protocol.names import PEERS_FOLDER, folder_name, is_folder
 from protocol.values import COPIES_ASKED, DIGEST_BYTES, SIBLING_OF, Digest, Holding, Member, NodeId, Place, Record
 from protocol.wire.codec import pack_value

@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
 
-from node.local_fleet import FOREIGN
+from node.demo.local_fleet import FOREIGN
 from tests import forkserver
 from tests.blackbox import fingerprints
 from tests.blackbox.oracle import Oracle, Rule

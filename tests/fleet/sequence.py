@@ -177,10 +177,10 @@ def a_bad_release_stops_at_the_first_host_and_goes_back(fleet: Fleet) -> None:
     running = {host.name: (fleet.release(host.name), _started(fleet, host.name)) for host in fleet.hosts}
     line, bad = "    logger = _logger()\n", '    raise SystemExit("a bad release")\n'
     good = fleet.desk.bundled
-    _edit(fleet, "node/run.py", line, bad)
+    _edit(fleet, "node/daemon.py", line, bad)
     fleet.desk.type("make -C ../.. bundle")
     said = fleet.play("upgrade.yml", fails=True)
-    _edit(fleet, "node/run.py", bad, line)
+    _edit(fleet, "node/daemon.py", bad, line)
     fleet.desk.use(good)
     assert "no other host was changed" in said.output, said.output[-5_000:]
     for name, (release, started) in running.items():

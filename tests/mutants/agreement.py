@@ -8,7 +8,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "keeps in its sketch what went from its rows",
-        "simulations/memory.py",
+        "simulations/fakes/manifest.py",
         "        self._sketch.remove(fingerprint)\n",
         "",
         "seeds crash",
@@ -16,7 +16,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "tells what it heard before it is committed",
-        "protocol/gossip/news.py",
+        "protocol/gossip/rumors.py",
         "            self.ctx.commit(Batch(news), lambda: self._committed(news, peer, backlog))",
         "            self.ctx.commit(Batch(news), lambda: None)\n            self._committed(news, peer, backlog)",
         "seeds crash",
@@ -24,7 +24,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "takes over what others say of its own disk",
-        "protocol/gossip/news.py",
+        "protocol/gossip/rumors.py",
         "        if holding.node == self.ctx.node:\n            self._correct(holding)",
         "        if False:\n            self._correct(holding)",
         "-x tests/test_replica_spreading.py",
@@ -32,7 +32,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "lets a peer believe what is outdated",
-        "protocol/gossip/news.py",
+        "protocol/gossip/rumors.py",
         "        if better:\n",
         "        if False:\n",
         "-x tests/test_replica_spreading.py tests/test_replica_comparing.py",
@@ -40,7 +40,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "lets machines that can vanish delete what others made",
-        "protocol/gossip/news.py",
+        "protocol/gossip/rumors.py",
         "        return own or not self.members.is_ephemeral(tombstone.origin)",
         "        return True",
         "-x tests/test_replica_spreading.py",
@@ -72,7 +72,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "counts its own absence as the silence of others",
-        "protocol/swim/circle.py",
+        "protocol/swim/state.py",
         "            self.lived_ms += min(max(0, now_ms - self.now_ms), STEP_MS_MAX)",
         "            self.lived_ms += max(0, now_ms - self.now_ms)",
         "-x tests/test_swim.py tests/test_swim_returning.py",
@@ -80,7 +80,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "lets others call it dead without a word",
-        "protocol/swim/own_life.py",
+        "protocol/swim/incarnation.py",
         "            self._refute(claim, peer)\n",
         "            pass\n",
         "-x tests/test_swim.py -k refutes",

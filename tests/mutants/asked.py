@@ -10,7 +10,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "starts as a node that the hosts file does not name",
-        "node/loading.py",
+        "node/pki/load_node.py",
         "    if identity.node not in fleet.hosts and not identity.facts.ephemeral:",
         "    if False:",
         "-x tests/test_agents_starting.py",
@@ -18,7 +18,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "does not see that a work which should never end has ended",
-        "node/core.py",
+        "node/runtime/context.py",
         "            self._dead.append(for_ever)",
         "            pass",
         "-x tests/test_unexpected.py",
@@ -34,7 +34,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         ASKED,
         "sends the token's secret to whoever answers",
-        "node/trust/join.py",
+        "node/enrollment/join.py",
         "        context = pinned_join_context(fetched.body, token.ca_pin, token.issuer, clock)",
         "        context = unverified_join_context()",
         "-x tests/test_join.py -k man_in_the_middle",
@@ -42,7 +42,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         ASKED,
         "does not say that a transfer stalls",
-        "node/cli/progress.py",
+        "node/workflows/progress.py",
         '            parts.append("stalled")',
         "            pass",
         "tests/test_cli_files.py -k stalls",
@@ -58,7 +58,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         ASKED,
         "rehearses a fleet of its own making instead of the hosts file's",
-        "node/cli/rehearsing.py",
+        "node/cli/cmd/simulate.py",
         "        _fleet(hosts) if hosts is not None else None,",
         "        None,",
         "tests/test_rehearsal.py -k is_exit_0",
@@ -66,7 +66,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         ASKED,
         "takes for durable what has too few receipts while it lists the risk",
-        "protocol/copies/debts.py",
+        "protocol/replication/pending.py",
         "(debt for debt in self.open.values() if debt.own)",
         "(debt for debt in self.open.values() if debt.own and not debt.receipts)",
         "-x tests/test_replica_waiting.py",
@@ -74,7 +74,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         ASKED,
         "publishes a snapshot that is not whole",
-        "storage/depot/publication.py",
+        "storage/blobstore/publication.py",
         "        if SNAPSHOT_MARK in job.record.meta and self._quick_check and job.source:",
         "        if False:",
         "-x tests/test_publication.py tests/test_publication_together.py tests/test_published_files.py",
@@ -82,7 +82,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "never reads the root again once the kernel tells of changes",
-        "node/watching/watcher.py",
+        "node/ingest/watcher.py",
         "            async with asyncio.timeout(max(wait_seconds, pause_seconds)):",
         "            async with asyncio.timeout(None):",
         "-x tests/test_watcher.py tests/test_watcher_scans.py tests/test_watcher_paths.py",
@@ -90,7 +90,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "waits for room in a log that is full of what is dead",
-        "node/commits.py",
+        "node/runtime/group_commit.py",
         "            if logs or released or short:",
         "            if logs or released:",
         "-x tests/test_commits.py",

@@ -8,7 +8,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "takes a chunk without comparing its digest",
-        "storage/depot/partials.py",
+        "storage/blobstore/partials.py",
         "        if chunk_digest(chunk) != self._leaves[index]:",
         "        if False:",
         "-x tests/test_staging.py",
@@ -16,7 +16,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "serves a file that was changed since it was accepted",
-        "storage/depot/blobs.py",
+        "storage/blobstore/blobs.py",
         "        if now != self.stamp:",
         "        if False:",
         "-x tests/test_published_files.py tests/test_acceptance.py tests/test_bulk.py",
@@ -24,7 +24,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "does not sync the folder of a published file",
-        "storage/depot/publication.py",
+        "storage/blobstore/publication.py",
         "        self._files.fsync_dir(self._store.root / parent)\n",
         "",
         "-x tests/test_power_loss_store.py",
@@ -32,7 +32,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "lets an older version that arrives late take the file's name",
-        "protocol/copies/policy.py",
+        "protocol/replication/policy.py",
         "if kind is None or (newest is not None and newest.order > record.order and newest.digest != record.digest):",
         "if kind is None:",
         "-x tests/test_replica_paths.py seeds partition",
@@ -40,7 +40,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "takes a superseded file for a new version at the next scan",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "        forget = (*(place.path for place in removable if place.private), *news)",
         "        forget = tuple(place.path for place in gone)",
         "tests/test_replica_kills.py seeds crash",
@@ -48,7 +48,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "accepts a file that changed while it was read",
-        "storage/depot/safekeeping.py",
+        "storage/blobstore/ingest.py",
         "        if not same or stamp_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:",
         "        if False:",
         "-x tests/test_acceptance.py",
@@ -56,7 +56,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "replaces a live database beside its sidecars",
-        "storage/depot/destinations.py",
+        "storage/blobstore/destinations.py",
         "            if possible and entry_status(self._files, around.folder.path / other):",
         "            if False:",
         "-x tests/test_publication.py",

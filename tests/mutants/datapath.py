@@ -8,7 +8,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "reads a file through the cache while chunks are written past it",
-        "storage/depot/direct_writes.py",
+        "storage/blobstore/direct_writes.py",
         "            self._changed.wait_for(lambda: not self._writing)\n",
         "",
         "-x tests/test_direct_writes.py",
@@ -16,7 +16,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "writes chunks into the file that a guess has taken the place of",
-        "storage/depot/staged_bytes.py",
+        "storage/blobstore/staged_bytes.py",
         "        self._direct[old].end()\n",
         "",
         "-x tests/test_direct_writes.py",
@@ -24,7 +24,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "hashes chunks in the order in which their threads are ready",
-        "storage/depot/hashing.py",
+        "storage/blobstore/hashing.py",
         "            self._changed.wait_for(lambda: self._next == index or self.ended)\n",
         "",
         "-x tests/test_hashing.py",
@@ -32,7 +32,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "writes a chunk that is not what its digest says",
-        "storage/depot/partials.py",
+        "storage/blobstore/partials.py",
         "        if chunk_digest(chunk) != self._leaves[index]:",
         "        if False:",
         "-x tests/test_staging.py",
@@ -64,7 +64,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "fetches chunks that lie here under another name",
-        "storage/depot/reuse.py",
+        "storage/blobstore/reuse.py",
         "            if not wanted.keys().isdisjoint(leaves):",
         "            if False:",
         "-x tests/test_delta.py",
@@ -88,7 +88,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "begins each round of the scrubber anew after a restart and never comes to its end",
-        "protocol/upkeep/scrub_round.py",
+        "protocol/maintenance/scrub_round.py",
         '    return Round(int(parts[0]), int(parts[1]), parts[3], parts[2] == "1")',
         "    return Round(int(parts[0]), 0)",
         "-x tests/test_scrubbing.py -k survives",

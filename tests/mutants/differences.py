@@ -18,7 +18,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "makes differences of chunks that have not come yet",
-        "node/bulk/serving.py",
+        "node/bulk/server.py",
         '            return self._refuse(404, f"{node} does not have these bytes yet", keep=keep)',
         "            pass",
         f"{_WIRE} -k passes",
@@ -26,7 +26,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "stops serving weights because the version before them was changed",
-        "node/bulk/differences.py",
+        "node/bulk/xor_delta.py",
         "            with suppress(StoreError):\n                packed =",
         "            with suppress():\n                packed =",
         f"{_WIRE} -k cut_off",
@@ -34,7 +34,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "unpacks with as large a window as a peer's frame asks for",
-        "node/bulk/differences.py",
+        "node/bulk/xor_delta.py",
         "ZstdDecompressor(max_window_size=CHUNK_BYTES)",
         "ZstdDecompressor()",
         f"{_WIRE} -k no_more",
@@ -42,7 +42,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "packs weights that have nothing in common with those before",
-        "node/bulk/differences.py",
+        "node/bulk/xor_delta.py",
         "        return 100 * len(self._pack(self._spare[:filled])) <= percent * filled",
         "        return True",
         f"{_WIRE} -k anew",
@@ -50,7 +50,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "keeps replaced weights open on a disk that is at its cap",
-        "storage/depot/room.py",
+        "storage/blobstore/disk_space.py",
         "kept = any(self._spares)",
         "kept = self._guessed_bytes()",
         f"{_SAVES} -k room",
@@ -58,7 +58,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "keeps a copy of weights whose kind keeps one version",
-        "storage/depot/last_saves.py",
+        "storage/blobstore/delta_base_cache.py",
         " and (save.instead_of is None or self._is_recorded(save.instead_of))",
         "",
         f"{_SAVES} -k allow",

@@ -8,7 +8,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "takes every file at a path for a copy, and replaces what a user wrote",
-        "protocol/copies/policy.py",
+        "protocol/replication/policy.py",
         "        if place.digest == NO_DIGEST or not self._is_copy(place, record):",
         "        if place.digest == NO_DIGEST:",
         "seeds swarm",
@@ -16,7 +16,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "replaces a file that came to lie there after the core had looked",
-        "storage/depot/destinations.py",
+        "storage/blobstore/destinations.py",
         "        return known if known.published or known.digest in (item.record.digest, item.over) else None",
         "        return known",
         "-x tests/test_publication.py tests/test_publication_together.py tests/test_published_files.py",
@@ -24,7 +24,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "reads a file that is nobody's artifact",
-        "storage/depot/destinations.py",
+        "storage/blobstore/destinations.py",
         "        if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):\n",
         "        if relpath is None:\n",
         "-x tests/test_publication.py tests/test_publication_together.py tests/test_published_files.py",
@@ -32,7 +32,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "lets the last version of another writer go with the count",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         "        if not are_kept(self.ctx, version.name) or ranked[0].digest == version.digest:",
         "        if version.origin:",
         "-x tests/test_replica_siblings.py seeds crash",
@@ -40,7 +40,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "records what another writer saved last only after its own version",
-        "protocol/copies/acceptance.py",
+        "protocol/replication/acceptance.py",
         "        rows = Rows((*siblings, record), held + self._withdrawals(replaced))",
         "        rows = Rows((record,), held + self._withdrawals(replaced))",
         "-x tests/test_replica_siblings.py",
@@ -48,7 +48,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "never names what was outranked in a partition",
-        "protocol/copies/siblings.py",
+        "protocol/replication/conflicts.py",
         "        ours = [sibling for sibling in missing if self._is_our_turn(sibling)]",
         "        ours = list[Record]()",
         "-x tests/test_replica_siblings.py",
@@ -56,7 +56,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "lets a database that was begun anew take the old games along",
-        "protocol/copies/acceptance.py",
+        "protocol/replication/acceptance.py",
         "        begun_anew = [set_apart(version, label) for version, label in put.apart]",
         "        begun_anew = list[Record]()",
         "-x tests/test_replica_siblings.py",
@@ -64,7 +64,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "forgets what it accepted when the name it was saved under is deleted",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         "here and (owed or not (self.debts.enough(apart, 0, 0) or self._is_aged(apart))):",
         "apart.digest != record.digest:",
         "-x tests/test_replica_siblings.py",
@@ -72,7 +72,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "brings a file that programs read unasked under its own name",
-        "protocol/copies/policy.py",
+        "protocol/replication/policy.py",
         "        others = record.origin != self.ctx.node and is_hidden(wished)",
         "        others = False",
         "-x tests/test_replica_own_files.py",
@@ -80,7 +80,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "takes a database that was begun anew for the old one that goes on",
-        "node/watching/lineage.py",
+        "node/ingest/sqlite/reset_detection.py",
         "return continues(copy, earlier, scan=scan, stop=stop)",
         "return True",
         "-x tests/test_lineage.py",
@@ -88,7 +88,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "does not know a database by its first bytes",
-        "node/watching/stability.py",
+        "node/ingest/stability.py",
         "writer_of(descriptor), is_database(descriptor)",
         "writer_of(descriptor), False",
         "-x tests/test_databases.py",
@@ -96,7 +96,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "opens a live database that a process on another host has open",
-        "node/watching/databases.py",
+        "node/ingest/sqlite/scheduler.py",
         "if named is not None else opened_here(source)",
         "if named is not None else True",
         "-x tests/test_databases.py -k shared_root",
@@ -104,7 +104,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "lets the newest removed checkpoint go first when the disk runs full",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "(d.receipts), d.record.hlc)",
         "(d.receipts), -d.record.hlc)",
         "-x tests/test_replica_full_disk.py",
@@ -112,7 +112,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "does not end its first scan while something cannot be taken in",
-        "node/watching/latecomers.py",
+        "node/ingest/preexisting.py",
         "        if complete:",
         "        if complete and not self.files and not unread:",
         "-x tests/test_latecomers.py",

@@ -16,7 +16,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "reserves room without looking at the cap",
-        "storage/depot/room.py",
+        "storage/blobstore/disk_space.py",
         "        if not self._accepting or used_bytes > cap_bytes:",
         "        if not self._accepting:",
         "-x tests/test_room.py",
@@ -40,7 +40,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "takes a disk of unknown size for one with room",
-        "storage/depot/room.py",
+        "storage/blobstore/disk_space.py",
         "        if usage is None:\n            self._accepting = self._local = False\n            return",
         "        if usage is None:\n            return",
         "-x tests/test_room.py",
@@ -56,7 +56,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "commits every put for itself",
-        "node/commits.py",
+        "node/runtime/group_commit.py",
         "        group, self._queue = self._queue[:GROUP_MAX], self._queue[GROUP_MAX:]",
         "        group, self._queue = self._queue[:2], self._queue[2:]",
         "-x tests/test_commits.py",
@@ -72,7 +72,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "begins every interrupted transfer anew",
-        "storage/depot/partials.py",
+        "storage/blobstore/partials.py",
         "        marks = decode_map(content, self.record.digest, self.record.size) if content else None",
         "        marks = None",
         "-x tests/test_staging.py",

@@ -24,7 +24,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "lets versions below a tombstone live",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         "            if version.state is State.DELETED:\n                unnamed",
         "            if False:\n                unnamed",
         "seeds first-light",
@@ -32,7 +32,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "does not say that a file it held is gone",
-        "protocol/copies/acceptance.py",
+        "protocol/replication/acceptance.py",
         "        rows = Rows(holdings=() if others or not held else (self.ctx.holding(place.digest, False),))",
         "        rows = Rows()",
         "seeds first-light",
@@ -56,7 +56,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "judges durability without its own store instead of the origin's",
-        "protocol/copies/debts.py",
+        "protocol/replication/pending.py",
         "        return self.members.seats(self.origin_store(record), record.kind)",
         "        return self.members.seats(self.ctx.store, record.kind)",
         "seeds crash",
@@ -105,7 +105,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "lets the files of one member of a group stand in the way of the others",
-        "storage/depot/destinations.py",
+        "storage/blobstore/destinations.py",
         "        if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):",
         "        if not alone:",
         "-x tests/test_publication.py tests/test_publication_together.py tests/test_published_files.py",
@@ -121,7 +121,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "forgets deletes after seconds: who was away meanwhile brings them back to life",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         "TOMBSTONE_MS = 120 * 24 * 3600 * 1000",
         "TOMBSTONE_MS = 5_000",
         "seeds deletes",
@@ -129,7 +129,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "joins anew after months with all that it knew",
-        "simulations/disks.py",
+        "simulations/engine/disks.py",
         "        self.catalogue.restore(Tables(places=tables.places, paths=tables.paths, last_hlc=tables.last_hlc))\n",
         "        del tables\n",
         "seeds deletes",
@@ -137,7 +137,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "keeps tombstones for ever",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         "return record.state is State.DELETED and self.ctx.now_ms - stamp_ms(record.hlc) > TOMBSTONE_MS",
         "return False",
         "-x tests/test_replica_retention.py",
@@ -145,7 +145,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "drops a tombstone before what it deletes",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         "outlived = index == len(ranked) - 1 and self._outlived(version)",
         "outlived = self._outlived(version)",
         "-x tests/test_replica_retention.py",
@@ -153,7 +153,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "forgets who has bytes no more while a record counts their copies",
-        "protocol/copies/withdrawals.py",
+        "protocol/replication/withdrawals.py",
         " if not self.ctx.catalogue.sharers(digest) and not self.ctx.coming(digest)]",
         "]",
         "-x tests/test_replica_withdrawals.py",

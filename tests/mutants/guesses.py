@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from breakages import CORRUPTING, FILLING, Breakage
 
-DEPOT, ORIGIN = "storage/depot/guesses.py", "node/watching/unfinished.py"
+DEPOT, ORIGIN = "storage/blobstore/speculative.py", "node/ingest/open_files.py"
 TESTS = "-x tests/test_guesses.py"
 
 GUESS_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "counts a guessed chunk that its writer has patched since",
-        "protocol/copies/guesses.py",
+        "protocol/replication/speculative.py",
         "if guessed.get(index) == leaf]",
         "if index in guessed]",
         TESTS,
@@ -19,7 +19,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "loses the chunks that had come before a guess took the place of their file",
-        "storage/depot/partials.py",
+        "storage/blobstore/partials.py",
         "                    self._files.pwrite(fd, chunk, (index - first) * CHUNK_BYTES)\n",
         "",
         TESTS,
@@ -27,7 +27,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "publishes the end of a guess at a file that was cut shorter",
-        "storage/depot/staged_bytes.py",
+        "storage/blobstore/staged_bytes.py",
         "        self._files.ftruncate(fd, size)\n",
         "",
         TESTS,
@@ -51,7 +51,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "refuses real work for the room that guesses take",
-        "storage/depot/room.py",
+        "storage/blobstore/disk_space.py",
         "spare.drop_all()",
         "pass",
         TESTS,
@@ -75,7 +75,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "sends guesses beside real bytes",
-        "node/bulk/guess_lane.py",
+        "node/bulk/speculative_sender.py",
         "while wanted_bytes > FRAMING_BYTES and self._gave_way():",
         "while False:",
         TESTS,
@@ -83,7 +83,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "guesses for ever at a file that is begun anew again and again",
-        "node/guessing.py",
+        "node/agent/speculative_upload.py",
         " or not self._waste.allows_more(now):",
         ":",
         TESTS,
@@ -99,7 +99,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "lets stores that got no guess fetch its artifact as well",
-        "protocol/copies/policy.py",
+        "protocol/replication/policy.py",
         "record.ranked_by",
         "record.digest",
         TESTS,

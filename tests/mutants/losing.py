@@ -8,7 +8,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "says nothing of a file that was saved anew before it left an excluded node",
-        "protocol/copies/acceptance.py",
+        "protocol/replication/acceptance.py",
         "        if replaced is not None:",
         "        if replaced is not None and not self.ctx.excluded:",
         "-x tests/test_replica_losing.py",
@@ -24,7 +24,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "forgets the version that made room just before a crash",
-        "storage/depot/private.py",
+        "storage/blobstore/private.py",
         "            if recorded and not any(map(self._stands, recorded)):",
         "            if recorded and all(map(self._stands, recorded)):",
         "-x tests/test_published_files.py",
@@ -32,7 +32,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "takes the files of a disk that was attached elsewhere for others",
-        "storage/depot/folders.py",
+        "storage/blobstore/safe_paths.py",
         "    return place.inode == stamp.inode and ",
         "    return place.device == stamp.device and place.inode == stamp.inode and ",
         "-x tests/test_recognition.py",
@@ -40,7 +40,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "believes the size and time of a file",
-        "storage/depot/recognition.py",
+        "storage/blobstore/revalidation.py",
         "            likeness = self._read_some(fd, place, stamp)",
         "            likeness = Likeness.SAME",
         "-x tests/test_recognition.py",
@@ -48,7 +48,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "lets others give up their copies for a file that was read in part",
-        "storage/depot/depot.py",
+        "storage/blobstore/blobstore.py",
         "                blob = self._open_file(digest, Likeness.SAME)",
         "                blob = self._open_file(digest)",
         "-x tests/test_recognition.py",
@@ -56,7 +56,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "has only the user's name for a file too large to copy",
-        "storage/depot/safekeeping.py",
+        "storage/blobstore/ingest.py",
         "        draft = self._private.second_name(self._store.root / relpath, stamp)",
         "        draft = None",
         "-x tests/test_second_names.py",
@@ -64,7 +64,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "waits for ever for a receipt that a full disk did not take",
-        "protocol/replica.py",
+        "protocol/core.py",
         "            self.outbound.on_disk_recovered()\n",
         "",
         "-x tests/test_replica_pushing.py",
@@ -99,7 +99,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "counts receipts by the node that sent them: an NFS pair counts twice",
-        "protocol/copies/debts.py",
+        "protocol/replication/pending.py",
         "            debt.receipts[holding.store] = self._seat(holding)",
         "            debt.receipts[holding.node.encode()] = self._seat(holding)",
         "tests/test_replica_pushing.py -k two_nodes_of_one_store_are_one_receipt",
@@ -107,7 +107,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "counts the origin's own store as a receipt",
-        "protocol/copies/debts.py",
+        "protocol/replication/pending.py",
         "        if holding.store in (debt.origin_store, self.without) or holding.node == debt.record.origin:",
         "        if holding.store == self.without:",
         "seeds crash",
@@ -115,7 +115,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "lets the WAL entry go after the first receipt",
-        "protocol/copies/debts.py",
+        "protocol/replication/pending.py",
         "        if not self._is_durable(debt.record, debt.receipts, debt.copies, 0):",
         "        if not debt.receipts:",
         "seeds crash",
@@ -123,7 +123,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "drops older versions before the newest is durable",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         "        if len(ranked) <= keep or (kind is not None and not self.debts.enough(newest, 0, 0)):",
         "        if len(ranked) <= keep:",
         "tests/test_replica_retention.py",
@@ -131,7 +131,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "removes bytes that another name still needs",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "if not self._is_shared(digest, dropped)]",
         "if digest]",
         "tests/test_replica_retention.py",
@@ -139,7 +139,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "counts whoever has the bytes, if only for a name that may be deleted",
-        "protocol/copies/debts.py",
+        "protocol/replication/pending.py",
         "            debt.knowing = (self.ctx.store,)",
         "            debt.knowing = None",
         "seeds deletes",
@@ -155,7 +155,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "leaves bytes put again to the node that accepted them first",
-        "protocol/copies/acceptance.py",
+        "protocol/replication/acceptance.py",
         "        return stays or self._protected(put) or self.debts.enough(current, 0, 0)",
         "        return True",
         "tests/test_replica_losing.py",
@@ -163,7 +163,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "leaves without naming what only this node has",
-        "protocol/departure/shutdown.py",
+        "protocol/shutdown/sequence.py",
         "            self.ctx.emit(Exit(tuple(debt.record for debt in self.debts.own_open()), farewell))",
         "            self.ctx.emit(Exit((), farewell))",
         "tests/test_replica_waiting.py seeds first-light",
@@ -171,7 +171,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "stamps a new version by the wall clock alone",
-        "protocol/copies/acceptance.py",
+        "protocol/replication/acceptance.py",
         "self._put_version(put, self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc if current else 0), versions)",
         "self._put_version(put, self.ctx.now_ms << 16, versions)",
         "seeds crash",
@@ -179,7 +179,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "forgets at the start what the WAL still promises",
-        "protocol/replica.py",
+        "protocol/core.py",
         "            self.ctx.clock.restate(min(entry.record.hlc, event.last_hlc) or entry.record.hlc)\n"
         "            self._restore(entry)\n",
         "            self.ctx.clock.restate(min(entry.record.hlc, event.last_hlc) or entry.record.hlc)\n",
@@ -196,7 +196,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "publishes over an older version without keeping it",
-        "storage/depot/publication.py",
+        "storage/blobstore/publication.py",
         "            self._guarded(job, self._keep_older)",
         "            pass",
         "-x tests/test_publication.py",
@@ -204,7 +204,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "takes files for deleted while their disk is away",
-        "storage/depot/store.py",
+        "storage/blobstore/store.py",
         '            return _read_id(files, self.own / "store") == self.uuid',
         "            return True",
         "-x tests/test_disk_away.py",
@@ -220,7 +220,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "passes over what is large",
-        "protocol/copies/acceptance.py",
+        "protocol/replication/acceptance.py",
         "        refusal = self._refusal(put)\n",
         "        if put.size > 50 << 20:\n            return\n        refusal = self._refusal(put)\n",
         "seeds first-light",
@@ -228,7 +228,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "stays until everything is safe, whatever the deadline",
-        "protocol/departure/shutdown.py",
+        "protocol/shutdown/sequence.py",
         "        if working and self.ctx.now_ms < self._last.deadline_ms:",
         "        if working:",
         "tests/test_replica_waiting.py",
@@ -236,7 +236,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "answers who waits for copies before they stand",
-        "protocol/copies/debts.py",
+        "protocol/replication/pending.py",
         "        if self.enough(wait.record, wait.copies, wait.domains):\n            self._answer(wait",
         "        if True:\n            self._answer(wait",
         "seeds crash",
@@ -260,7 +260,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "drops versions after a start before the root was read",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         "        if self.ctx.now_ms < self._from_ms:\n            return\n",
         "",
         "tests/test_replica_kills.py",
@@ -268,7 +268,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "forgets where a referenced file went when a newer version took its path",
-        "protocol/replica.py",
+        "protocol/core.py",
         "            Batch(rows, private if known else places),",
         "            Batch(rows, () if known else places),",
         "tests/test_replica_kills.py",
@@ -276,7 +276,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "gives up a copy by what rows say, without asking its holders",
-        "protocol/upkeep/eviction.py",
+        "protocol/maintenance/eviction.py",
         "        for node in sorted(questions):\n            self.ctx.send(node, Confirm(tuple(questions[node])))\n",
         "        for each in chosen:\n            self._drop(Asking(each.record, 0, {}, False, {b'': None}))\n",
         "tests/test_replica_shedding.py",
@@ -284,7 +284,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "counts a holder that has lost its file as one that confirms",
-        "protocol/upkeep/eviction.py",
+        "protocol/maintenance/eviction.py",
         "            if digest in named and peer in self.members.alive:",
         "            if peer in self.members.alive:",
         "tests/test_replica_shedding.py",
@@ -292,7 +292,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "of two that give up the same content lets both go on",
-        "protocol/upkeep/eviction.py",
+        "protocol/maintenance/eviction.py",
         "            if self.ctx.node < peer:\n                return False",
         "            if False:\n                return False",
         "tests/test_replica_shedding.py",
@@ -300,7 +300,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "gives up what it has promised to keep",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "if digest in self.promised or self.debts.of(digest)",
         "if self.debts.of(digest)",
         "tests/test_replica_shedding.py",
@@ -308,7 +308,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "gives up a file that a user put there",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "    return place.private or place.published or",
         "    return True or",
         "tests/test_replica_shedding.py",
@@ -316,7 +316,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "gives up copies while a hosts file is rolled out",
-        "protocol/upkeep/eviction.py",
+        "protocol/maintenance/eviction.py",
         "        if not self.members.policies_agree():\n            return False\n",
         "",
         "tests/test_replica_shedding.py",
@@ -324,7 +324,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "gives up older checkpoints while newer ones are not durable",
-        "protocol/copies/series.py",
+        "protocol/replication/series.py",
         " and sum(map(self._is_durable, newer)) >= self.kept(record)",
         "",
         "tests/test_replica_series.py",
@@ -332,7 +332,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "gives up the last copy of an older checkpoint",
-        "protocol/upkeep/eviction.py",
+        "protocol/maintenance/eviction.py",
         "            if not durable(receipts, unranked(seats, copies), seats):",
         "            if not spared and not durable(receipts, unranked(seats, copies), seats):",
         "tests/test_replica_series.py",
@@ -340,7 +340,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "gives up a user's own file with the copies of a rotated put",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "ours == [self.ctx.node] and all(map(is_ours, self.ctx.places(digest)))",
         "ours == [self.ctx.node]",
         "seeds checkpoints",
@@ -348,7 +348,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "takes a run's newest checkpoints for its oldest",
-        "protocol/copies/series.py",
+        "protocol/replication/series.py",
         "later = member.order > order and",
         "later = member.order < order and",
         "seeds convergence",
@@ -356,7 +356,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "repairs in the order in which it finds, not by danger",
-        "protocol/copies/repair.py",
+        "protocol/replication/repair.py",
         "Danger(len(there), lasting, record.size, record.key)",
         "Danger(0, 0, 0, record.key)",
         "tests/test_replica_repairing.py",
@@ -364,7 +364,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "believes a mate by its store's UUID alone: a copied root passes for a shared one",
-        "protocol/upkeep/mates.py",
+        "protocol/maintenance/shared_root.py",
         "        if event.found:",
         "        if True:",
         "tests/test_replica_sharing.py",
@@ -380,7 +380,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "counts what is held for others without what came since the last count",
-        "storage/depot/room.py",
+        "storage/blobstore/disk_space.py",
         "        return self._held_bytes() + self._uncounted_bytes + self._reserved_bytes",
         "        return self._held_bytes() + self._reserved_bytes",
         "tests/test_room.py",
@@ -388,7 +388,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "takes a folder for a checkpoint before its last file is there",
-        "simulations/watching.py",
+        "simulations/fakes/watcher.py",
         "        if folder + LAST_FILE not in files:",
         "        if not files:",
         "seeds checkpoints",
@@ -396,7 +396,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "makes folders of checkpoints while an older member refuses them",
-        "protocol/gossip/abilities.py",
+        "protocol/gossip/capabilities.py",
         "            self._since_ms = {node: min(now, stamp_ms(rows[node].seq)) for",
         "            self._since_ms = {node: now for",
         "tests/test_abilities.py",

@@ -10,7 +10,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "overwrites what was edited at the destination",
-        "node/mirrors/ends/place.py",
+        "node/mirror/endpoint/destination.py",
         "row.digest == digest or",
         "True or",
         "-x tests/test_mirror_ends.py",
@@ -18,7 +18,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "trusts size and time at the destination",
-        "node/mirrors/ends/place.py",
+        "node/mirror/endpoint/destination.py",
         "status.st_ino if self.whole else status.st_ctime_ns",
         "0",
         "-x tests/test_mirror_ends.py",
@@ -26,7 +26,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "forgets what it renamed before it died",
-        "node/mirrors/ends/place.py",
+        "node/mirror/endpoint/destination.py",
         "if self.ledger.coming and not dry:",
         "if False:",
         "-x tests/test_mirror_ends.py",
@@ -34,7 +34,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "renames before it has synced",
-        "node/mirrors/ends/receiver.py",
+        "node/mirror/endpoint/receiver.py",
         "staging.sync()",
         "pass",
         "-x tests/test_mirror_ends.py",
@@ -42,7 +42,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "deletes what is only ignored",
-        "node/mirrors/ends/sender.py",
+        "node/mirror/endpoint/sender.py",
         " and folder.status(path) is None",
         "",
         "-x tests/test_mirror_ends.py",
@@ -50,7 +50,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "deletes everything when the source is empty",
-        "node/mirrors/ends/sender.py",
+        "node/mirror/endpoint/sender.py",
         "if not self._tree.entries:",
         "if False:",
         "-x tests/test_mirror_ends.py",
@@ -58,7 +58,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "sends a mix of two versions",
-        "node/mirrors/ends/sender.py",
+        "node/mirror/endpoint/sender.py",
         "original.confirm(digest)",
         "pass",
         "-x tests/test_mirror_ends.py",
@@ -66,7 +66,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "gives unverified bytes a name",
-        "node/mirrors/ends/staging.py",
+        "node/mirror/endpoint/staging.py",
         "self._digest.hexdigest() != digest or ",
         "",
         "-x tests/test_mirror_ends.py",
@@ -74,7 +74,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "removes a job's results with an earlier folder",
-        "node/mirrors/ends/generations.py",
+        "node/mirror/endpoint/generations.py",
         "elif identity(now := os.lstat(last, dir_fd=above)) in known or now.st_nlink > 1:",
         "else:",
         "-x tests/test_mirror_ends.py",
@@ -82,7 +82,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "follows links out of a place",
-        "node/mirrors/ends/folder.py",
+        "node/mirror/endpoint/folder.py",
         "os.O_DIRECTORY | os.O_NOFOLLOW",
         "os.O_DIRECTORY",
         "-x tests/test_mirror_rights.py",
@@ -90,7 +90,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "writes below the root",
-        "node/mirrors/rights.py",
+        "node/mirror/permissions.py",
         "min(right, READ) if",
         "right if",
         "-x tests/test_mirror_rights.py",
@@ -98,7 +98,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "lets the first line of an ignore file decide",
-        "node/mirrors/patterns.py",
+        "node/mirror/gitignore.py",
         "self._ignores[last]",
         "self._ignores[0]",
         "-x tests/test_mirror_rules.py",
@@ -106,7 +106,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         MIRRORS,
         "is starved by constant edits",
-        "node/mirrors/mirror.py",
+        "node/mirror/mirror.py",
         "min(self._latest, now + self._seconds_max)",
         "now + self._seconds_max",
         "-x tests/test_mirror_plans.py",

@@ -8,7 +8,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "counts its own copies while it is drained",
-        "protocol/departure/drain.py",
+        "protocol/shutdown/drain.py",
         '        self.debts.without = b"" if self.members.has_mates() else self.ctx.store',
         '        self.debts.without = b""',
         "tests/test_replica_draining.py",
@@ -16,7 +16,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "calls a node safe to stop after the first page",
-        "protocol/departure/drain.py",
+        "protocol/shutdown/drain.py",
         "        if self._after != START:",
         "        if False:",
         "tests/test_replica_draining.py",
@@ -24,7 +24,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "refuses what is written on a drained node",
-        "protocol/departure/drain.py",
+        "protocol/shutdown/drain.py",
         "        self.hold_nothing_more(True, True)",
         "        self.hold_nothing_more(True, False)",
         "tests/test_replica_draining.py",
@@ -56,7 +56,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "lets in whom a retired authority admitted",
-        "node/trust/tls.py",
+        "node/pki/tls.py",
         "if certificate and not any(issued_by(certificate, authority) for authority in self.identity.authorities):",
         "if False:",
         "tests/test_rotation.py",
@@ -64,7 +64,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         GOSSIP,
         "takes a new authority from an issuer that shares none with it",
-        "node/trust/identity.py",
+        "node/pki/identity.py",
         "    if not known & {ca_pin(trusted) for trusted in authorities}:",
         "    if False:",
         "tests/test_rotation.py",

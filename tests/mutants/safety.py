@@ -15,7 +15,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         VERDICT,
         "a probe returns a result from before the call",
-        "node/store_monitor.py",
+        "node/agent/store_monitor.py",
         "                if self._running is not None:",
         "                if False:",
         "-x tests/test_store_monitor.py",
@@ -23,7 +23,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         VERDICT,
         "creates a new store below an unmounted disk",
-        "storage/depot/store.py",
+        "storage/blobstore/store.py",
         "            if os.path.ismount(self.mount_point):",
         "            if True:",
         "-x tests/test_store_monitor.py",
@@ -31,7 +31,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         VERDICT,
         "counts a copy that its holder denies",
-        "protocol/departure/audit.py",
+        "protocol/shutdown/audit.py",
         "if seat is None or digest not in held:",
         "if seat is None:",
         "-x tests/test_replica_audit.py",
@@ -39,7 +39,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         VERDICT,
         "ignores the copies that it holds for other nodes",
-        "protocol/departure/audit.py",
+        "protocol/shutdown/audit.py",
         "if record.state is not State.LIVE or record.kind == RESERVED_KIND:",
         "if record.state is not State.LIVE or record.kind == RESERVED_KIND or record.origin != self.ctx.node:",
         "-x tests/test_replica_audit.py",
@@ -47,7 +47,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         VERDICT,
         "counts nodes that end together for each other",
-        "protocol/departure/audit.py",
+        "protocol/shutdown/audit.py",
         "if event.ending and matches_any(event.ending, node)]",
         "if False]",
         "-x tests/test_replica_audit.py",
@@ -63,7 +63,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         VERDICT,
         "confirms copies under a preemption notice",
-        "protocol/departure/audits.py",
+        "protocol/shutdown/audits.py",
         "not (self.inbound.stopping or self.members.own.failed)",
         "not self.members.own.failed",
         "-x tests/test_replica_audit.py",
@@ -87,7 +87,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         VERDICT,
         "never withdraws the holdings of its former store",
-        "protocol/upkeep/former_stores.py",
+        "protocol/maintenance/former_stores.py",
         "    if gone:",
         "    if False:",
         "-x tests/test_replica_audit.py",
@@ -95,7 +95,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         VERDICT,
         "counts an answer to an earlier audit",
-        "protocol/departure/confirmations.py",
+        "protocol/shutdown/confirmations.py",
         "answer.audit not in (0, self.number) or ",
         "",
         "-x tests/test_replica_audit.py",
@@ -127,7 +127,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         VERDICT,
         "says yes for a group whose members hold each other's only copies",
-        "protocol/departure/audit.py",
+        "protocol/shutdown/audit.py",
         "if event.ending and matches_any(event.ending, node)]",
         "if False]",
         "seeds safety",
@@ -135,7 +135,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "drops the database of a replaced machine for its successor's new one",
-        "protocol/copies/siblings.py",
+        "protocol/replication/conflicts.py",
         "    if not descends(newer, version):",
         "    if False:",
         "-x tests/test_replica_replaced_machines.py",
@@ -143,7 +143,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "drops games that a machine restored from an image never saw",
-        "protocol/copies/lineage.py",
+        "protocol/replication/lineage.py",
         "    return not any(after < version.hlc < before for after, before in _unseen(newer))",
         "    return True",
         "-x tests/test_replica_replaced_machines.py",
@@ -151,7 +151,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "lets a delete on a new machine cover a version that it never saw",
-        "protocol/copies/siblings.py",
+        "protocol/replication/conflicts.py",
         " and descends(grave, version)",
         "",
         "-x tests/test_replica_replaced_machines.py",
@@ -159,7 +159,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "expires the newest checkpoint of a series",
-        "protocol/copies/series.py",
+        "protocol/replication/series.py",
         "        return self.ctx.expired(record) and not self.outlives_expiry(record)",
         "        return self.ctx.expired(record)",
         "-x tests/test_replica_newest_kept.py",
@@ -167,7 +167,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "counts an expired version that the peers refuse toward the version limit",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         "        shared = [version for version in left if version not in refused]",
         "        shared = left",
         "-x tests/test_replica_newest_kept.py",
@@ -175,7 +175,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "claims at a start a private copy that was lost with a former store",
-        "protocol/replica.py",
+        "protocol/core.py",
         "        missed = any(not h.present or h.store != self.ctx.store for h in stated)",
         "        missed = any(not h.present for h in stated)",
         "-x tests/test_replica_overlaps.py",
@@ -183,7 +183,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "expires the last usable checkpoint for a newer one without a copy",
-        "protocol/copies/series.py",
+        "protocol/replication/series.py",
         "        return not any(map(self._has_copy, self.successors(record)))",
         "        return not any(self.successors(record))",
         "-x tests/test_replica_newest_kept.py",
@@ -191,7 +191,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "lets rm --expire delete the newest checkpoint",
-        "protocol/copies/acceptance.py",
+        "protocol/replication/acceptance.py",
         "        if event.before_ms and self.series.outlives_expiry(current):",
         "        if False:",
         "-x tests/test_replica_newest_kept.py",
@@ -199,7 +199,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "makes room with a checkpoint that the trainer still has",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         "        if not self._was_deleted_by_trainer(record):",
         "        if False:",
         "-x tests/test_replica_rotation.py",
@@ -207,7 +207,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "makes room with a checkpoint that lacks newer durable ones",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         "        return len(list(islice(durable, keep))) == keep",
         "        return True",
         "-x tests/test_replica_rotation.py",
@@ -215,7 +215,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "deletes more checkpoints before the holders have freed the space",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         "            self._rounds[series] = made",
         "            pass",
         "-x tests/test_replica_rotation.py",
@@ -223,7 +223,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "deletes checkpoints although no node is full",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         "        return [node for node in allowed if self._is_full(node, debt, checkpoints)]",
         "        return list(allowed)",
         "-x tests/test_replica_rotation.py",
@@ -231,7 +231,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "keeps old checkpoints and refuses the newest when the fleet is full",
-        "protocol/replica.py",
+        "protocol/core.py",
         "        self.rotation.tick()\n",
         "",
         "-x tests/test_replica_rotation.py",
@@ -239,7 +239,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "deletes a user's own file to make room",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "        if ROOM_MARK in grave.meta or not self._was_deleted(place.path):",
         "        if not self._was_deleted(place.path):",
         "-x tests/test_replica_rotation.py",
@@ -247,7 +247,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "deletes the only copy of a removed file before a bucket has it",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "        return all(debt.removed and self.debts.rests_outside(debt.record) for debt in self.debts.of(digest))",
         "        return True",
         "-x tests/test_replica_deletion.py",
@@ -255,7 +255,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "deletes a version without the trash",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "        self.ctx.emit(Unlink(unneeded, trash, freed))",
         "        self.ctx.emit(Unlink(unneeded, (), freed))",
         "-x tests/test_replica_deletion.py",
@@ -263,7 +263,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "evicts a copy that no other store has confirmed",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "        if all(store == self.ctx.store for store in confirmed) or not self.may_evict(digest):",
         "        if not self.may_evict(digest):",
         "-x tests/test_replica_deletion.py",
@@ -271,7 +271,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "thins old checkpoints on account of a node that has just answered yes",
-        "protocol/copies/series.py",
+        "protocol/replication/series.py",
         "        return self.debts.stays_durable(record)",
         "        return self.debts.enough(record, 0, 0)",
         "-x tests/test_replica_deletion.py",
@@ -279,7 +279,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "deletes a dropped file instead of moving it to the trash",
-        "storage/depot/removal.py",
+        "storage/blobstore/removal.py",
         "moved = place.digest in wanted and self._trash.move_in(wanted[place.digest], path, listing)",
         "moved = False",
         "-x tests/test_trash.py -k survives",
@@ -287,7 +287,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "refuses a replica for the space that the trash uses",
-        "storage/depot/room.py",
+        "storage/blobstore/disk_space.py",
         "usage = self._usage_after_eviction(coming, own_bytes)",
         "usage = self._usage()",
         "-x tests/test_trash.py -k as_many",
@@ -295,7 +295,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "empties the trash for a request that can never fit",
-        "storage/depot/room.py",
+        "storage/blobstore/disk_space.py",
         "sum(each for each in coming if each <= replica_max)",
         "sum(coming)",
         "-x tests/test_trash.py -k hopeless",
@@ -303,7 +303,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "ignores the trash of other nodes on a shared root",
-        "storage/depot/trash.py",
+        "storage/blobstore/trash.py",
         "if exact and self._store.shared:",
         "if False:",
         "-x tests/test_trash.py -k shared_root",
@@ -311,7 +311,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "keeps every snapshot of a live database in the trash",
-        "storage/depot/trash.py",
+        "storage/blobstore/trash.py",
         "if same_period and last.disk_bytes <= entry.disk_bytes:",
         "if False:",
         "-x tests/test_trash.py -k live_database",
@@ -319,7 +319,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "lets a restored version silently replace a newer one",
-        "protocol/copies/undeletion.py",
+        "protocol/replication/undeletion.py",
         "if standing(ctx.versions(version.name)) and not replace_newest:",
         "if False:",
         "-x tests/test_agents_trash.py -k another_path",
@@ -327,7 +327,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "treats a deleted name with brackets as a glob",
-        "node/admin/removal_answers.py",
+        "node/api/handlers/removal.py",
         " or (named and is_glob(plain)):",
         ":",
         "-x tests/test_agents_trash.py -k globs_and",
@@ -335,7 +335,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "refuses the tombstones with which a spot trainer makes room",
-        "protocol/gossip/news.py",
+        "protocol/gossip/rumors.py",
         "if ROOM_MARK in tombstone.meta and kind and",
         "if False and kind and",
         "-x tests/test_replica_rotation.py",
@@ -343,7 +343,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "counts the versions of one checkpoint as several newer checkpoints",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         "if newer.name not in names and self.debts.enough(newer, 0, 0):",
         "if self.debts.enough(newer, 0, 0):",
         "-x tests/test_replica_rotation.py -k count_once",
@@ -351,7 +351,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "takes the checkpoints of a replaced machine for rotated ones",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         " if text_in(each.meta, LINEAGE) == lineage)",
         ")",
         "-x tests/test_replica_rotation.py -k earlier_machine",
@@ -359,7 +359,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "lets a spot node delete a persistent node's version in a handover",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         "covered = [record] if are_kept(self.ctx, record.name) else versions",
         "covered = [record]",
         "-x tests/test_replica_rotation.py -k handover",
@@ -367,7 +367,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "unlinks the newest checkpoint on a full disk while other files are left",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         " if place not in newest] or places:",
         "]:",
         "-x tests/test_replica_full_disk.py",
@@ -375,7 +375,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "ignores remote copies on a full disk",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "(not self.debts.counting(d.receipts), d.record.hlc)",
         "d.record.hlc",
         "-x tests/test_replica_full_disk.py",
@@ -383,7 +383,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "takes checkpoints without lineage for rotated ones",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         "        if not lineage:",
         "        if False:",
         "-x tests/test_replica_rotation.py",
@@ -391,7 +391,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "applies a listing to the checkpoints of another directory",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         " if directory and text_in(each.meta, LISTED_DIRECTORY) == directory)",
         ")",
         "-x tests/test_replica_rotation.py",
@@ -399,7 +399,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "deletes an undeleted checkpoint again",
-        "protocol/copies/rotation.py",
+        "protocol/replication/rotation.py",
         "if UNDELETED_MARK in record.meta:",
         "if False:",
         "-x tests/test_replica_rotation.py",
@@ -407,7 +407,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "unlinks bytes that a kept version shares with a dropped one",
-        "protocol/copies/deletion.py",
+        "protocol/replication/deletion.py",
         "        return self.ctx.coming(digest) or any(r.key not in dropped for r in staying)\n"
         "\n"
         "    def _is_referenced(self, digest: Digest) -> bool:\n",
@@ -417,7 +417,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         DELETION,
         "expires every checkpoint of a run",
-        "protocol/copies/series.py",
+        "protocol/replication/series.py",
         "return self.ctx.expired(record) and not self.outlives_expiry(record)",
         "return self.ctx.expired(record)",
         "seeds safety",
@@ -465,7 +465,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         REPLICAS,
         "lets a rotation destroy a replica",
-        "storage/depot/replica_links.py",
+        "storage/blobstore/replica_links.py",
         "            self.protect(place)",
         "            pass",
         "-x tests/test_replica_links.py -k still_held",
@@ -473,7 +473,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         REPLICAS,
         "publishes at a path from which a user deleted the replica",
-        "storage/depot/replica_links.py",
+        "storage/blobstore/replica_links.py",
         "        return os.path.lexists(self._marker(path, digest))",
         "        return False",
         "-x tests/test_replica_links.py -k deleted",
@@ -481,7 +481,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         REPLICAS,
         "counts a file of the right size without hashing it",
-        "storage/depot/replica_links.py",
+        "storage/blobstore/replica_links.py",
         "            if stamp.size != expected.size or hash_from_disk(trees.files, fd, pace) != expected.digest:",
         "            if stamp.size != expected.size:",
         "-x tests/test_replica_links.py -k other_bytes",
@@ -489,7 +489,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         REPLICAS,
         "declares a restored directory lost",
-        "storage/depot/recognition.py",
+        "storage/blobstore/revalidation.py",
         "        self.trees.open(place)\n",
         "        pass\n",
         "-x tests/test_replica_links.py -k restored",
@@ -497,7 +497,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         REPLICAS,
         "makes the replica of a private file readable",
-        "storage/depot/publication.py",
+        "storage/blobstore/publication.py",
         " & ~umask_of(job.record)",
         "",
         "-x tests/test_replica_links.py -k as_private",
@@ -505,7 +505,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         REPLICAS,
         "makes the replica of a private directory readable",
-        "storage/depot/folder_publication.py",
+        "storage/blobstore/folder_publication.py",
         "        if umask := umask_of(record):",
         "        if umask := 0:",
         "-x tests/test_replica_links.py -k is_private",
@@ -513,7 +513,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         REPLICAS,
         "treats an original as a replica once another node records its bytes",
-        "protocol/copies/policy.py",
+        "protocol/replication/policy.py",
         "in saved[:1] or versions):",
         "in versions):",
         "-x tests/test_replica_own_files.py",
@@ -521,7 +521,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "ranks checkpoints in the order of ingestion",
-        "protocol/copies/save_times.py",
+        "protocol/replication/save_times.py",
         "    return ctx.clock.stamp_at(written_ns // 1_000_000)",
         "    return record.hlc",
         "-x tests/test_save_times.py",
@@ -529,7 +529,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "takes a copy of an old checkpoint for a new save",
-        "protocol/copies/save_times.py",
+        "protocol/replication/save_times.py",
         "_of_original(ctx, record) or _by_file_time(ctx, record)",
         "_by_file_time(ctx, record)",
         "-x tests/test_save_times.py -k copies_with",
@@ -545,7 +545,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "lets a first scan supersede a higher step",
-        "protocol/copies/series.py",
+        "protocol/replication/series.py",
         "member.key.hlc >= SCANNED_MAX or member.order[2] > order[2]",
         "True",
         "-x tests/test_save_times.py -k disagree",
@@ -553,7 +553,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "gives the checkpoint that was ingested last as the newest",
-        "node/admin/folder_answers.py",
+        "node/api/handlers/folder.py",
         "save_order(record), record.order",
         "record.hlc, record.order",
         "-x tests/test_agents_folders_in_use.py -k survives",
@@ -561,7 +561,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "stores a checkpoint without its linked weights",
-        "node/watching/whole_folders.py",
+        "node/ingest/checkpoints/ingest.py",
         "    tree = with_link_targets(folder, tree)",
         "    return tree, ''",
         "-x tests/test_linked_weights.py -k cut_off",
@@ -569,7 +569,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "calls a checkpoint with a dangling link complete",
-        "node/watching/whole_folders.py",
+        "node/ingest/checkpoints/ingest.py",
         "if draft else broken",
         'if draft else ""',
         "-x tests/test_linked_weights.py -k directory",
@@ -585,7 +585,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "writes a database beside a stale write-ahead log",
-        "node/cli/fetching.py",
+        "node/workflows/get/download.py",
         "            database = target",
         "            database = None",
         "-x tests/test_leftover_logs.py",
@@ -593,7 +593,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "mirrors a database beside the log of a deleted one",
-        "node/mirrors/ends/publication.py",
+        "node/mirror/endpoint/commit.py",
         "entry.kind == FILE and self._would_meet_log(path, staged)",
         "False",
         "-x tests/test_leftover_logs.py -k mirror",
@@ -601,7 +601,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "hands out damaged chunks of its own copy",
-        "node/admin/verified_chunks.py",
+        "node/api/verified_chunks.py",
         "if not self._is_right(index, chunk_digest(chunk)):",
         "if False:",
         "-x tests/test_agents_damage.py -k damaged_directory",
@@ -609,7 +609,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "calls a database with a custom collation damaged",
-        "node/watching/sqlite_checks.py",
+        "node/ingest/sqlite/checks.py",
         "for pattern in (_COLLATION, _FUNCTION, _UNTRUSTED, _MODULE)",
         "for pattern in (_MODULE,)",
         "-x tests/test_custom_sqlite.py",
@@ -617,7 +617,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "skips the check of a database with a custom schema",
-        "node/watching/sqlite_checks.py",
+        "node/ingest/sqlite/checks.py",
         "found[:limit] or list(islice(_structural_findings(connection), limit))",
         "found[:limit]",
         "-x tests/test_custom_sqlite.py -k damaged_page",
@@ -625,7 +625,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "leaves a finished wandb run until the next interval",
-        "node/watching/whole_folders.py",
+        "node/ingest/checkpoints/ingest.py",
         "            if found.live:  #",
         "            if False:  #",
         "-x tests/test_closed_logs.py -k finished",
@@ -641,7 +641,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RESTORE,
         "lets a script delete a whole kind without --yes",
-        "node/cli/removing.py",
+        "node/cli/cmd/rm.py",
         "if whole_kind and not",
         "if False and not",
         "-x tests/test_cli_removing.py",
@@ -649,7 +649,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RUNTIME,
         "the core continues after an exception",
-        "node/core.py",
+        "node/runtime/context.py",
         "        self.halted = why",
         "        self.halted = ''",
         "-x tests/test_restart.py -k failed_event",
@@ -657,7 +657,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RUNTIME,
         "loads only the first 10,000 revocations",
-        "node/core.py",
+        "node/runtime/context.py",
         '        async for page in self.manifest.queries.all_artifacts(prefix + "*"):',
         '        for page in [await self.manifest.queries.list_artifacts(prefix + "*")]:',
         "-x tests/test_restart.py -k revocations",
@@ -665,7 +665,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RUNTIME,
         "answers from a halted core",
-        "node/admin/connection.py",
+        "node/api/connection.py",
         "        if why := self._halted():",
         '        if why := "":',
         "-x tests/test_admin_limits.py -k halted",
@@ -673,7 +673,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RUNTIME,
         "restarts in a tight loop",
-        "node/restart.py",
+        "node/host/restart.py",
         "        return Restarts(1 if time.monotonic() - self._began > STABLE_SECONDS else self.count + 1, over_at)",
         "        return Restarts(1, over_at)",
         "-x tests/test_restart.py -k back_off",
@@ -681,7 +681,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RUNTIME,
         "does not expand ~ in the root",
-        "node/own_host.py",
+        "node/config/local_host.py",
         "    expanded = os.path.expanduser(stated)",
         "    expanded = stated",
         "-x tests/test_home_paths.py",
@@ -697,7 +697,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         RUNTIME,
         "a reload ignores a changed root silently",
-        "node/reloading.py",
+        "node/config/reloading.py",
         '        "root": host.root or "files",',
         '        "root": "",',
         "-x tests/test_reloading.py",
@@ -705,7 +705,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "keeps the debts of a drain that was undone",
-        "protocol/departure/drain.py",
+        "protocol/shutdown/drain.py",
         "if holding.store == self.ctx.store:  # our own copy",
         "if False:  # our own copy",
         "-x tests/test_replica_overlaps.py",
@@ -713,7 +713,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "accepts copies under a preemption notice once a drain is undone",
-        "protocol/replica.py",
+        "protocol/core.py",
         " or self.shutdown.has_notice",
         "",
         "-x tests/test_replica_overlaps.py",
@@ -721,7 +721,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "accepts copies while drained once a notice is withdrawn",
-        "protocol/replica.py",
+        "protocol/core.py",
         " or self.drain.active",
         "",
         "-x tests/test_replica_overlaps.py",
@@ -745,7 +745,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "goes on repairing bytes that it no longer has",
-        "protocol/copies/repair.py",
+        "protocol/replication/repair.py",
         "not self.ctx.places(debt.record.digest):",
         "False:",
         "-x tests/test_replica_overlaps.py",
@@ -753,7 +753,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "takes the receipt of a replaced machine for that of its old store",
-        "protocol/copies/debts.py",
+        "protocol/replication/pending.py",
         "self.members.peers[node].store if node in self.members.sessions else member.store",
         "member.store",
         "-x tests/test_replica_overlaps.py",
@@ -761,7 +761,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "claims a private copy that an earlier run found missing",
-        "protocol/replica.py",
+        "protocol/core.py",
         "(known and missed)",
         "False",
         "-x tests/test_replica_overlaps.py",
@@ -769,7 +769,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "never expires a version that its origin is repairing",
-        "protocol/copies/debts.py",
+        "protocol/replication/pending.py",
         "if debt.own and debt.knowing is not None)",
         "if debt.own)",
         "-x tests/test_replica_overlaps.py",
@@ -777,7 +777,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "counts the copies of a former store because its clone is alive",
-        "protocol/upkeep/former_stores.py",
+        "protocol/maintenance/former_stores.py",
         " or _is_doubtful(ctx, members, h)]",
         "]",
         "-x tests/test_replica_audit.py",
@@ -785,7 +785,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "lets a get wait for an upload that its own node has refused",
-        "protocol/transfers/errands.py",
+        "protocol/transfers/upload_requests.py",
         "                self.failed(record.digest, verdict)",
         "                pass",
         "-x tests/test_replica_errands.py",
@@ -793,7 +793,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "never retries a failed publication of an adopted version",
-        "protocol/upkeep/sweep.py",
+        "protocol/maintenance/sweep.py",
         "        if self._is_adopted_without_copy(record):",
         "        if False:",
         "-x tests/test_replica_adopting.py",
@@ -809,7 +809,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "never expires the sibling of a version that was durable",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         ".was_durable = not unsent",
         ".was_durable = False",
         "-x tests/test_replica_overlaps.py",
@@ -817,7 +817,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "expires the sibling of a version that was never replicated",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         ".was_durable = not unsent",
         ".was_durable = True",
         "-x tests/test_replica_overlaps.py",
@@ -833,7 +833,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         OVERLAPS,
         "replicates the sibling of an expired version anew",
-        "protocol/copies/retention.py",
+        "protocol/replication/retention.py",
         " or self._is_aged(apart)",
         "",
         "-x tests/test_replica_overlaps.py",

@@ -8,7 +8,11 @@ from __future__ import annotations
 
 from breakages import CORRUPTING, FILLING, Breakage
 
-_DECIDING, _GUESSING, _SEEDS = "protocol/copies/guesses.py", "simulations/guessing.py", "seeds weights"
+_DECIDING, _GUESSING, _SEEDS = (
+    "protocol/replication/speculative.py",
+    "simulations/fakes/speculative.py",
+    "seeds weights",
+)
 
 SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
@@ -22,7 +26,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "sends a receipt for what a difference made of an older version that has rotted or gone",
-        "simulations/differences.py",
+        "simulations/fakes/xor_delta.py",
         " in made.items() if chunk == chunks[index]}",
         " in made.items()}",
         _SEEDS,
@@ -46,7 +50,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "is short of room for what it only guessed",
-        "simulations/depot.py",
+        "simulations/fakes/blobstore.py",
         "            for key in list(self.store.guesses):\n                self.drop_guess(key)\n",
         "",
         _SEEDS,
@@ -54,7 +58,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "is short of room for weights that were replaced",
-        "simulations/depot.py",
+        "simulations/fakes/blobstore.py",
         "            self.store.last_saves.clear()\n",
         "",
         _SEEDS,
@@ -70,7 +74,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "guesses at agents of a release that knows no guesses",
-        "protocol/gossip/abilities.py",
+        "protocol/gossip/capabilities.py",
         "and self._word(node) is True",
         "",
         "seeds half-upgraded",

@@ -10,7 +10,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         SPOT,
         "makes second copies before first ones when it must go",
-        "protocol/departure/evacuation.py",
+        "protocol/shutdown/evacuation.py",
         "        return 2 * len(debt.receipts) + self._on_the_way(debt)",
         "        return -2 * len(debt.receipts) - self._on_the_way(debt)",
         "-x tests/test_replica_leaving.py",
@@ -18,7 +18,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         SPOT,
         "waits for a neighbour that does not answer until the end",
-        "protocol/departure/evacuation.py",
+        "protocol/shutdown/evacuation.py",
         "            if others and transfer in late:",
         "            if False:",
         "-x tests/test_replica_leaving.py",
@@ -26,7 +26,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         SPOT,
         "does not give up what cannot end in time",
-        "protocol/departure/evacuation.py",
+        "protocol/shutdown/evacuation.py",
         "            if offer.taken and soon:",
         "            if offer.taken:",
         "-x tests/test_replica_leaving.py",
@@ -42,7 +42,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         SPOT,
         "forgets after a crash that it answers for what it adopted",
-        "protocol/replica.py",
+        "protocol/core.py",
         "            self.ctx.adopted[record.key] = None",
         "            pass",
         "-x tests/test_replica_adopting.py",
@@ -50,7 +50,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         SPOT,
         "says in its farewell that what nobody has is safe",
-        "protocol/departure/evacuation.py",
+        "protocol/shutdown/evacuation.py",
         "        lost = [debt for debt in own if not self.debts.counting(debt.receipts)]",
         "        lost = []",
         "-x tests/test_replica_leaving.py",

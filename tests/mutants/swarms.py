@@ -48,7 +48,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "serves chunks of an unfinished artifact before they came",
-        "storage/depot/blobs.py",
+        "storage/blobstore/blobs.py",
         "        return first < end and not self._partial.lacking(chunks)",
         "        return True",
         "-x tests/test_pulling.py",

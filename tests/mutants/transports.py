@@ -24,7 +24,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         CORRUPTING,
         "serves what it carries for one node to every other",
-        "node/transports/relay_desk.py",
+        "node/transports/relay_server.py",
         "            if errand is None or peer not in errand.asked_at:\n                return None\n",
         "            if errand is None:\n                return None\n",
         "tests/test_transports.py -k only_to_whom",
@@ -40,7 +40,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         LOSING,
         "holds for ever what it only carries",
-        "protocol/transfers/errands.py",
+        "protocol/transfers/upload_requests.py",
         "if not self._came(record) or self.policy.wants(record)]",
         "if not self._came(record) or True]",
         "tests/test_replica_errands.py -k excluded_node_carries",
@@ -72,7 +72,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "leaves programs running when their transfer is over",
-        "node/transports/programs.py",
+        "node/transports/subprocesses.py",
         "                start_new_session=True,\n",
         "",
         "tests/test_transports.py -k ended_with_all_it_started",
@@ -80,7 +80,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(
         FILLING,
         "carries for others without a bound",
-        "node/transports/relay_desk.py",
+        "node/transports/relay_server.py",
         "                if len(self._errands) >= most:\n",
         "                if not most:\n",
         "tests/test_transports.py -k errands_are_bounded",

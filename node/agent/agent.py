@@ -1,0 +1,422 @@
+"""The agent: one node, composed of its parts, in the order in which they need each other.
+
+`post` (node/runtime/context.py) is the only way to the core; what it decides is performed by `Performer`, in the
+order given.
+Everything here runs on the event loop and never blocks: disks are reached through executors, bulk bytes through threads
+of their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from random import SystemRandom
+
+from node.agent import periodic, trash
+from node.agent.effects import Performer
+from node.agent.metrics import Metrics
+from node.agent.rate_limits import Limits
+from node.agent.scrubber import Scrubber
+from node.agent.speculative_upload import Guessing
+from node.agent.store_monitor import HANG_SECONDS, StoreMonitor
+from node.agent.transport_setup import Carriage
+from node.backup.scheduler import External
+from node.bulk.server import BulkServer, Hooks
+from node.bulk.transfers import TransferHooks, Transfers
+from node.config.local_host import on_this_machine, root_of, unexpanded_root
+from node.config.reloading import needing_restart, overridden
+from node.dbsearch.copies import Copies
+from node.dbsearch.queries import answer
+from node.enrollment.issuer_setup import issuer_of, join_server_of
+from node.host.cloud_detection import detect
+from node.ingest.ingestor import Intake
+from node.ingest.sqlite.snapshot import quick_check
+from node.ipc.address import LAPTOP_MARK
+from node.mirror.deliveries import Deliveries
+from node.mirror.tunnels import Tunnels
+from node.network.listener import Listener
+from node.network.metrics_port import MetricsPort
+from node.network.session import SessionLimits
+from node.network.sessions import Sessions
+from node.network.web import Web
+from node.pki.identity import Identity
+from node.runtime.context import Core, ReportSink
+from node.runtime.group_commit import GroupCommitter
+from node.runtime.wal_index import PendingEntries
+from node.transfer.job_watcher import Summons
+from protocol import effects as f
+from protocol import events as e
+from protocol.core import Replica
+from protocol.effects import Report
+from protocol.fleet import Fleet, split_address
+from protocol.names import OWN_FOLDER
+from protocol.values import Digest, Place
+from protocol.verdict import MemberVerdict
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.disk_space import Room, RoomLimits, disk_usage
+from storage.blobstore.locations import DepotLookups
+from storage.blobstore.member_markers import others
+from storage.blobstore.store import open_store
+from storage.files import FileLayer
+from storage.manifest.file import REBUILT
+from storage.manifest.manifest import Manifest
+from storage.mounts import network_file_system
+from storage.wal.entries import EntryUnreadable, decode_entry
+from storage.wal.log import Wal
+
+STOP_SECONDS = 2.0  # for threads and connections to end after the last flush
+PROBE_SECONDS = 1.0  # between probes of the store
+LOST_PROBES = 3  # in a row before a restart: a recursive removal or a swap of directories may still be running
+
+
+class Agent(Core):
+    """One running node. `start`, then `leave` (or cancel), then `stop`."""
+
+    def __init__(
+        self, directory: Path, identity: Identity, fleet: Fleet, env: Mapping[str, str], report: ReportSink
+    ) -> None:
+        self.machine = detect(env)
+        self._told = fleet  # as read; `self.fleet` adds what this machine and its environment say
+        self._laptop = (directory / LAPTOP_MARK).exists()
+        here = on_this_machine(fleet, identity.node, env, self.machine, self._laptop)
+        super().__init__(directory, identity, here, env, report)
+        self._started_with = here
+        self._root_warning = ""
+        self.writer = ThreadPoolExecutor(1, thread_name_prefix="wal")
+        self.metrics = Metrics()
+        self.metrics_port = MetricsPort(self.render_metrics, self.report)
+        self.performer = Performer(self)
+        self.perform = self.performer.perform
+        self.limits = Limits(self)
+        self.external = External(self)
+        self.tunnels = Tunnels(self)
+        self.deliveries = Deliveries(self)
+        self.guessing = Guessing(self)
+        self.inspect_for_peer: Callable[[bytes], Awaitable[object]] | None = None  # set once the agent has started
+
+    # --- life ---
+
+    async def start(self) -> None:
+        """Recover, listen, watch. Raises the one-sentence errors of the layers below; call `stop` after those too."""
+        await self._open_storage()
+        self._make_core()
+        state = await self.in_thread(self.room.state)
+        self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
+        periodic.tell_room(self, state)  # before the first hello: a node that says it accepts nothing is passed over
+        await self._open_network()
+        self.spawn(self.committer.run(), for_ever="the group committer")
+        self.spawn(self._watch_store(), for_ever="the store monitor")
+        self.scrubber = Scrubber(self)
+        self.spawn(self.scrubber.run(), for_ever="the scrubber")
+        for work in periodic.FOR_EVER:
+            self.spawn(self.persist(work, self), for_ever=f"upkeep: {work.__name__}")
+        self.spawn(self.persist(self.external.copy_outside), for_ever="upkeep: copy_outside")
+        self.committer.on_committed = self.external.buckets.on_committed
+        self.performer.tables.on_records = self.external.buckets.on_many_records
+        self.external.buckets.follow_fleet()
+        self.guessing.start()
+        await self.intake.start()
+        if name := self.replica.abilities.declaration():
+            self.spawn(self.ask(lambda number: e.Declare(number, name)))
+
+    def start_mirrors(self) -> None:
+        """Once the local socket answers, for they go through it."""
+        self.spawn(self.persist(self.tunnels.answer_calls), for_ever="upkeep: answer_calls")
+        self.spawn(self.persist(Summons(self).follow_orders), for_ever="upkeep: follow_orders")
+        self.deliveries.follow_fleet()
+        if (self.directory / "mirrors").is_dir():
+            from node.mirror.registry import resume_all
+
+            self.spawn(asyncio.to_thread(resume_all, self.directory))
+
+    async def _open_storage(self) -> None:
+        files = FileLayer()
+        host = self.fleet.host(self.node)
+        routing = self.fleet.routing_for(self.node)
+        root = await self.in_thread(root_of, host, self.directory)
+        self._root_warning = unexpanded_root(host, root)
+        if self._root_warning:
+            self.report(Report("warning", "root_not_expanded", self._root_warning))
+        await self.in_thread(lambda: root.mkdir(parents=True, exist_ok=True))
+        shared = bool(self.fleet.nfs_members(self.node)) or await self.in_thread(self._seems_shared, root, files)
+        self.manifest = await Manifest.open(self.directory / "manifest.db", cluster=self.fleet.cluster, node=self.node)
+        self.store = await self.in_thread(open_store, root, self.node, files, shared)
+        self.store_monitor = StoreMonitor(root, lambda: self.store.health(files))
+        size_max = max(routing.wal_bytes_max, 4 * (1 << 20))
+        segment = min(64 << 20, size_max // 4)
+        self.wal = await self.in_thread(
+            lambda: Wal.open(self.directory / "wal", files, segment_bytes=segment, size_bytes_max=size_max)
+        )
+        self.pending = PendingEntries(self.wal)
+        self._recovered = await self.in_thread(self._recover)
+        # Nobody waits for seconds at a start where this limits nothing: `upkeep` counts it soon.
+        counted = routing.max_bytes is not None
+        self.held_bytes = await self.manifest.queries.held_for_others(self.node) if counted else 0
+        self.room = Room(
+            RoomLimits.of(routing),
+            lambda: disk_usage(files, root),
+            lambda: self.held_bytes,
+            lambda: self.store.trouble(files),
+        )
+        self.depot = Depot(
+            self.store,
+            self.room,
+            DepotLookups(
+                self.manifest.shelf.places,
+                self.manifest.shelf.place,
+                self.pending.content,
+                self.manifest.shelf.load_leaves,
+                self.manifest.shelf.save_leaves,
+                self.manifest.shelf.digests_of,
+                self.manifest.shelf.chunk_lists,
+                lambda digest: bool(self.manifest.shelf.sharers(digest)),
+                self.manifest.shelf.numbered_near,
+            ),
+            files=files,
+            copy_max_bytes=routing.copy_max_bytes,
+            staging_bytes_max=routing.staging_bytes_max,
+            quick_check=quick_check,
+            on_withdrawn=self._withdrawn_from_thread,
+            on_damaged=self._damaged_from_thread,
+            on_recognised=self._recognised_from_thread,
+        )
+        self._recovered = await self.in_thread(self.depot.followed, self._recovered)
+        await periodic.record_what_made_room(self)
+        freed = await self.in_thread(self.depot.sweep, True, self._paths_to_keep())
+        if freed:
+            self.report(Report("info", "staging_swept", f"{freed} bytes of old transfers were removed from staging"))
+
+    async def _watch_store(self) -> None:
+        """Stop accepting copies while the store is unhealthy, and halt if it was removed or replaced.
+
+        `upkeep.look_at_disk` reports other failures and resumes accepting, but it blocks while the root hangs.
+        """
+        hung, lost = False, 0
+        while True:
+            health = await self.store_monitor.probe(HANG_SECONDS)
+            if health.trouble:
+                periodic.tell_room(self, self.last_room_state())
+            if self.store_monitor.hangs() and not hung:
+                hung = True
+                self.report(Report("error", "store_failed", f"{health.trouble}; this node accepts no copies meanwhile"))
+            elif hung and not health.trouble:
+                hung = False
+                self.report(Report("info", "store_works", "the root responds again"))
+            lost = lost + 1 if health.lost else 0
+            if lost == LOST_PROBES:
+                self.halt(f"{health.trouble}; the agent is restarting with the store that it finds or creates there")
+            await asyncio.sleep(PROBE_SECONDS)
+
+    def _seems_shared(self, root: Path, files: FileLayer) -> bool:
+        """Where it is mounted from is a hint, and so are marks of others: claims cost little where nobody shares."""
+        return network_file_system(root) is not None or bool(others(files, root / OWN_FOLDER, self.node))
+
+    def _recover(self) -> tuple[f.Entry, ...]:
+        """Entries of the WAL that an earlier life did not release; what cannot be read stays where it is, reported."""
+        for sentence in self.wal.recovered.reports:
+            self.report(Report("warning", "wal_recovered", sentence))
+        entries = []
+        unreadable = 0
+        for entry_id, payload in self.wal.live():
+            try:
+                entry = decode_entry(payload)
+            except EntryUnreadable as problem:
+                unreadable += 1
+                self.report(Report("error", "wal_entry_unreadable", str(problem)))
+                continue
+            self.pending.add(entry, entry_id)
+            entries.append(entry)
+        self._recovered_all = not unreadable and not self.wal.damaged()
+        return tuple(entries)
+
+    def _paths_to_keep(self) -> frozenset[str] | None:
+        """The files of recovered log entries, which the sweep must keep. None (keep all private files) if part of the
+        log was unreadable or the manifest was rebuilt: then a file that nothing names may still be needed."""
+        if not self._recovered_all or self.manifest.fact(REBUILT):
+            return None
+        return frozenset(entry.source.place.path for entry in self._recovered if not isinstance(entry.source, f.Inline))
+
+    def _make_core(self) -> None:
+        self.replica = Replica(
+            self.node, self.store.uuid, self.fleet, self.manifest, SystemRandom(), boot=self.manifest.boot
+        )
+        self.committer = GroupCommitter(self.wal, self.pending, self.manifest, self.writer, self.post, self.report)
+        self.intake = Intake(
+            self.node,
+            self.store.root,
+            lambda: self.fleet,
+            self.depot,
+            self.manifest,
+            self.threads,
+            self.post,
+            self.report,
+            self.committer.room,
+            self.request,
+            self.replica.abilities.without_folders,
+            self._is_durable,
+            self.committer.committed,
+        )
+
+    def _is_durable(self, digest: Digest) -> bool:
+        return all(map(self.replica.policy.enough, self.manifest.sharers(digest)))
+
+    async def _open_network(self) -> None:
+        self.throttle, post = self.limits.throttle(), self.post_from_thread
+        self.bulk = BulkServer(
+            self.contexts,
+            self.depot,
+            self.throttle,
+            Hooks(post, self.on_wrong_bytes, self.report_from_thread, self.refusals.refused),
+        )
+        self.transfers = Transfers(
+            self.contexts,
+            self.depot,
+            self.throttle,
+            self.address_of,
+            TransferHooks(post, post, self.on_wrong_bytes, self.report_from_thread, post),
+            guards=self.guards,
+        )
+        self.bulk.tunnel = self.tunnels.serve
+        self.carriage = Carriage(self, self.transfers.connections)
+        self.transfers.carrier, self.bulk.desk, self.desk = (
+            self.carriage.carrier,
+            self.carriage.desk,
+            self.carriage.desk,
+        )
+        self.sessions = Sessions(
+            self.node,
+            self.contexts,
+            hello=self.performer.tables.hello,
+            on_event=self.post,
+            report=self.report,
+            refusals=self.refusals,
+            limits=SessionLimits(connect_seconds=self.fleet.routing_for(self.node).dial_seconds_max),
+            behind=self.committer.behind,
+        )
+        issuer = issuer_of(self)
+        self.copies = Copies(self.depot, lambda: self.intake.stopping)
+        self.web = Web(
+            self.contexts,
+            self.depot,
+            session=self.sessions.accept,
+            metrics=self.render_metrics,
+            renew=issuer.renew,
+            report=self.report,
+            refusals=self.refusals,
+            pace=self.throttle.pace,
+            rows=partial(answer, self.copies),
+            trash=partial(trash.answer, self),
+            safe=self._answer_safety,
+        )
+        self.joins = join_server_of(self, issuer)
+        await self.web.start()
+        await self.joins.start()
+        self.listener = Listener(
+            self.contexts,
+            web=self.web.protocol,
+            join=self.joins.protocol,
+            bulk_handler=self.bulk.serve,
+            report=self.report,
+            refusals=self.refusals,
+        )
+        await self.load_revocations()
+        await self.sessions.start()
+        own = self.fleet.host(self.node)
+        host, port = split_address(own.listen_address)
+        await self.listener.start(host if own.listen else "", port)  # "" is every interface, over IPv4 and IPv6
+        if shown := self.fleet.routing_for(self.node).metrics_port:
+            await self.metrics_port.start(shown)
+
+    async def _answer_safety(self, body: bytes) -> object:
+        if self.inspect_for_peer is None:
+            return MemberVerdict(why="its agent is starting; ask again")._asdict()
+        return await self.inspect_for_peer(body)
+
+    async def stop(self) -> None:
+        """Close everything in the opposite order of `start`; safe after a start that failed half-way."""
+        self.guessing.stop()
+        if hasattr(self, "intake"):
+            await self.intake.stop()
+        if hasattr(self, "sessions"):
+            await self.sessions.stop()
+        if hasattr(self, "transfers"):
+            self.throttle.close()
+            await asyncio.gather(
+                asyncio.to_thread(self.transfers.stop, STOP_SECONDS), asyncio.to_thread(self.bulk.stop, STOP_SECONDS)
+            )
+        if hasattr(self, "listener"):
+            await self.listener.stop()
+            await self.joins.stop()
+            await self.web.stop()
+        await self.metrics_port.stop()
+        self.performer.stop()
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self.threads.shutdown(wait=True, cancel_futures=True)
+        self.writer.shutdown(wait=True)
+        if hasattr(self, "depot"):
+            await asyncio.to_thread(self.depot.close)
+        if hasattr(self, "wal"):
+            self.wal.close()
+        if hasattr(self, "manifest"):
+            await self.manifest.close()
+
+    # --- what threads tell ---
+
+    def _withdrawn_from_thread(self, place: Place, why: str) -> None:
+        owed = self.store.shared and self.pending.protects(place.digest)
+        self.post_from_thread(e.Withdrawn(place, why, aside=self.depot.of_mates(place.digest) if owed else None))
+
+    def _damaged_from_thread(self, place: Place, why: str) -> None:
+        self.damaged += 1
+        self.report_from_thread(Report("error", "damaged", why))
+        self.post_from_thread(e.Withdrawn(place, why, damaged=True))
+
+    def _recognised_from_thread(self, place: Place, now: Place) -> None:
+        self.post_from_thread(e.Withdrawn(place, f"{place.path} was moved or restored", aside=now))
+
+    # --- what changes while it runs ---
+
+    def change_fleet(self, fleet: Fleet) -> None:
+        """A new hosts file is in force: limits, kinds and peers follow without a restart."""
+        self.fleet = on_this_machine(fleet, self.node, self.env, self.machine, self._laptop)
+        for setting, variable in overridden(self._told, fleet, self.node, self.env).items():
+            self.report(
+                Report("warning", "not_applied", f"the change of `{setting}` has no effect: ${variable} is set")
+            )
+        self._told = fleet
+        for sentence in self.not_applied():
+            self.report(Report("warning", "not_applied", sentence))
+        routing = self.fleet.routing_for(self.node)
+        self.room.set_limits(RoomLimits.of(routing))
+        self.limits.apply()
+        self.deliveries.follow_fleet()
+        self.external.buckets.follow_fleet()
+        self.spawn(self.persist(self._watch_again))
+
+    async def _watch_again(self) -> None:
+        """Restart the watcher once the root responds: a new watcher resolves the root's path on the event loop."""
+        await self.store_monitor.probe(HANG_SECONDS)
+        while self.store_monitor.hangs():  # noqa: ASYNC110 - a hang lasts for minutes
+            await asyncio.sleep(PROBE_SECONDS)
+        await self.intake.watch()
+
+    def not_applied(self) -> list[str]:
+        """One sentence for each setting of the hosts file that is not in effect, with the remedy."""
+        waiting = needing_restart(self._started_with, self.fleet, self.node)
+        sentences = [f"the change of `{name}` takes effect only when the agent is restarted" for name in waiting]
+        return [*sentences, self._root_warning] if self._root_warning else sentences
+
+    def found_spot(self, why: str) -> None:
+        """The provider calls this machine a spot one; what the hosts file states for this node itself goes before."""
+        if not self.machine.ephemeral:
+            self.machine = replace(self.machine, ephemeral=why)
+            self.change_fleet(self._told)
+
+    def render_metrics(self) -> bytes:
+        return self.metrics.render(self)

@@ -1,0 +1,111 @@
+"""The agent's metrics, in Prometheus' text form; read from the agent when asked, never pushed.
+
+Every name here is documented in docs/metrics.md; a test fails when one is not.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import psutil
+from prometheus_client import CollectorRegistry, Gauge, generate_latest
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+GAUGES = {
+    "spore_at_risk_artifacts": "artifacts accepted here that are not durable elsewhere yet",
+    "spore_lost_artifacts": "artifacts that nobody else has: what would be lost if this node died now",
+    "spore_lost_bytes": "bytes of those artifacts",
+    "spore_savable_bytes": "bytes of those artifacts that the provider's notice could save, at the uplink seen",
+    "spore_at_risk_bytes": "bytes of what is not durable elsewhere yet",
+    "spore_at_risk_oldest_seconds": "how long the oldest of those artifacts has been at risk",
+    "spore_unprotected_files": "files in the root that are not protected, as of the last scan",
+    "spore_unprotected_bytes": "bytes of those files",
+    "spore_draining": "1 while this node is drained: it takes no copies for others",
+    "spore_certificate_seconds": "seconds until this node's certificate ends",
+    "spore_members_alive": "nodes that this one believes alive, itself included",
+    "spore_members_known": "nodes this one knows of, itself included",
+    "spore_wal_bytes": "bytes of the write-ahead log on disk",
+    "spore_wal_entries": "entries of the write-ahead log that are not released",
+    "spore_wal_waits_seconds": "for how long puts and files have been waiting for room in the write-ahead log",
+    "spore_commit_groups": "group commits since the start",
+    "spore_commit_effects": "durable effects in those groups",
+    "spore_session_sent_bytes": "bytes of control messages sent since the start",
+    "spore_session_received_bytes": "bytes of control messages received since the start",
+    "spore_disk_used_bytes": "used bytes of the file system of the root",
+    "spore_disk_capacity_bytes": "used and available bytes of the file system of the root",
+    "spore_accepting": "1 while the disk cap allows bytes for others",
+    "spore_sent_payload_bytes": "payload bytes sent since the start, within the egress budgets",
+    "spore_relayed_artifacts": "artifacts carried since the start for nodes that cannot reach each other",
+    "spore_relayed_bytes": "bytes of those artifacts",
+    "spore_not_running": "works of the agent that should never end and have ended",
+    "spore_uptime_seconds": "seconds since the agent started",
+    "spore_resident_bytes": "memory of the agent's process that is in use",
+    "spore_cpu_seconds": "processor time of the agent's process, user and system, since its start",
+}
+
+
+class Metrics:
+    """A registry of gauges, filled at each scrape."""
+
+    def __init__(self) -> None:
+        self._process = psutil.Process()
+        self._registry = CollectorRegistry()
+        self._gauges = {name: Gauge(name, text, registry=self._registry) for name, text in GAUGES.items()}
+
+    def render(self, core: Core) -> bytes:
+        for name, value in self._read(core).items():
+            self._gauges[name].set(value)
+        return generate_latest(self._registry)
+
+    def _read(self, core: Core) -> dict[str, float]:
+        members, debts = core.replica.members, core.replica.debts.own_open()
+        usage = core.wal.usage()
+        return {
+            "spore_at_risk_artifacts": len(debts),
+            **_survival(core),
+            "spore_at_risk_bytes": sum(debt.record.size for debt in debts),
+            "spore_at_risk_oldest_seconds": max((core.now_ms() - debt.since_ms for debt in debts), default=0) / 1000,
+            **_unprotected(core),
+            "spore_draining": float(core.replica.drain.active),
+            "spore_certificate_seconds": core.contexts.identity.facts.not_after - time.time(),
+            "spore_members_alive": 1 + len(members.alive),
+            "spore_members_known": 1 + len(members.alive) + members.down(),
+            "spore_wal_bytes": usage.bytes,
+            "spore_wal_entries": usage.live_entries,
+            "spore_wal_waits_seconds": core.committer.waits_seconds(),
+            "spore_commit_groups": core.committer.groups,
+            "spore_commit_effects": core.committer.effects,
+            "spore_session_sent_bytes": core.sessions.sent_bytes,
+            "spore_session_received_bytes": core.sessions.received_bytes,
+            "spore_disk_used_bytes": members.own.used_bytes,
+            "spore_disk_capacity_bytes": members.own.capacity_bytes,
+            "spore_accepting": float(members.own.accepting),
+            "spore_sent_payload_bytes": core.throttle.sent_bytes,
+            "spore_relayed_artifacts": core.desk.carried,
+            "spore_relayed_bytes": core.desk.carried_bytes,
+            "spore_not_running": len(core.not_running()),
+            "spore_uptime_seconds": core.loop.time() - core.started,
+            "spore_resident_bytes": self._process.memory_info().rss,
+            "spore_cpu_seconds": sum(self._process.cpu_times()[:2]),
+        }
+
+
+def _unprotected(core: Core) -> dict[str, float]:
+    watcher = core.intake.watcher
+    found = watcher and watcher.unprotected
+    return {
+        "spore_unprotected_files": found.files if found else 0,
+        "spore_unprotected_bytes": found.size_bytes if found else 0,
+    }
+
+
+def _survival(core: Core) -> dict[str, float]:
+    meter = core.replica.outbound.survival()
+    return {
+        "spore_lost_artifacts": meter.lost_artifacts,
+        "spore_lost_bytes": meter.lost_bytes,
+        "spore_savable_bytes": meter.savable_bytes,
+    }

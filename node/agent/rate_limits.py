@@ -1,0 +1,94 @@
+"""The egress budgets in force: what hosts file and environment say, and `spore limit` until the agent ends."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from node.bulk.throttle import Throttle
+from node.config.errors import BadValueError
+from node.config.local_host import replace_host
+from node.config.values import read_rate
+from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from protocol.events import FleetChanged
+from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Priority
+from protocol.links.egress import UNLIMITED, Budgets, budgets_of
+from protocol.names import NameRefused, check_node
+from protocol.values import NodeId
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+DEFAULT = "default"  # what `spore limit` takes to go back to the hosts file
+
+
+class Limits:
+    """Of one agent; its throttle follows."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self.stated: dict[NodeId, Bandwidth] = {}  # by `spore limit`: bounded by the members there are
+
+    def throttle(self) -> Throttle:
+        return Throttle(self.budgets(), self._describe)
+
+    def budgets(self) -> Budgets:
+        return budgets_of(self._core.fleet, self._core.node, self._core.env, self.stated)
+
+    def apply(self) -> None:
+        """What is stated has changed: who sends goes on by it, and the core plans with it."""
+        budgets, fleet = self.budgets(), self._core.fleet
+        self._core.throttle.set_rate(budgets)
+        limit = None if budgets.node is None else int(budgets.node)
+        peers = tuple((peer, Bandwidth(None if rate == UNLIMITED else int(rate))) for peer, rate in budgets.peers)
+        host = fleet.host(self._core.node)
+        own = replace(host, bandwidth_limit=Bandwidth(limit), overrides={**host.overrides, "peer_limits": peers})
+        self._core.post(FleetChanged(replace_host(fleet, own)))
+
+    def limit(self, node: NodeId, bandwidth: Bandwidth | None) -> None:
+        """Limit our own egress, or what goes to a peer; None: what the hosts file says again."""
+        self.stated = {name: stated for name, stated in self.stated.items() if name != node}
+        if bandwidth is not None:
+            self.stated[node] = bandwidth
+        self.apply()
+
+    def asked(self, node: NodeId, rate: str) -> list[Facts]:
+        """What `spore limit` asks for; the budgets in force afterwards. Raises DoorError for a bad rate or node."""
+        if rate:
+            try:
+                bandwidth = None if rate == DEFAULT else read_rate(rate)
+                check_node(node or self._core.node)
+            except BadValueError as problem:
+                raise DoorError(f"{problem}; write 50, 400 Mbit/s, none or default", EXIT_USAGE) from problem
+            except NameRefused as problem:
+                raise DoorError(f"{problem}", EXIT_USAGE) from problem
+            if node and not self._knows(node):
+                raise DoorError(f"no node {node} is known here; `spore peers` lists them", EXIT_USAGE)
+            self.limit(node or self._core.node, bandwidth)
+        return self.facts()
+
+    def _knows(self, node: NodeId) -> bool:
+        core = self._core
+        return node in (core.node, *core.replica.members.peers, *core.fleet.hosts, *self.stated)
+
+    def facts(self) -> list[Facts]:
+        """Every budget: what it covers, its bytes per second (null: unlimited), and who says so."""
+        budgets, own = self.budgets(), self._core.node
+        rows = [(f"all of {own}", budgets.node, self._source(own))]
+        rows += [(f"to {name} together", rate, "hosts file") for name, rate in budgets.providers]
+        rows += [(f"to {peer}", rate, self._source(peer)) for peer, rate in budgets.peers]
+        return [
+            {"egress": what, "bytes_per_second": None if rate in (None, UNLIMITED) else round(rate or 0), "by": by}
+            for what, rate, by in rows
+        ]
+
+    def _source(self, node: NodeId) -> str:
+        if node in self.stated:
+            return "spore limit"
+        return "environment" if node == self._core.node and self._core.env.get(BANDWIDTH_VARIABLE) else "hosts file"
+
+    def _describe(self, peer: NodeId) -> tuple[str, Priority]:
+        """A peer's provider and priority in the hosts file; called from the threads that send."""
+        host = self._core.fleet.host(peer)
+        member = None if host.provider else self._core.replica.members.row(peer)
+        return host.provider or (member.provider if member else ""), host.sync_priority

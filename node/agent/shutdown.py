@@ -1,0 +1,139 @@
+"""The end of an agent: take in what training still writes, push what is at risk by the plan, say goodbye.
+
+Trainers that are told to end at the same moment save a last checkpoint, which takes them a while. Where the machine
+goes too, there is no later: the agent stays for all the time it has, less what the uplink needs for what is there.
+Elsewhere it ends after a quiet moment. What a bucket has is not at risk, and what no peer can take goes there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from node.backup.shutdown import LastUploads
+from node.ingest.barrier import last_written
+from node.safety.inspection import Inspection, within
+from protocol import effects as f
+from protocol import events as e
+from protocol.values import Record
+from protocol.verdict import CopyReport, Shortfall, Verdict
+
+if TYPE_CHECKING:
+    from node.agent.agent import Agent
+
+EXIT_SHARE, EXIT_SECONDS_MIN, EXIT_SECONDS_MAX = 0.1, 0.3, 3.0  # of the budget, to sync, report and end
+LOOK_SHARE = 0.2  # of the budget goes into the first look below the root at most,
+LAST_LOOK_SHARE, LAST_LOOK_SECONDS_MAX = 0.25, 4.0  # and into the last one, with what it finds to send
+SEND_SHARE = 0.3  # of the latter
+REPORT_SECONDS = 0.1  # an audit that fails ends this early, so that its reasons are logged
+REASONS_MAX = 1_000  # lines in the log
+NOT_DURABLE = "is not durable"
+LINGER_SECONDS = 0.05  # between looks whether something was written
+
+
+class LastFlush:
+    """`leave` returns within its budget, less what syncing and ending take. `verdict` gives the exit code.
+
+    If the machine goes, the verdict is that of `spore safe`. Otherwise the disk survives: copies held for others and
+    files that no kind matches are then out of scope.
+    """
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+        self._outside = LastUploads(agent, agent.external.buckets)
+        self._inspection = Inspection(agent)
+        self._machine_goes = True
+
+    def verdict(self) -> Verdict:
+        """On the evidence so far. It may be called from another thread, where it can raise RuntimeError."""
+        agent, evidence = self._agent, self._inspection.evidence
+        copies = evidence.copies if self._machine_goes else CopyReport(complete=True)
+        owed = {debt.record.key: debt.record for debt in agent.replica.debts.own_open()}
+        backed_up = {*evidence.backed_up, *(key for key, r in owed.items() if agent.external.buckets.having(r))}
+        unconfirmed = [each for each in copies.shortfalls if each.record.key not in owed]
+        if self._machine_goes:  # a bucket that was just asked, and failed, does not count
+            backed_up -= {each.record.key for each in copies.shortfalls} - {*evidence.backed_up}
+        shortfalls = (*unconfirmed, *(Shortfall(record, NOT_DURABLE) for record in owed.values()))
+        return self._inspection.verdict(copies=replace(copies, shortfalls=shortfalls), backed_up=backed_up)
+
+    def reasons(self, verdict: Verdict, but: Iterable[Record]) -> list[str]:
+        """Why the verdict is no, for the log. The farewell explains the versions in `but`."""
+        explained, root = {record.name for record in but}, self._agent.store.root
+        found = [f"{each.name or root}: {each.why}" for each in verdict.obstacles if each.name not in explained]
+        found += [f"{group.example}: {group.why}" for group in self._inspection.files.groups]
+        return found[:REASONS_MAX] or [verdict.why] * bool(verdict.why and not explained)
+
+    async def leave(self, seconds: float, machine_goes: bool) -> f.Exit:
+        agent, self._machine_goes = self._agent, machine_goes
+        margin = min(EXIT_SECONDS_MAX, max(EXIT_SECONDS_MIN, seconds * EXIT_SHARE))
+        left = max(0.0, seconds - margin)
+        deadline, deadline_ms = agent.loop.time() + left, agent.now_ms() + int(left * 1000)
+        agent.intake.databases.until_seconds = deadline
+        agent.post(e.Notice(deadline_ms, ""))
+        await self._ingest(seconds * LOOK_SHARE, deadline, final=False)
+        last_look = min(LAST_LOOK_SECONDS_MAX, left * LAST_LOOK_SHARE)
+        with self._outside.hurrying(machine_goes):
+            moving = asyncio.create_task(self._confirm(Inspection(agent), deadline))  # last copies need time to move
+            try:
+                await within(agent, deadline, lambda: self._linger(deadline - last_look, machine_goes))
+                await self._ingest(last_look * (1 - SEND_SHARE), deadline, final=machine_goes)
+            finally:
+                moving.cancel()
+            await asyncio.gather(
+                self._outside.finish(deadline, machine_goes), self._confirm(self._inspection, deadline)
+            )
+        agent.post(e.Flush(0, deadline_ms, leave=True))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, deadline - agent.loop.time()) + margin / 2):
+                await agent.exited.wait()
+        unsafe = tuple(debt.record for debt in agent.replica.debts.own_open())
+        return self._outside.counted_in(agent.exit_report or f.Exit(unsafe))
+
+    async def _ingest(self, seconds: float, deadline: float, *, final: bool) -> None:
+        """Begin a new inspection with the files as they are now. A `final` one covers all that `spore safe` does."""
+        agent, until = self._agent, self._agent.loop.time() + seconds
+        self._inspection = inspection = Inspection(agent)
+
+        async def work() -> None:
+            if final:
+                inspection.files.recount(deadline)
+            if await inspection.ingest(until, unfinished=final):
+                await inspection.files.survey(max(0.0, deadline - agent.loop.time()), everywhere=final)
+
+        await within(agent, min(deadline, until + seconds), work)
+
+    async def _confirm(self, inspection: Inspection, deadline: float) -> None:
+        """If the machine goes, have all copies confirmed. New data has the uplink and the CPU first."""
+        if not self._machine_goes:
+            return
+        agent = self._agent
+
+        async def work() -> None:
+            while self._outside.at_risk() and self._has_takers():  # noqa: ASYNC110 - peers and buckets both end it
+                await asyncio.sleep(LINGER_SECONDS)
+            await inspection.audit(deadline - REPORT_SECONDS)
+
+        await within(agent, deadline, work)
+
+    async def _linger(self, until: float, machine_goes: bool) -> None:
+        """Go on as before while there may be something to come, and time to send it."""
+        agent, began = self._agent, time.time()
+        quiet_seconds = math.inf if machine_goes else agent.fleet.routing_for(agent.node).linger_seconds
+        while self._has_takers() and time.time() - max(began, await last_written(agent.intake)) < quiet_seconds:
+            if agent.loop.time() + self._owed_seconds() >= until:
+                return
+            await asyncio.sleep(LINGER_SECONDS)
+
+    def _has_takers(self) -> bool:
+        buckets = self._agent.external.buckets.each.values()
+        return bool(self._agent.replica.members.sessions) or any(not uploads.refuses for uploads in buckets)
+
+    def _owed_seconds(self) -> float:
+        """What the uplink needs for what is at risk."""
+        rate = self._agent.replica.outbound.uplink_rate()
+        return sum(record.size for record in self._outside.at_risk()) / rate if rate else 0.0

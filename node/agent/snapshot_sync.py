@@ -1,0 +1,97 @@
+"""Catching up by the table, performed: pages are read for peers, and those of a peer are committed in groups.
+
+Which pages, and which of their rows, is decided in `protocol.gossip.snapshot_sync` and
+`protocol.maintenance.snapshot_apply`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from protocol.effects import ServeTable, TakeRows
+from protocol.events import RowsTaken
+from protocol.gossip.rumors import pages
+from protocol.gossip.snapshot_sync import PAGES_MAX
+from protocol.messages import BEFORE_HOLDINGS, Hello, RowsMessage, TableRows, TableWanted
+from protocol.values import NodeId, Rows
+from storage.manifest.snapshot_pages import read_page
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+# Digests scatter: a transaction of records writes nearly all of their index, however few they are. But others wait for
+# it, some tenths of a second. The other half of the pages comes meanwhile.
+GROUP_PAGES = PAGES_MAX // 2
+GATHER_SECONDS = 0.5  # for a group to fill
+READERS_MAX = 2  # pages being read at once, however many nodes join
+LOOK_SECONDS = 0.005  # between looks whether the committer has caught up
+
+
+class TableWork:
+    """Of one agent; it has tasks only while there is work."""
+
+    def __init__(self, core: Core) -> None:
+        self.core = core
+        self.on_records: Callable[[], None] = lambda: None  # some were committed past the group committer
+        self._wanted: dict[NodeId, TableWanted] = {}  # the last word of each peer that is being served
+        self._readers = asyncio.Semaphore(READERS_MAX)
+        self._waiting: list[TakeRows] = []  # until they are answered
+        self._gathered = asyncio.Event()
+
+    def hello(self) -> Hello:
+        """It is the driver that serves tables, and so the driver that says so."""
+        return replace(self.core.replica.hello(), tables=True)
+
+    def serve(self, effect: ServeTable) -> None:
+        if effect.peer not in self._wanted:
+            self.core.spawn(self._serve(effect.peer))
+        self._wanted[effect.peer] = effect.wanted
+
+    async def _serve(self, peer: NodeId) -> None:
+        manifest, sessions, served = self.core.manifest, self.core.sessions, None
+        try:
+            while self._wanted[peer] is not served:
+                served = self._wanted[peer]
+                if served.after == BEFORE_HOLDINGS:
+                    for rows in pages(Rows(members=manifest.members())):
+                        await sessions.send_waiting(peer, RowsMessage(rows, backlog=True))
+                async with self._readers:
+                    page = await asyncio.to_thread(read_page, manifest.path, served)
+                await sessions.send_waiting(peer, page)
+        finally:
+            del self._wanted[peer]
+
+    def take(self, effect: TakeRows) -> None:
+        if not self._waiting:
+            self.core.spawn(self._take_all())
+        self._waiting.append(effect)
+        if len(self._waiting) >= GROUP_PAGES:
+            self._gathered.set()
+
+    async def _take_all(self) -> None:
+        while self._waiting:
+            if len(self._waiting) < GROUP_PAGES:
+                self._gathered.clear()
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._gathered.wait(), GATHER_SECONDS)
+            await self._take_group([effect.rows for effect in self._waiting[:GROUP_PAGES]])
+
+    async def _take_group(self, group: list[TableRows]) -> None:
+        try:
+            sifted = await self.core.manifest.take(group, more=len(self._waiting) > len(group))
+        except Exception as problem:  # whatever it is, the core waits for an answer
+            self._waiting.clear()
+            self.core.post(RowsTaken(TableRows(), TableRows(), str(problem) or type(problem).__name__))
+            return
+        if any(new.records for new, _ in sifted):
+            self.on_records()
+        for new, known in sifted:
+            self.core.post(RowsTaken(new, known))
+            await asyncio.sleep(0)
+            while self.core.committer.behind():  # noqa: ASYNC110 - that the disk has caught up is no event
+                await asyncio.sleep(LOOK_SECONDS)
+        del self._waiting[: len(group)]

@@ -1,0 +1,243 @@
+"""Guessing: what a trainer has written of a large file travels ahead, so that little is left at its close.
+
+This follows the files that grow (`watching.unfinished`), asks the core where each would go (`copies.guesses`), and has
+a lane for each receiver (`bulk.guess_lane`). Nothing depends on it: an artifact is accepted, offered, verified and
+receipted as ever, and its receivers only find that they have most chunks already (`depot.guesses`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from random import SystemRandom
+from typing import TYPE_CHECKING
+
+from node.bulk.client import Connections
+from node.bulk.speculative_receiver import GuessDesk
+from node.bulk.speculative_sender import Lane
+from node.bulk.stream import Patience
+from node.config.errors import ConfigError, Findings
+from node.ingest.checkpoints.frameworks import is_draft
+from node.ingest.ingestor import NUMBER
+from node.ingest.open_files import SIZE_BYTES_MIN, Identity, Sighting, Unfinished, sightings
+from node.ingest.open_logs import Meta, stays_open
+from protocol.effects import Report
+from protocol.fleet import MIB
+from protocol.names import NameRefused, folder_name, name_of
+from protocol.placement.ranking import wanted_by_role
+from protocol.replication.speculative import Waste, are_alike, receivers, stand_in
+from protocol.values import STAND_IN, Digest, NodeId
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+SWITCH = "SPORE_GUESSES"
+IDLE_SECONDS, LOOK_SECONDS = 0.25, 0.05  # between looks at open files while none grows, and while one does
+LOOK_SHARE = 20  # looks take one part in so many of the time at most
+GROWING_SECONDS = 2.0  # a file that has not grown for so long is looked at as rarely as any
+GONE_SECONDS = 10.0  # a file that is not seen may have been renamed, and is found again
+STILL_SECONDS = 600.0  # a file that neither grows nor is closed; and hashing 500 GB takes no longer
+FILES_MAX = 32  # guessed at once: the ranks of a large machine, four files each
+PATHS_MAX = 256  # open files, and unfinished folders, that are looked at
+HELD_CHUNKS_MAX = 1 << 17  # remembered to be left out: 128 GiB of artifacts in 12 MB
+
+
+def is_switched_on(env: Mapping[str, str]) -> bool:
+    """Raises ConfigError."""
+    said = env.get(SWITCH, "").strip().lower()
+    if said not in ("", "true", "yes", "on", "1", "false", "no", "off", "0"):
+        findings = Findings()
+        findings.error((SWITCH,), "is neither true nor false", "Write true or false.", env[SWITCH])
+        raise ConfigError(findings.errors, "environment")
+    return said not in ("false", "no", "off", "0")
+
+
+def _series_of(file: Unfinished) -> str:
+    """In a thread: what the saves of one file have in common, their path but for its numbers. In a folder, numbers in a
+    file's name tell shards apart, and a temporary name is another each time."""
+    folder, _, own = file.seen.path.rpartition("/")
+    if own.startswith(".") and is_draft(own):
+        own = file.heading()
+    elif file.seen.path == file.seen.top:
+        own = NUMBER.sub("", own)
+    return f"{NUMBER.sub('', folder)}/{own}"
+
+
+class Guessing:
+    """Of one agent; all methods but `_take` run on the event loop."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._on = is_switched_on(core.env)
+        self.files: dict[int, Unfinished] = {}
+        self._lanes: dict[NodeId, Lane] = {}
+        self._connections: Connections | None = None
+        self._seen: dict[Identity, Sighting] = {}  # at the last look
+        self._tops: set[str] = set()  # the files and folders that it looked at
+        self._samples: dict[str, bytes] = {}  # of the last saves, 16 KiB each
+        self._waste = Waste()
+        self._taken: set[str] = set()  # the kinds of which guesses were begun here
+
+    def start(self) -> None:
+        if self._on:
+            self._core.bulk.guesses = GuessDesk(self._core.depot, self._take).answer
+            self._core.intake.stand_in = self._finished
+            self._core.spawn(self._core.persist(self._follow), for_ever="upkeep: guessing")
+
+    def stop(self) -> None:
+        for lane in self._lanes.values():
+            lane.stop()
+        if self._connections is not None:
+            self._connections.close()
+
+    def _take(self, origin: NodeId, number: int, kind_name: str) -> None:
+        """Begin another node's guess here. Not on a shared root: there a mate could not have its room back."""
+        core, kind = self._core, self._core.fleet.kind(kind_name)
+        barred = core.replica.inbound.stopping or core.store.shared
+        if not barred and kind is not None and core.replica.policy.receives(kind_name):
+            core.depot.guesses.begin(origin, number, spare=not wanted_by_role(kind, core.replica.ctx.host.role))
+            with suppress(RuntimeError):  # the loop has ended
+                core.loop.call_soon_threadsafe(self._watch, kind_name)
+
+    def _watch(self, kind_name: str) -> None:
+        self._taken.add(kind_name)
+        self._core.intake.writing.set()
+
+    async def _tidy(self) -> None:
+        """Drop the guesses whose lease is over, and all once one is of a kind that this node has come to refuse."""
+        guesses = self._core.depot.guesses
+        if not all(map(self._core.replica.policy.receives, self._taken)):
+            self._taken.clear()
+            await asyncio.to_thread(guesses.drop_all)
+        if guesses.are_overdue():
+            await asyncio.to_thread(guesses.expire)
+
+    async def _follow(self) -> None:
+        core = self._core
+        while True:
+            began = time.monotonic()
+            core.intake.writing.clear()
+            files, folders = self._being_written()
+            found = await asyncio.to_thread(sightings, core.store.root, files, folders) if files or folders else []
+            took_seconds = time.monotonic() - began
+            await self.heed(found, files | folders)
+            self._steer()
+            await self._tidy()
+            grows = any(began - file.grown_seconds < GROWING_SECONDS for file in self.files.values())
+            await asyncio.sleep(LOOK_SECONDS if grows else max(IDLE_SECONDS, min(LOOK_SHARE * took_seconds, 2.0)))
+            if not (files or folders or self.files or self._lanes or core.depot.guesses.are_kept()):
+                await core.intake.writing.wait()
+
+    def _being_written(self) -> tuple[dict[str, str], dict[str, str]]:
+        """Files and folders, with their kinds. On a shared root it is not known which member will accept them."""
+        intake, fleet = self._core.intake, self._core.fleet
+        if intake.watcher is None or self._core.store.shared:
+            return {}, {}
+        guessed = [
+            file.seen.path for file in self.files.values() if file.seen.path == file.seen.top and not file.finished
+        ]
+        paths = [*guessed, *islice((path for path in intake.watcher.being_written if not stays_open(path)), PATHS_MAX)]
+        kinds = {path: fleet.kind_of_path(path) for path in paths if path not in intake.databases}
+        files = {path: kind.name for path, kind in kinds.items() if kind and intake.watcher.watches(path, kind.name)}
+        return files, dict(islice(intake.folders.being_written(), PATHS_MAX))
+
+    async def heed(self, found: list[Sighting], kinds: Mapping[str, str]) -> None:
+        """Follow what a look found. `kinds`: of the files and folders that it looked at."""
+        now = time.monotonic()
+        for seen in found:
+            file = self._followed(seen, kinds[seen.top])
+            if file is not None and seen.size_bytes < file.seen.size_bytes:
+                self._give_up(file)  # it was begun anew
+            elif file is not None:
+                file.follow(seen, now)
+            elif self._has_grown(seen):
+                await self._begin(seen, kinds[seen.top], now)
+        self._seen = {seen.identity: seen for seen in found}
+        self._tops = set(kinds)
+        for file in list(self.files.values()):
+            file.in_sight = file.seen_seconds == now
+            gone = not file.finished and now - file.seen_seconds > GONE_SECONDS
+            if gone or now - file.grown_seconds > STILL_SECONDS or (file.finished and self._is_safe(file)):
+                self._give_up(file)
+
+    def _followed(self, seen: Sighting, kind_name: str) -> Unfinished | None:
+        """Not under another kind, which others receive: it was renamed, or has the inode of a file that was removed."""
+        unfinished = (file for file in self.files.values() if not file.finished and file.kind.name == kind_name)
+        return next((file for file in unfinished if file.seen.identity == seen.identity), None)
+
+    def _has_grown(self, seen: Sighting) -> bool:
+        """Since the last look; then it may have been small, or not in its folder yet."""
+        before = self._seen.get(seen.identity)
+        return seen.is_beyond(before) if before else seen.top in self._tops and seen.filled_bytes >= SIZE_BYTES_MIN
+
+    async def _begin(self, seen: Sighting, kind_name: str, now: float) -> None:
+        core, kind = self._core, self._core.fleet.kind(kind_name)
+        if kind is None or kind.snapshot or len(self.files) >= FILES_MAX or not self._waste.allows_more(now):
+            return
+        with suppress(NameRefused):
+            name = name_of(kind.name, seen.top, core.node, kind.namespace == "node")
+            if seen.path != seen.top and core.manifest.versions(name := folder_name(name)):
+                return  # only what changed in it will travel
+            held = next((file.held for file in self.files.values() if not file.finished), None)
+            if held is None:
+                held = await asyncio.to_thread(core.depot.some_chunks, HELD_CHUNKS_MAX)
+            number = SystemRandom().getrandbits(48) + 1
+            file = Unfinished(number, core.store.root, seen, name, kind, held, now, now)
+            key, sample = await asyncio.to_thread(lambda: (_series_of(file), file.sample()))
+            file.barred |= self._is_like_the_last(key, sample)
+            self.files[number] = file
+
+    def _is_like_the_last(self, key: str, sample: bytes) -> bool:
+        """Whether a file is much like the save before it, of which the receivers will fetch the difference."""
+        before = self._samples.pop(key, b"")
+        self._samples[key] = sample
+        if len(self._samples) > PATHS_MAX:
+            del self._samples[next(iter(self._samples))]
+        return are_alike(before, sample)
+
+    def _is_safe(self, file: Unfinished) -> bool:
+        return bool(self._core.manifest.sharers(file.became)) and self._core.intake.is_durable(file.became)
+
+    def _give_up(self, file: Unfinished) -> None:
+        del self.files[file.number]
+        if not file.finished:
+            self._waste.add(file.account()[1], time.monotonic())
+
+    def _finished(self, name: str, digest: Digest, leaves: Sequence[Digest]) -> Meta:
+        """An artifact is being put: the field of its record that ranks its stores, if some of it was guessed. So it is
+        if it is much like the save before: only the stores of that one can make use of a difference."""
+        final = set(leaves) if self.files else set()
+        ranked_by, ahead_bytes = "", 0
+        for file in self.files.values() if len(final) > 1 else ():
+            used_bytes, wasted_bytes = file.account(final)
+            if not file.finished and (used_bytes > wasted_bytes or file.name == name):
+                file.became, file.grown_seconds = digest, time.monotonic()
+                self._waste.add(wasted_bytes, time.monotonic())
+                ranked_by = stand_in(file.name) if used_bytes or file.barred else ranked_by
+                ahead_bytes += used_bytes
+        if ahead_bytes:
+            said = f"{ahead_bytes // MIB} MiB were sent to the receivers of {name} while it was being written"
+            self._core.report(Report("info", "sent_ahead", said))
+        return ((STAND_IN, ranked_by),) if ranked_by else ()
+
+    def _steer(self) -> None:
+        """Tell each lane what is for its receiver now."""
+        core, wanted = self._core, dict[NodeId, list[Unfinished]]()
+        for file in () if core.replica.outbound.held else self.files.values():
+            kind = core.fleet.kind(file.kind.name)
+            for peer in receivers(core.replica.ctx, core.replica.members, kind, file.name) if kind else ():
+                if not file.barred and core.replica.abilities.is_recent(peer) and core.address_of(peer):
+                    wanted.setdefault(peer, []).append(file)
+        for peer in wanted.keys() - self._lanes.keys():
+            self._connections = self._connections or Connections(core.contexts, core.address_of, Patience())
+            self._lanes[peer] = Lane(peer, self._connections, core.throttle)
+        for peer, lane in list(self._lanes.items()):
+            lane.want(tuple(wanted.get(peer, ())))
+            if not lane.running:
+                del self._lanes[peer]
+        if self._connections is not None and not self._lanes:
+            self.stop()
+            self._connections = None

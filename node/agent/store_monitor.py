@@ -1,0 +1,88 @@
+"""Probes the health of the store without ever blocking the event loop.
+
+A system call on a stalled mount (NFS, sshfs) can block for hours and cannot be cancelled. Each probe therefore runs on
+a daemon thread of its own, which blocked disk threads cannot starve, and at most one probe runs at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from storage.blobstore.store import Health
+
+HANG_SECONDS = 3.0  # a probe is four system calls; a busy file server answers them well within this time
+
+T = TypeVar("T")
+
+
+class StoreMonitor:
+    """Holds the result of the latest probe. Use it on the event loop; `check` runs on the probe's thread."""
+
+    def __init__(self, root: Path, check: Callable[[], Health]) -> None:
+        self._root, self._check = root, check
+        self._loop = asyncio.get_running_loop()
+        self._running: asyncio.Future[None] | None = None
+        self._began = 0.0  # when the running probe began, by the monotonic clock
+        self._health = Health()
+
+    def hangs(self) -> bool:
+        return self._running is not None and time.monotonic() - self._began >= HANG_SECONDS
+
+    def health(self) -> Health:
+        """The result of the latest probe, or a hang if the running probe is overdue."""
+        return self._hang() if self.hangs() else self._health
+
+    async def probe(self, seconds: float) -> Health:
+        """The result of a probe that began after this call. Reports a hang if there is none within `seconds`."""
+        if self.hangs():
+            return self._hang()
+        try:
+            async with asyncio.timeout(seconds):
+                if self._running is not None:
+                    await asyncio.shield(self._running)
+                await asyncio.shield(self._running or self._start())
+        except TimeoutError:
+            return self._hang()
+        return self._health
+
+    async def unless_hanging(self, work: Callable[[], Awaitable[T]], fallback: T) -> T:
+        """The result of `work`, which reads the root; `fallback` as soon as the root is found to hang."""
+        if self.hangs():
+            return fallback
+        task = asyncio.ensure_future(work())
+        try:
+            while not (await asyncio.wait({task}, timeout=HANG_SECONDS / 10))[0]:
+                if self.hangs():
+                    return fallback
+                if self._running is None:
+                    self._start()
+            return task.result()
+        finally:
+            task.cancel()
+
+    def _hang(self) -> Health:
+        return Health(f"the root {self._root} does not respond: check its mount and its file server")
+
+    def _start(self) -> asyncio.Future[None]:
+        threading.Thread(target=self._run, name="store-probe", daemon=True).start()
+        self._running, self._began = self._loop.create_future(), time.monotonic()
+        return self._running
+
+    def _run(self) -> None:
+        health = Health(f"the store at {self._root} could not be checked; see the agent's log")
+        try:
+            health = self._check()
+        finally:
+            with suppress(RuntimeError):  # the loop has closed
+                self._loop.call_soon_threadsafe(self._finish, health)
+
+    def _finish(self, health: Health) -> None:
+        assert self._running is not None, "only a running probe finishes"
+        finished, self._running, self._health = self._running, None, health
+        finished.set_result(None)

@@ -1,0 +1,77 @@
+"""A parent process that exits on time for an agent whose root is on FUSE.
+
+Linux cannot kill a thread that waits for a FUSE request which the file system's daemon has already read. If the server
+behind sshfs stalls, a process with such a thread cannot finish exiting, and its parent waits for it indefinitely. On
+FUSE the agent therefore runs as a child, and the process that the user started never touches the root: it forwards
+signals, and exits with the agent's code as soon as the agent has begun to exit.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import time
+from collections.abc import MutableMapping
+from pathlib import Path
+from typing import NoReturn
+
+from node.host.restart import EXIT_FAILED, HELD_SIGNALS
+
+VARIABLE = "SPORE_SUPERVISOR"  # the supervisor's process id, so that a restarted agent does not fork again
+POLL_SECONDS = 0.05
+EXIT_SECONDS_MAX = 2.0  # for an agent that exits with 0 to close its files
+PR_SET_PDEATHSIG = 1  # linux/prctl.h
+PF_EXITING = 0x4  # linux/sched.h
+FLAGS_FIELD, EXIT_CODE_FIELD = 9, 52  # proc_pid_stat(5)
+
+
+def is_supervised(environment: MutableMapping[str, str]) -> bool:
+    return environment.get(VARIABLE) == str(os.getppid())
+
+
+def fork_agent(environment: MutableMapping[str, str]) -> None:
+    """Return in a new child process; the calling process supervises it and never returns. No thread may be running."""
+    awaited = {*HELD_SIGNALS, signal.SIGCHLD}
+    environment[VARIABLE] = str(os.getpid())
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    if agent := os.fork():
+        os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # the node's lock must be released when the agent restarts
+        _supervise(agent, awaited)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def die_with_supervisor(environment: MutableMapping[str, str]) -> None:
+    """Have the kernel kill the agent when its supervisor is killed."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    if not is_supervised(environment):
+        os._exit(EXIT_FAILED)
+
+
+def _supervise(agent: int, awaited: set[signal.Signals]) -> NoReturn:
+    exiting_since = None
+    while True:
+        received = signal.sigtimedwait(awaited, POLL_SECONDS)
+        if received is not None and received.si_signo != signal.SIGCHLD:
+            os.kill(agent, received.si_signo)
+        reaped, status = os.waitpid(agent, os.WNOHANG)
+        if reaped:
+            _exit_with(status)
+        pending = _pending_status(agent)
+        exiting_since = None if pending is None else exiting_since or time.monotonic()
+        waited = time.monotonic() - exiting_since if exiting_since else 0.0
+        if pending and waited >= POLL_SECONDS:
+            _exit_with(pending)
+        if waited >= EXIT_SECONDS_MAX:  # the kernel also shows 0 for a code that it hides
+            os._exit(EXIT_FAILED)
+
+
+def _pending_status(agent: int) -> int | None:
+    """The wait status of a process that has begun to exit; None while it runs."""
+    fields = Path(f"/proc/{agent}/stat").read_bytes().rpartition(b")")[2].split()  # from the third field on
+    return int(fields[EXIT_CODE_FIELD - 3]) if int(fields[FLAGS_FIELD - 3]) & PF_EXITING else None
+
+
+def _exit_with(status: int) -> NoReturn:
+    code = os.waitstatus_to_exitcode(status)
+    os._exit(code if code >= 0 else 128 - code)

@@ -1,0 +1,165 @@
+"""Listing and reading the trash of the fleet: both ends of `POST /v1/trash` and `GET /v1/trash/{digest}`.
+
+Trash is local to each store and is not replicated, so `spore undelete` asks every node. The request is JSON with
+`pattern` and the cursor `after`; the answer has `entries` and the next cursor. An older release answers 404.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, closing
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING
+
+from node.dbsearch.queries import NotAsked, request
+from protocol.chunks import CHUNK_BYTES
+from protocol.names import called, is_folder
+from protocol.values import Digest, NodeId
+from storage.blobstore.trash import Reason, Trashed
+from storage.manifest.queries import check_glob
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+NODES_AT_ONCE = 32  # connections of one listing
+PAGE_SECONDS = 30.0  # for one page of a listing, which reads 1,000 small files
+STALL_SECONDS = 60.0  # without a byte of a download
+ANSWER_BYTES_MAX = 64 << 20  # a page, with up to 10,000 deletions in progress, of 4 KiB each at most
+PAGES_MAX = 200  # twice what a full trash needs: a faulty peer must not keep a listing going forever
+
+
+@dataclass(slots=True)
+class Found:
+    """One version, and the nodes that can provide its bytes."""
+
+    trashed: Trashed
+    nodes: list[NodeId] = field(default_factory=list)
+
+
+def is_glob(pattern: str) -> bool:
+    return any(character in pattern for character in "*?[")
+
+
+def glob_matches(glob: str, name: str) -> bool:
+    """Match the name that users see, with the syntax of SQLite's GLOB, which `spore ls` uses."""
+    return fnmatchcase(called(name), glob.replace("[!", "[\0!").replace("[^", "[!"))
+
+
+def selects(pattern: str, name: str) -> bool:
+    """Whether a pattern is this name, a directory above it, or a glob that matches it. "" selects every name."""
+    plain = pattern.removesuffix("/")
+    if not pattern or called(name) == plain or called(name).startswith(f"{plain}/"):
+        return True
+    return is_glob(plain) and glob_matches(plain, name) and (plain == pattern or is_folder(name))
+
+
+# --- this node ---
+
+
+async def local_page(core: Core, pattern: str, after: str) -> tuple[list[Trashed], str]:
+    """One page of this node's trash, and the next cursor.
+
+    The first page includes deleted versions that are not in the trash yet, so `undelete` works right after `rm`.
+    """
+    deleted = () if after else await core.manifest.queries.deleted_not_dropped()
+    now_ns = core.now_ms() * 1_000_000
+    pending = [
+        Trashed(record, Reason.DELETED, now_ns)
+        for record in deleted
+        if selects(pattern, record.name) and core.manifest.places(record.digest)
+    ]
+    page, following = await core.in_thread(core.depot.trash.page, after)  # queued behind the moves into the trash
+    return pending + [each for each in page if selects(pattern, each.record.name)], following
+
+
+async def answer(core: Core, body: bytes) -> dict[str, object]:
+    """Answer another node's request for a page. Raises ValueError for a malformed request."""
+    match json.loads(body):
+        case {"pattern": str(pattern), "after": str(after)}:
+            check_glob(pattern)
+            page, following = await local_page(core, pattern, after)
+            return {"entries": [each.packed() for each in page], "after": following}
+    raise ValueError("it needs pattern and after")
+
+
+# --- all nodes ---
+
+
+async def search(core: Core, pattern: str) -> tuple[list[Found], dict[NodeId, str]]:
+    """The selected versions in the trash of all nodes, and the reason for each node that could not be asked."""
+    found: dict[tuple[str, Digest], Found] = {}
+    not_asked: dict[NodeId, str] = {}
+    connections = asyncio.Semaphore(NODES_AT_ONCE)
+
+    async def collect(node: NodeId) -> None:
+        after = ""
+        for _ in range(PAGES_MAX):
+            try:
+                async with connections:
+                    page, after = await _page(core, node, pattern, after)
+            except NotAsked as problem:
+                not_asked[node] = str(problem)
+                return
+            for each in page:
+                known = found.setdefault((each.record.name, each.record.digest), Found(each))
+                known.trashed = max(known.trashed, each, key=lambda trashed: trashed.record.order)
+                known.nodes = sorted({*known.nodes, node})
+            if not after:
+                return
+
+    members = core.replica.members
+    others = (node for node in {*members.peers, *members.alive} if node not in members.removed)
+    await asyncio.gather(*map(collect, {core.node, *others}))
+    return list(found.values()), not_asked
+
+
+async def _page(core: Core, node: NodeId, pattern: str, after: str) -> tuple[list[Trashed], str]:
+    if node == core.node:
+        return await local_page(core, pattern, after)
+    body, received = json.dumps({"pattern": pattern, "after": after}).encode(), bytearray()
+    async with aclosing(_remote(core, node, "POST /v1/trash", body, PAGE_SECONDS)) as pieces:
+        async for piece in pieces:
+            received += piece
+            if len(received) > ANSWER_BYTES_MAX:
+                raise NotAsked("its answer is too long")
+    try:
+        fields = json.loads(received)
+        entries = map(Trashed.unpacked, fields["entries"])
+        return [each for each in entries if selects(pattern, each.record.name)], str(fields["after"])
+    except (ValueError, TypeError, KeyError, RecursionError) as problem:
+        raise NotAsked(f"its answer is malformed: {problem}") from problem
+
+
+def content(core: Core, node: NodeId, digest: Digest) -> AsyncGenerator[bytes]:
+    """The unverified bytes that a node has in its trash. Iterating raises NotAsked or StoreError."""
+    if node == core.node:
+        return _local_content(core, digest)
+    return _remote(core, node, f"GET /v1/trash/{digest.hex()}", b"", STALL_SECONDS)
+
+
+async def _local_content(core: Core, digest: Digest) -> AsyncGenerator[bytes]:
+    blob = await asyncio.to_thread(core.depot.open_trashed, digest)
+    if blob is None:
+        raise NotAsked("its trash no longer has this version")
+    with closing(blob):
+        for offset in range(0, blob.size, CHUNK_BYTES):
+            block = bytearray(min(CHUNK_BYTES, blob.size - offset))
+            await asyncio.to_thread(blob.read_into, memoryview(block), offset)
+            yield bytes(block)
+
+
+async def _remote(core: Core, node: NodeId, line: str, body: bytes, seconds: float) -> AsyncGenerator[bytes]:
+    if not core.replica.members.is_alive(node):
+        raise NotAsked("it is down")
+    if (address := core.address_of(node)) is None:
+        raise NotAsked("it only dials out; run the command on that node")
+    async with request(core.contexts, node, address, line, body, seconds) as response:
+        if response.status == b"404":
+            raise NotAsked("it runs an older release, which has no trash")
+        if response.status != b"200":
+            raise NotAsked(f"it answered: {(await response.read())[:300].decode(errors='replace').strip()}")
+        while piece := await response.read():
+            yield piece

@@ -1,0 +1,383 @@
+"""One client of the local socket: its requests read ahead, performed side by side, answered as they end.
+
+Nothing here grows with what a client sends: requests in flight, content in memory and answers not yet read are
+bounded, and a client that goes beyond is simply not read from. A client that leaves takes its requests with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import select
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, cast
+
+from blake3 import blake3
+
+from node.api.content import Content
+from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX
+from node.ipc.folder_names import names_folder, shown
+from node.ipc.interface import EXIT_NOT_ACHIEVED, EXIT_USAGE, Door, DoorError, Facts, PutRequest, WaitRequest
+from node.ipc.requests import BadRequest, Id, Request, read_request
+
+REQUESTS_MAX = 1024  # in flight: with receipts 0.3 s away that still is 3,000 puts a second
+CONTENT_BYTES_MAX = 16 << 20  # of small contents in flight: 1,024 puts of 16 KiB; large ones have four blocks each
+READ_BUFFER_BYTES = 256 << 10  # asyncio receives at most this much at once, and keeps twice this
+UNREAD_BYTES_MAX = 1 << 20  # of answers; beyond it no further request is read
+ROWS_BETWEEN_TURNS = 200  # rows written before others get their turn on the event loop
+LINE_SECONDS = 1.5  # for the rest of a line that has begun; granted twice, because this process may have been paused
+GONE_LOOK_SECONDS = 0.25  # between looks whether a client that stopped sending has left altogether
+
+_ENCODE = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode  # `json.dumps` makes one at each call
+_LOGGER = logging.getLogger("spore")
+
+
+class Connection:
+    """Serves one client until it leaves. `user` is 0 for root and the agent's, who may also destroy."""
+
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        door: Door,
+        *,
+        user: int,
+        halted: Callable[[], str] = str,
+    ) -> None:
+        self._halted = halted
+        self._reader, self._writer, self._door, self._user = reader, writer, door, user
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._contents: set[Content] = set()
+        self._content_bytes = 0
+        self._ended = asyncio.Event()  # some request ended
+        self._outgoing: list[bytes] = []
+        self._flushing = False
+        self._draining = asyncio.Lock()  # StreamWriter.drain is for one at a time
+
+    async def serve(self) -> None:
+        try:
+            while (line := await self._line()) is not None:
+                await self._take(line)
+            await self._until(lambda: not self._tasks)
+        except (ConnectionError, asyncio.IncompleteReadError):
+            pass  # the client left, perhaps in the middle of a content
+        except asyncio.CancelledError:
+            self._writer.transport.abort()  # the agent stops: a client that reads nothing must not hold it up
+            raise
+        finally:
+            await self._close()
+
+    async def _close(self) -> None:
+        for content in self._contents:
+            content.cut("the client left before all bytes had come")
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._flush()
+        await close_writer(self._writer)
+
+    # --- reading ---
+
+    async def _line(self) -> bytes | None:
+        """The next line; None at the end. A client may be idle between lines, but not in the middle of one."""
+        first = await self._reader.read(1)
+        if first in (b"", b"\n"):
+            return first or None
+        for _ in range(2):
+            try:
+                async with asyncio.timeout(LINE_SECONDS):
+                    return first + await self._reader.readuntil(b"\n")
+            except TimeoutError:
+                continue
+            except asyncio.IncompleteReadError as end:
+                return first + end.partial
+            except asyncio.LimitOverrunError:
+                await self._drop_long_line()
+                return b""
+        self._refuse(None, f"a request has at most {LINE_BYTES_MAX} bytes and a line end; none arrived", EXIT_USAGE)
+        return None
+
+    async def _drop_long_line(self) -> None:
+        """Refuse a line that overflows the buffer at once, without waiting for its end, and then discard it."""
+        self._refuse(
+            None, f"a request has at most {LINE_BYTES_MAX} bytes in its line; send content after it", EXIT_USAGE
+        )
+        while True:
+            try:
+                await self._reader.readuntil(b"\n")
+                return
+            except asyncio.LimitOverrunError as overrun:
+                await self._reader.readexactly(overrun.consumed)
+
+    async def _take(self, line: bytes) -> None:
+        """Read one request, with its content, and begin it."""
+        if not line.strip():
+            return
+        try:
+            request = read_request(line)
+            if request.destructive and self._user:
+                content_bytes = request.arguments.get("size", 0)
+                raise BadRequest(
+                    f"only the agent's user and root may {request.command}; use sudo", request.id, content_bytes
+                )
+        except BadRequest as problem:
+            self._refuse(problem.request_id, str(problem), EXIT_USAGE)
+            if problem.skip_bytes is None:
+                raise ConnectionResetError("where the next line begins is unknown") from None
+            await self._skip(problem.skip_bytes)
+            await self._drain()
+            return
+        if self._writer.transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
+            await self._drain()
+        if request.command == "put":
+            await self._take_put(request)
+        elif request.command in ("tunnel", "transfer"):
+            await self._hand_over(request)
+        else:
+            await self._until(lambda: len(self._tasks) < REQUESTS_MAX)
+            self._begin(self._perform(request), 0)
+
+    async def _hand_over(self, request: Request) -> None:
+        """The last request of a connection: what the client says after its answer is for a mirror or a transfer."""
+        await self._until(lambda: not self._tasks)
+        cast(asyncio.Transport, self._writer.transport).pause_reading()
+        with _Answering(self, request.id):
+            sock = self._writer.get_extra_info("socket")
+            take = getattr(self._door, request.command)
+            self._answer(request.id, await take(**request.arguments, user=self._user, sock=sock))
+        raise ConnectionResetError
+
+    async def _take_put(self, request: Request) -> None:
+        put = PutRequest(**request.arguments)
+        small = put.size if put.size <= INLINE_BYTES_MAX else 0
+        await self._until(lambda: len(self._tasks) < REQUESTS_MAX and self._content_bytes + small <= CONTENT_BYTES_MAX)
+        if put.size <= INLINE_BYTES_MAX:
+            self._begin(self._put(request.id, put, await self._reader.readexactly(put.size)), small)
+        else:
+            await self._stream_in(request.id, put)
+
+    async def _stream_in(self, request_id: Id, put: PutRequest) -> None:
+        content = Content()
+        self._contents.add(content)
+        task = self._begin(self._put(request_id, put, content), 0)
+        task.add_done_callback(lambda _: content.abandon())
+        try:
+            left = put.size
+            while left:
+                block = await self._reader.read(min(BLOCK_BYTES, left))
+                if not block:
+                    raise ConnectionResetError
+                left -= len(block)
+                await content.feed(block)
+            content.end()
+        except BaseException:
+            content.cut("the client left before all bytes had come")
+            raise
+        finally:
+            self._contents.discard(content)
+
+    async def _skip(self, size: int) -> None:
+        while size:
+            block = await self._reader.read(min(BLOCK_BYTES, size))
+            if not block:
+                raise ConnectionResetError
+            size -= len(block)
+
+    # --- performing ---
+
+    def _begin(self, work: Coroutine[Any, Any, None], content_bytes: int) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        self._content_bytes += content_bytes
+
+        def ended(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            self._content_bytes -= content_bytes
+            self._ended.set()
+
+        task.add_done_callback(ended)
+        return task
+
+    async def _put(self, request_id: Id, put: PutRequest, content: bytes | AsyncIterator[bytes]) -> None:
+        with _Answering(self, request_id):
+            self._answer(request_id, await self._door.put(put, content))
+
+    async def _perform(self, request: Request) -> None:
+        await asyncio.sleep(0)  # a small put that was sent before waits one turn for others, and is not to be overtaken
+        with _Answering(self, request.id):
+            # `rm` removes all that is called so; the name of a `take` stands below its kind, as that of a put does.
+            if "name" in request.arguments and request.command not in ("rm", "take"):
+                name = self._door.record_name(request.arguments["name"])
+                request = replace(request, arguments={**request.arguments, "name": name})
+            match request.command:
+                case "get":
+                    await self._get(request.id, **request.arguments)
+                case "ls" | "matching" | "trash" | "undelete" as command:
+                    await self._rows(request.id, getattr(self._door, command)(**request.arguments))
+                case "contents":
+                    await self._rows(request.id, self._door.contents(**request.arguments))
+                case "find" | "page" as command:
+                    self._answer(request.id, await getattr(self._door, command)(**request.arguments, user=self._user))
+                case "counts":
+                    await self._rows(request.id, self._door.counts(**request.arguments, user=self._user))
+                case "events":
+                    await self._rows(request.id, self._door.events(**request.arguments))
+                case "sync":
+                    await self._rows(request.id, self._door.sync(**request.arguments))
+                case "lend":
+                    await self._rows(request.id, self._door.lend(**request.arguments))
+                case "verify":
+                    await self._rows(request.id, self._door.verify(**request.arguments))
+                case "wait":
+                    self._answer(request.id, await self._door.wait(WaitRequest(**request.arguments)))
+                case command:
+                    self._answer(request.id, await getattr(self._door, command)(**request.arguments))
+
+    async def _get(self, request_id: Id, check: bool, **asked: Any) -> None:
+        facts, blocks = await self._door.get(**asked, user=self._user)
+        await self._stream_out(request_id, facts, _checked(facts, blocks) if check else blocks)
+
+    async def _rows(self, request_id: Id, rows: AsyncIterator[Facts]) -> None:
+        """Each row a line with `more`, and a last line without a row."""
+        count = 0
+        try:
+            async for row in rows:
+                self._require_running()
+                self._send({"id": request_id, "more": True, "answer": row})
+                count += 1
+                if count % ROWS_BETWEEN_TURNS == 0:
+                    await self._drain()
+                    await asyncio.sleep(0)
+            self._require_running()
+            self._send({"id": request_id})
+        finally:
+            await _close(rows)
+
+    async def _stream_out(self, request_id: Id, facts: Facts, blocks: AsyncIterator[bytes]) -> None:
+        """The facts, then blocks, each behind a line that tells its bytes, and a last line."""
+        try:
+            self._send({"id": request_id, "more": True, "answer": facts})
+            async for block in blocks:
+                self._send({"id": request_id, "more": True, "bytes": len(block)}, block)
+                await self._drain()
+            self._send({"id": request_id})
+        finally:
+            await _close(blocks)
+
+    # --- answering ---
+
+    def _answer(self, request_id: Id, answer: Facts | list[Facts]) -> None:
+        self._require_running()
+        self._send({"id": request_id, "answer": answer})
+
+    def _require_running(self) -> None:
+        """An answer that was computed from the state of a halted core may be wrong, so it is never sent."""
+        if why := self._halted():
+            raise DoorError(why)
+
+    def _refuse(self, request_id: Id, sentence: str, exit_code: int) -> None:
+        self._send({"id": request_id, "error": sentence, "exit": exit_code})
+
+    def refuse(self, request_id: Id, problem: BaseException) -> bool:
+        """Answer with an error, if this is one; whether it was."""
+        if isinstance(problem, DoorError):
+            self._refuse(request_id, problem.sentence, problem.exit_code)
+        elif isinstance(problem, Exception):
+            _LOGGER.error("admin: a request failed: %r", problem, exc_info=problem)
+            sentence = f"the agent failed at this ({type(problem).__name__}: {problem}); its log has more"
+            self._refuse(request_id, sentence, EXIT_NOT_ACHIEVED)
+        return isinstance(problem, Exception)
+
+    def _send(self, line: Facts, block: bytes = b"") -> None:
+        """Queue a line. Those of one turn of the event loop leave together: one system call for many puts."""
+        encoded = _ENCODE(line)
+        if names_folder(encoded):
+            encoded = _ENCODE(shown(line))
+        self._outgoing.append(encoded.encode() + b"\n")
+        if block:
+            self._outgoing.append(block)
+        if not self._flushing:
+            self._flushing = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._flushing = False
+        outgoing, self._outgoing = self._outgoing, []
+        if outgoing and not self._writer.is_closing():
+            self._writer.write(b"".join(outgoing))
+
+    async def _drain(self) -> None:
+        self._flush()
+        async with self._draining:
+            await self._writer.drain()
+
+    # --- waiting ---
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        """Wait for requests to end until the condition holds. Raises ConnectionResetError when the client is gone."""
+        while not condition():
+            self._ended.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(GONE_LOOK_SECONDS):
+                    await self._ended.wait()
+            if not condition() and self._gone():
+                raise ConnectionResetError
+
+    def _gone(self) -> bool:
+        """Whether the client closed altogether. One that only stopped sending (`nc -N`) still gets its answers."""
+        sock = self._writer.get_extra_info("socket")
+        if sock is None or sock.fileno() < 0:
+            return True
+        poll = select.poll()
+        poll.register(sock.fileno(), 0)  # the kernel tells of a hang-up unasked
+        return bool(poll.poll(0))
+
+
+async def close_writer(writer: asyncio.StreamWriter) -> None:
+    """Close a connection once its client has read what was written; at once when the caller is cancelled."""
+    writer.close()
+    try:
+        await asyncio.shield(writer.wait_closed())
+    except ConnectionError:
+        pass  # the client closed first
+    except asyncio.CancelledError:
+        writer.transport.abort()
+        raise
+
+
+class _Answering:
+    """Turns what a request raises into its answer; a cancelled request has nobody to answer."""
+
+    def __init__(self, connection: Connection, request_id: Id) -> None:
+        self._connection, self._request_id = connection, request_id
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, _kind: object, problem: BaseException | None, _trace: object) -> bool:
+        if isinstance(problem, ConnectionError):
+            return True  # the client left; whoever reads from it notices
+        return problem is not None and self._connection.refuse(self._request_id, problem)
+
+
+async def _checked(facts: Facts, blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """The bytes of a get, for a client that cannot hash them. Raises DoorError after the last if they are wrong."""
+    hasher = blake3()
+    try:
+        async for block in blocks:
+            await asyncio.to_thread(hasher.update, block)
+            yield block
+    finally:
+        await _close(blocks)
+    if hasher.hexdigest() != facts["blake3"]:
+        raise DoorError(f"the bytes of {facts['name']} came wrong; nothing was kept, run `spore verify`")
+
+
+async def _close(iterator: AsyncIterator[Any]) -> None:
+    """End an iterator that was left half-way: a generator holds files and pages open."""
+    close = getattr(iterator, "aclose", None)
+    if close is not None:
+        await close()

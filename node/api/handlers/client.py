@@ -1,0 +1,132 @@
+"""What the Python client asks, which cannot read the hosts file: what a path is called, whether it lies where it is
+watched, and which artifact is the newest."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from node.api.handlers.folder import FolderAnswers
+from node.api.handlers.safety import LOOK_SECONDS_MAX
+from node.ingest.barrier import POLL_SECONDS, look
+from node.ingest.patterns import reserved
+from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from protocol.clock import modified_ns
+from protocol.fleet import Kind
+from protocol.names import NameRefused, folder_name, is_folder, name_of
+from protocol.values import OPEN_MARK, Record, State, stores_of
+from storage.archive.tree import read_tree
+
+INSIDE_MAX = 100  # files of a folder that are tried against the globs
+COMMIT_LOOKS = 500  # until what was taken in is on the disk; a slower one is sent the bytes, and answers then
+
+
+class ProgramAnswers(FolderAnswers):
+    """The part of `node.ipc.interface.Door` for programs, for one running agent."""
+
+    async def latest(self, glob: str) -> Facts:
+        record = self.newest(await self.newest_of(glob))
+        return row_of(record, len(stores_of(self.agent.manifest.holdings(record.digest))))
+
+    async def take(
+        self, path: str, inode: int, inside: list[Any] | None, kind: str, name: str, timeout_seconds: float
+    ) -> Facts:
+        """What a put of this path is called. Where it is watched under this very name it is taken in now, in place:
+        a checkpoint needs neither the disk twice nor the way through the socket."""
+        inside = inside or []
+        if not path.startswith("/") or "\0" in path or not all(isinstance(each, str) for each in inside):
+            raise DoorError("take: 'path' must be absolute, and 'inside' a list of paths", EXIT_USAGE)
+        fleet = self.agent.fleet
+        below, is_dir = await asyncio.to_thread(self._below_root, Path(path), inode)
+        watched = await self._watched_as(below, is_dir) if below else None
+        found = watched or self._kind_of(path, below, inside[:INSIDE_MAX])
+        kind, name = kind or (found.name if found else ""), name or below or Path(path).name
+        taken = None
+        if watched is not None and (kind, name) == (watched.name, below):
+            with suppress(NameRefused):  # the put says why
+                taken = await self._in_place(watched, below, is_dir, timeout_seconds or LOOK_SECONDS_MAX)
+        kinds = [each.name for each in fleet.kinds]
+        return {"kind": kind, "name": name, "kinds": kinds, "taken": taken}
+
+    def _below_root(self, path: Path, inode: int) -> tuple[str, bool]:
+        """Its path there, and whether it is a folder; none where the client, in a container, sees another thing."""
+        root = Path(os.path.realpath(self.agent.intake.root))
+        if path == root or not path.is_relative_to(root) or ".." in path.parts:
+            return "", False
+        below = path.relative_to(root).as_posix()
+        with suppress(OSError, UnicodeError):
+            direct = os.path.realpath(path.parent) == str(path.parent)  # nobody looks out of the root with our rights
+            if direct and not reserved(below) and path.lstat().st_ino == inode:
+                return below, path.is_dir()
+        return "", False
+
+    async def _watched_as(self, below: str, is_dir: bool) -> Kind | None:
+        fleet, watcher = self.agent.fleet, self.agent.intake.watcher
+        if watcher is None or await asyncio.to_thread(watcher.units.find, below) is not None:
+            return None
+        if is_dir:
+            is_unit = await asyncio.to_thread(watcher.units.at, below)
+            return fleet.kind(watcher.units.found.get(below, "")) if is_unit else None
+        kind = fleet.kind_of_path(below)
+        return kind if kind is not None and watcher.watches(below, kind.name) else None
+
+    def _kind_of(self, path: str, below: str, inside: list[str]) -> Kind | None:
+        """As `spore put` tells it: by the path or its end, a folder also by the files in it."""
+        fleet = self.agent.fleet
+        kind = (fleet.kind_of_path(below) if below else None) or fleet.kind_of_end(path)
+        of_files = {found.name: found for each in inside if (found := fleet.kind_of_end(f"{path}/{each}"))}
+        return kind or (of_files.popitem()[1] if len(of_files) == 1 else None)
+
+    async def _in_place(self, kind: Kind, below: str, is_dir: bool, seconds: float) -> Facts | None:
+        agent = self.agent
+        name = name_of(kind.name, below, agent.node, kind.namespace == "node")
+        name = folder_name(name) if is_dir else name
+        late = await look(agent.intake, agent.loop.time() + seconds, below)
+        database = below in agent.intake.databases
+        if late and database:  # a put would pass by the watcher, which alone sees that one was begun anew
+            raise DoorError("; ".join(f"{what}: {why}" for what, why in late.items()))
+        record = next(iter(agent.replica.ctx.versions(name)), None)
+        if late or record is None or record.state is not State.LIVE or OPEN_MARK in record.meta:
+            return None
+        if not (database or await self._lies_at(record, below)):
+            return None
+        for _ in range(COMMIT_LOOKS):
+            if any(known.key == record.key for known in agent.manifest.versions(name)):
+                held = int(not agent.replica.ctx.excluded)
+                facts = {"name": name, "digest": record.digest.hex(), "size": record.size, "kind": record.kind}
+                copies, needed = len(agent.replica.debts.receipts(record)) + held, agent.replica.ctx.min_copies(record)
+                return {**facts, "copies": copies, "held": held, "needed": needed, "database": database}
+            await asyncio.sleep(POLL_SECONDS)
+        return None
+
+    async def _lies_at(self, record: Record, below: str) -> bool:
+        """Whether what lies at a path right now is this version."""
+        is_dir, path = is_folder(record.name), self.agent.intake.root / below
+        place = self.agent.replica.ctx.place(below + "/" * is_dir)
+        if place is None or place.digest != record.digest:
+            return False
+        with suppress(OSError):
+            if is_dir:
+                return await asyncio.to_thread(lambda: read_tree(path).mark) == place.inode
+            status = await asyncio.to_thread(path.stat)
+            return (status.st_ino, status.st_size, status.st_mtime_ns) == (place.inode, place.size, place.mtime_ns)
+        return False
+
+
+def row_of(record: Record, copies: int) -> Facts:
+    """A row of `ls`."""
+    return {
+        "name": record.name,
+        "kind": record.kind,
+        "digest": record.digest.hex(),
+        "size": record.size,
+        "origin": record.origin,
+        "state": record.state.name.lower(),
+        "copies": copies,
+        "set_apart_from": record.sibling_of,
+        "folder": is_folder(record.name),
+        "modified_at": modified_ns(record) / 1e9,
+    }

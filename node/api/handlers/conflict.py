@@ -1,0 +1,141 @@
+"""What `status`, `where`, `rm` and `get --here` say of versions that others went on without, and of users' own files
+that have the path of a newer version."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from node.ingest.stability import has_log, look
+from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from protocol import effects as f
+from protocol import events as e
+from protocol.names import PEERS_FOLDER, is_folder_path, is_hidden, name_apart
+from protocol.values import SIBLING_OF, Place, Record
+from storage.blobstore.leases import OpenState
+from storage.blobstore.safe_paths import same_file, stamp_of
+from storage.errors import StoreError
+
+if TYPE_CHECKING:
+    from node.agent.agent import Agent
+
+LISTED_MAX = 20  # paths that `status` names; of the others it says how many
+LOOKED_AT_MAX = 1_000  # files below `peers/` of each kind: a look-up and a stat each
+
+
+class SiblingAnswers:
+    """The part of `node.ipc.interface.Door` that speaks of names with several writers, for one running agent."""
+
+    agent: Agent
+    asked: Callable[[Callable[[int], e.Event]], Awaitable[f.Answer]]  # see `PolicyAnswers`
+    newest: Callable[[str], Record]
+
+    async def siblings(self, name: str) -> list[Facts]:
+        """The versions of a name that stay under names of their own."""
+        found = await self.agent.manifest.queries.beginning(f"{name}~")
+        return [
+            {"name": record.name, "size": record.size, "origin": record.origin}
+            for record in found
+            if record.sibling_of == name
+        ]
+
+    async def sibling_facts(self) -> Facts:
+        """For `status`: how much is kept so in the cluster, and which paths here are behind."""
+        count, size_bytes = await self.agent.manifest.queries.siblings()
+        behind = await self._behind()
+        return {
+            "set_apart": {"artifacts": count, "bytes": size_bytes},
+            "behind": {"count": len(behind), "paths": behind[:LISTED_MAX]},
+        }
+
+    async def _behind(self) -> list[str]:
+        """Paths where a user's own file lies, while the newest version of that name lies below `peers/`."""
+        kinds = [kind.name for kind in self.agent.fleet.kinds if kind.namespace == "cluster"]
+        behind: list[str] = []
+        for kind in kinds:
+            folder = f"{PEERS_FOLDER}/{kind}/"
+            if not any(place.path.startswith(folder) for place in await self.agent.manifest.queries.places(folder, 1)):
+                continue
+            places = await self.agent.manifest.queries.places(folder, LOOKED_AT_MAX)
+            beside = [place for place in places if place.path.startswith(folder)]
+            behind += await asyncio.to_thread(self._taken, folder, beside)
+        return behind
+
+    def _taken(self, folder: str, places: list[Place]) -> list[str]:
+        """In a thread, since there may be a thousand."""
+        paths = [place.path.removeprefix(folder) for place in places if self._is_newest(place)]
+        return [path for path in paths if not is_hidden(path) and os.path.lexists(self.agent.store.root / path)]
+
+    def _is_newest(self, place: Place) -> bool:
+        """Whether what lies below `peers/` is the newest version of its name, and its path shows another."""
+        name = place.path.removeprefix(f"{PEERS_FOLDER}/")
+        known = self.agent.manifest.shelf  # for threads
+        newest, shown = next(iter(known.versions(name)), None), known.place(name.partition("/")[2])
+        return newest is not None and newest.digest == place.digest != (shown.digest if shown else b"")
+
+    async def here(self, name: str) -> Facts:
+        """Put the newest version under the path of its name; what its user has there is set aside first."""
+        record = self.newest(name)
+        path = self.agent.replica.policy.wished_path(record)
+        if path is None or self.agent.replica.ctx.excluded:
+            raise DoorError(
+                f"{name} has no path in the root of this node; `spore get -o` writes it anywhere", EXIT_USAGE
+            )
+        aside = await self._set_aside(record, path)
+        if not self.agent.replica.ctx.holds(record.digest):
+            await self.asked(lambda number: e.Want(number, record))
+        await self.agent.in_thread(self.agent.depot.recognition.links.allow, path, record.digest)
+        await self.asked(lambda number: e.Follow(number, name))
+        return {
+            "name": name,
+            "digest": record.digest.hex(),
+            "size": record.size,
+            "path": str(self.agent.store.root / path),
+            "set_aside": aside,
+        }
+
+    async def _set_aside(self, record: Record, path: str) -> str:
+        """Accept what lies at a path under a name of its own, unless it has one; that name, "" where nothing lies."""
+        place = self.agent.manifest.place(path)
+        status = await asyncio.to_thread(_status, self.agent.store.root / path)
+        if status is None or (place is not None and place.digest == record.digest):
+            return ""
+        folder = is_folder_path(path)
+        if not folder and await asyncio.to_thread(_is_in_use, self.agent.store.root / path):
+            raise DoorError(f"a program has {path} open, or left a log beside it: end it, or close the database, first")
+        apart = name_apart(record.name, self.agent.replica.ctx.writer(self.agent.node))
+        kept = next(iter(self.agent.manifest.versions(apart)), None)  # or its delete
+        known = place if place is not None and not folder and same_file(place, stamp_of(status)) else None
+        if known is not None and kept is not None and kept.digest == known.digest:
+            return apart
+        try:
+            accept = self.agent.depot.accept_folder if folder else self.agent.depot.accept_file
+            accepted = await self.agent.in_thread(accept, path)
+        except StoreError as problem:
+            raise DoorError(f"your own file stays where it is, since it cannot be set aside: {problem}") from problem
+        same = accepted.digest == record.digest
+        put = (accepted.digest, accepted.blake3, accepted.size, accepted.mode, accepted.source, accepted.place)
+        meta: tuple[tuple[str, str | int], ...] = () if same else ((SIBLING_OF, record.name),)
+        try:
+            await self.asked(lambda number: e.Put(number, record.name if same else apart, *put, meta=meta))
+        finally:
+            if isinstance(accepted.source, f.PrivateCopy):
+                self.agent.depot.unpin(accepted.source.place)
+        return "" if same else apart
+
+
+def _is_in_use(path: Path) -> bool:
+    try:
+        return look(str(path))[1] is OpenState.PRESENT or has_log(str(path))
+    except OSError:
+        return False  # a link, or not ours to read: accepting it says so
+
+
+def _status(path: Path) -> os.stat_result | None:
+    try:
+        return path.lstat()
+    except FileNotFoundError:
+        return None

@@ -1,0 +1,174 @@
+"""What `find` and `counts` say: which databases are meant, and what a search made of them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from heapq import nlargest
+
+from node.api.handlers.folder import FolderAnswers
+from node.api.permissions import require_readable
+from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Looked, Question
+from node.dbsearch.queries import is_usable
+from node.dbsearch.search import Database, Search
+from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from protocol.clock import modified_ns
+from protocol.names import called, is_folder, kind_in
+from protocol.values import Record
+from storage.manifest.queries import QueryRefused
+
+PAGE = 500  # databases in memory at a time; their holders are looked up in one turn of the event loop
+LISTED_MAX = 1_000  # of those that have the key, and of those that were not searched; the others are counted
+
+
+@dataclass(slots=True)
+class _Sums:
+    """Of one `find`, page by page."""
+
+    found: list[Database] = field(default_factory=list)
+    found_count: int = 0
+    searched: int = 0
+    unsearched: list[Facts] = field(default_factory=list)
+    unsearched_count: int = 0
+    skipped_count: int = 0
+    skipped_why: str = ""  # of one of them
+
+    def add(self, page: list[Database]) -> None:
+        found = [database for database in page if database.looked and database.looked.has_key]
+        self.found = nlargest(LISTED_MAX, [*self.found, *found], key=lambda d: (modified_ns(d.record), d.record.order))
+        self.found_count += len(found)
+        for database in page:
+            if database.why or database.looked is None:
+                self.leave_out([{"name": called(database.record.name), "why": database.why}])
+            elif database.looked.state == "skipped":
+                self.skipped_count += 1
+                self.skipped_why = f"{database.record.name}: {database.looked.why}"
+            else:
+                self.searched += 1
+
+    def leave_out(self, databases: list[Facts]) -> None:
+        self.unsearched_count += len(databases)
+        self.unsearched += databases[: LISTED_MAX - len(self.unsearched)]
+
+
+class FindAnswers(FolderAnswers):
+    """The part of `node.ipc.interface.Door` that looks into databases, for one running agent."""
+
+    async def find(
+        self, key: str, glob: str | None, rows: str, fetch: bool, timeout_seconds: float, user: int
+    ) -> Facts:
+        if not is_usable(key):
+            raise DoorError(f"an id has 1 to {KEY_CHARACTERS_MAX} characters, all of them text", EXIT_USAGE)
+        search, sums = self._search(fetch, timeout_seconds), _Sums()
+        questions = self._questions(rows, key)
+        new = await self._without_version(questions, glob)  # first: one that gets its snapshot meanwhile is not missed
+        async for page in self._searched(search, questions, glob, user):
+            sums.add(page)
+        sums.leave_out(new)
+        if sums.skipped_count and not (sums.searched or sums.unsearched_count):
+            where = "check --rows" if rows else "check `rows` of its kind in the hosts file"
+            raise DoorError(f"no database has such rows ({sums.skipped_why}); {where}", EXIT_USAGE)
+        return {
+            "key": key,
+            "found": [_facts(search, database) for database in sums.found],
+            "found_count": sums.found_count,
+            "searched": sums.searched,
+            "unsearched": sums.unsearched,
+            "unsearched_count": sums.unsearched_count,
+            "skipped_count": sums.skipped_count,
+            "not_asked": [{"node": node, "why": why} for node, why in sorted(search.not_asked.items())],
+            "complete": not sums.unsearched_count,
+        }
+
+    async def counts(
+        self, glob: str | None, rows: str, fetch: bool, timeout_seconds: float, user: int
+    ) -> AsyncIterator[Facts]:
+        search = self._search(fetch, timeout_seconds)
+        async for page in self._searched(search, self._questions(rows, None), glob, user):
+            for database in page:
+                skipped = database.looked is not None and database.looked.state == "skipped" and not database.why
+                yield {**_facts(search, database), "skipped": skipped}
+
+    def _search(self, fetch: bool, timeout_seconds: float) -> Search:
+        return Search(self.agent, self.agent.copies, timeout_seconds, self._fetch if fetch else None)
+
+    def _questions(self, rows: str, key: str | None) -> dict[str, Question]:
+        """By kind. Raises DoorError where nothing says which table and column are meant."""
+        kinds = self.agent.fleet.kinds
+        named = {kind.name: rows or kind.rows or "" for kind in kinds if kind.rows or (rows and kind.snapshot)}
+        if not named:
+            raise DoorError(
+                "no kind says where the ids of its databases stand; add `game: {rows: games.id}` below `kinds:` in the "
+                "hosts file, with your table and column, or give --rows games.id",
+                EXIT_USAGE,
+            )
+        return {kind: _question(text, key) for kind, text in sorted(named.items())}
+
+    async def _searched(
+        self, search: Search, questions: dict[str, Question], glob: str | None, user: int
+    ) -> AsyncIterator[list[Database]]:
+        """The databases that are meant, by name, a page at a time, after each was looked into."""
+        for pattern in [glob] if glob else [f"{kind}/*" for kind in questions]:
+            try:
+                async for listed in self.agent.manifest.queries.all_artifacts(pattern, PAGE):
+                    page = [Database(e.record, questions[e.record.kind]) for e in listed if e.record.kind in questions]
+                    await search.through([database for database in page if await self._may_read(database, user)])
+                    yield page
+            except QueryRefused as refused:
+                raise DoorError(str(refused), EXIT_USAGE) from refused
+
+    async def _without_version(self, questions: dict[str, Question], glob: str | None) -> list[Facts]:
+        """This node's databases that are meant and have never had a snapshot; of those on others nothing is known."""
+        return [
+            {"name": name, "why": why}
+            for name, why in sorted((await self.agent.intake.databases.unsaved()).items())
+            if kind_in(name) in questions and fnmatchcase(name, glob or "*") and not self.agent.manifest.versions(name)
+        ]
+
+    async def _may_read(self, database: Database, user: int) -> bool:
+        """Whoever may not get a database is not told what is in it."""
+        try:
+            if is_folder(database.record.name):
+                database.why = "it is a folder, and only single databases are looked into"
+            elif user:
+                await require_readable(self.agent, database.record, user)
+        except DoorError:
+            database.why = "it is a private file of another user here"
+        return not database.why
+
+    async def _fetch(self, record: Record, question: Question, seconds: float) -> Looked:
+        try:
+            async with asyncio.timeout(seconds):
+                blob, staged = await self.blob_of(record)
+                try:
+                    return await self.agent.copies.look_into(blob, question, seconds)
+                finally:
+                    self.let_go(record, blob, staged)
+        except TimeoutError:
+            return Looked("failed", why=TIME_IS_UP)
+        except DoorError as problem:
+            return Looked("failed", why=f"it cannot be fetched: {problem.sentence}")
+
+
+def _question(rows: str, key: str | None) -> Question:
+    table, _, column = rows.rpartition(".")
+    if not (is_usable(table) and is_usable(column)):
+        raise DoorError(f"{rows[:80]!r} names no table and column; write them as in games.id", EXIT_USAGE)
+    return Question(table, column, key)
+
+
+def _facts(search: Search, database: Database) -> Facts:
+    record, looked = database.record, database.looked
+    return {
+        "name": called(record.name),
+        "digest": record.digest.hex(),
+        "size": record.size,
+        "origin": record.origin,
+        "modified_at": modified_ns(record) / 1e9,
+        "newest": looked is None or not database.why,
+        "rows": looked.rows if looked else None,
+        "holders": search.holders(record),
+        "why": database.why or (looked.why if looked else ""),
+    }

@@ -1,0 +1,203 @@
+"""What people end machines on: `spore wait`, `flush`, `drain` and `safe`.
+
+Each looks first, and answers for all that was written before it was asked; what is written later holds up none of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+from node.api.handlers.backup import OutsideAnswers
+from node.api.handlers.policy import PolicyAnswers
+from node.api.handlers.unprotected import ROWS_MAX, UnprotectedAnswers
+from node.ingest.barrier import look
+from node.ipc.folder_names import record_name
+from node.ipc.interface import EXIT_USAGE, DoorError, Facts, WaitRequest
+from node.safety.group import ask_members
+from node.safety.inspection import OVERTIME_SECONDS, Inspection, within
+from protocol import events as e
+from protocol.effects import Answer
+from protocol.fleet import matches_any
+from protocol.names import called
+from protocol.values import Record
+from protocol.verdict import EVERYTHING, Obstacle
+
+LOOK_SHARE = 0.5  # of the time that is given goes into looking at most: what is known is pushed meanwhile
+RECORD_SHARE = 0.25  # and into waiting for its commit, where a bucket is to get it
+LOOK_SECONDS_MAX = 600.0  # for who waits without a time-out
+SURVEY_SECONDS_MIN = 0.5  # for a last step, when earlier ones have used up the time
+CONFIRM_SECONDS_MIN = 2.0  # for the confirmations of a drain that has used up its time
+PATTERNS_MAX = 1_000  # each is matched against every node or group of files
+
+
+class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
+    """The part of `node.ipc.interface.Door` that says what is safe, for one running agent."""
+
+    async def wait(self, request: WaitRequest) -> Facts:
+        record, late = await self._just_written(request.name, request.timeout_seconds)
+        name = record.name
+        asked = max(request.copies, request.domains)
+        if asked > (expected := self.expected_copies(record)) and asked > self.agent.replica.ctx.min_copies(record):
+            raise DoorError(
+                f"{record.name} is to lie in {expected} stores beside its origin's, so {asked} copies will never come: "
+                f"`spore put --wait {asked}` it again, `spore pin` it to more nodes, or raise min_copies"
+            )
+        deadline_ms = self.deadline_ms(request.timeout_seconds)
+        answer = await self.asked(lambda number: e.Await(number, name, request.copies, request.domains, deadline_ms))
+        record = answer.record or record
+        if late:
+            raise DoorError(f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet")
+        return {
+            "name": record.name,
+            "digest": record.digest.hex(),
+            "copies": answer.copies,
+            "durable": answer.durable,
+        }
+
+    async def outside(self, name: str, timeout_seconds: float) -> Facts:
+        began = time.monotonic()
+        record, late = await self._just_written(name, timeout_seconds)
+        if late:
+            raise DoorError(f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet")
+        own = self.agent.replica.acceptance.own_debt(record.name)
+        left_seconds = timeout_seconds and max(SURVEY_SECONDS_MIN, began + timeout_seconds - time.monotonic())
+        return await self.verified_outside(own or record, left_seconds)
+
+    async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, str]]:
+        """The newest version, and why a newer one is not taken in yet. Raises DoorError."""
+        late = await self._look_at(name, seconds)
+        try:
+            return self.newest(record_name(self.agent.manifest, called(name))), late  # it may be taken in just now
+        except DoorError:
+            if late:
+                raise DoorError("; ".join(f"{what} {why}" for what, why in late.items())) from None
+            raise
+
+    async def flush(self, deadline_seconds: float) -> Facts:
+        late, answer = await self._flush(deadline_seconds)
+        return {"durable": answer.durable and not late, **self._at_risk(late, answer, counted=not answer.durable)}
+
+    async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> Facts:
+        """The disk survives a drain, so files that no kind matches do not prevent it. Nor do refused files prevent a
+        short stop, for which `copies` is given."""
+        agent, inspection = self.agent, Inspection(self.agent, ignore=[EVERYTHING] if copies else [])
+        until = time.monotonic() + deadline_seconds
+        if not undo:
+            ingested = time.monotonic() + deadline_seconds * LOOK_SHARE
+            await within(agent, until + OVERTIME_SECONDS, lambda: inspection.ingest(ingested, unfinished=False))
+        deadline_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
+        answer = await agent.ask(lambda number: e.Drain(number, copies, deadline_ms, undo))
+        if answer.durable:
+            await inspection.ask_fleet(max(until, time.monotonic() + CONFIRM_SECONDS_MIN), drain=True, copies=copies)
+            await within(
+                agent, until + 2 * OVERTIME_SECONDS, lambda: inspection.files.survey(OVERTIME_SECONDS, everywhere=False)
+            )
+        verdict = inspection.verdict()
+        return {
+            "safe": answer.durable and verdict.safe,
+            "draining": agent.replica.drain.active,
+            "at_risk": self._at_risk({}, answer)["at_risk"],
+            "why": verdict.why if answer.durable else answer.error,
+        }
+
+    async def safe(
+        self,
+        deadline_seconds: float,
+        outside: bool = False,
+        ignore: list[Any] | None = None,
+        ending: list[Any] | None = None,
+        local: bool = False,
+        brief: bool = False,
+    ) -> Facts:
+        """Whether this machine may end now, together with the nodes that match `ending`. `brief`: see `Audit`.
+
+        Released clients derive their answer from `lost`, `unprotected`, `complete` and `outside`, so every reason for a
+        no appears in one of them.
+        """
+        agent, began = self.agent, time.monotonic()
+        until, patterns, group = began + deadline_seconds, _patterns("ignore", ignore), self._group_patterns(ending)
+        if outside:
+            self.require_bucket()
+        inspection = Inspection(agent, patterns, group, brief)
+        asked = ask_members(agent, () if local else group, patterns, until)
+        _, members = await asyncio.gather(inspection.run(until), asked)
+        there = {"outside": await self._outside_until(until)} if outside else {}
+        required = {row["name"]: row["why"] for row in there["outside"]["missing"]} if outside else {}
+        verdict = inspection.verdict(group=members, required_backups=required)
+        left = set(verdict.unprotected)
+        groups = [g for g in inspection.files.groups if (g.folder, g.example, g.files) in left]
+        ctx = agent.replica.ctx
+        return {
+            "safe": verdict.safe,
+            "lost": [self._lost_row(obstacle, inspection.files.sizes) for obstacle in verdict.obstacles],
+            "unprotected": self.with_groups({}, groups[:ROWS_MAX])["groups"],
+            "complete": inspection.files.complete,
+            "seconds": round(time.monotonic() - began, 1),
+            "why": verdict.why,
+            "directories": inspection.files.directories,
+            "confirmed": inspection.evidence.copies.confirmed,
+            "ephemeral_only": verdict.ephemeral_only,
+            "two_nodes": ctx.is_pair(agent.node) and not agent.fleet.states_min_copies(None, agent.node),
+            "group": list(members),
+            **({"buckets": True} if agent.external.buckets.each else {}),
+            **there,
+        }
+
+    def _group_patterns(self, ending: list[Any] | None) -> list[str]:
+        """A pattern that matches no node is probably a typing error, and would make a yes too weak."""
+        patterns, nodes = _patterns("ending", ending), (self.agent.node, *self.agent.replica.members.peers)
+        for pattern in patterns:
+            if not any(matches_any((pattern,), node) for node in nodes):
+                raise DoorError(f"no node matches {pattern!r}; `spore peers` lists the nodes", EXIT_USAGE)
+        return patterns
+
+    async def _outside_until(self, until: float) -> Facts:
+        """Like `all_outside`, but it also returns while the root hangs."""
+        found = await self.agent.store_monitor.unless_hanging(lambda: self.all_outside(until), None)
+        urls = [storage.url for storage in self.agent.external.buckets.each]
+        row = {"name": str(self.agent.store.root), "size": 0, "bucket": "", "why": "the root does not respond"}
+        unchecked = {"artifacts": 0, "missing": [row], "missing_count": 1, "unconfirmed": 0, "replaced": []}
+        return found or {"buckets": urls, **unchecked}
+
+    def _lost_row(self, obstacle: Obstacle, sizes: dict[str, int]) -> Facts:
+        size = obstacle.size or sizes.get(obstacle.name, 0)
+        row = {"name": obstacle.name or str(self.agent.store.root), "size": size, "why": obstacle.why}
+        return row | {"general": True} if obstacle.general else row
+
+    async def _flush(self, seconds: float) -> tuple[dict[str, str], Answer]:
+        """Why something was not taken in, by path or name; and what became of the rest."""
+        deadline_ms = self.agent.now_ms() + int(seconds * 1000)
+        late = await self._look(seconds)
+        return late, await self.agent.ask(lambda number: e.Flush(number, deadline_ms, leave=False))
+
+    def _at_risk(self, late: dict[str, str], answer: Answer, counted: bool = True) -> Facts:
+        own = self.agent.replica.debts.own_open() if counted else []
+        return {
+            "at_risk": {"artifacts": len(own), "bytes": sum(debt.record.size for debt in own)},
+            "why": answer.error or "; ".join(f"{what}: {why}" for what, why in late.items()),
+        }
+
+    async def _look(self, seconds: float, path: str = "") -> dict[str, str]:
+        """Why something is not taken in, by path or by the name of a database."""
+        late = await look(self.agent.intake, self.agent.loop.time() + seconds * LOOK_SHARE, path)
+        if not await self.agent.external.buckets.recorded(max(SURVEY_SECONDS_MIN, seconds * RECORD_SHARE)):
+            late[path or str(self.agent.intake.root)] = "the disk has not recorded what was written last"
+        return late
+
+    async def _look_at(self, name: str, seconds: float) -> dict[str, str]:
+        """The newest version may just have been written: its file is looked at, and no other. Returns as `_look`."""
+        fleet, watcher = self.agent.fleet, self.agent.intake.watcher
+        kind, path = fleet.kind_of(name), called(name).partition("/")[2]
+        if kind is not None and kind.namespace == "node":
+            path = path.removeprefix(f"{self.agent.node}/")
+        if kind is not None and watcher is not None and watcher.watches(path, kind.name):
+            return await self._look(seconds or LOOK_SECONDS_MAX, path)
+        return {}
+
+
+def _patterns(argument: str, given: list[Any] | None) -> list[str]:
+    if given and (len(given) > PATTERNS_MAX or not all(isinstance(each, str) for each in given)):
+        raise DoorError(f"safe: {argument!r} must be a list of at most {PATTERNS_MAX} texts", EXIT_USAGE)
+    return given or []

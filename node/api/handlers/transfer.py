@@ -1,0 +1,217 @@
+"""What the agent answers on a transfer's `Line`. Each line has a thread; what touches the core runs on the loop."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import select
+import socket
+import threading
+import time
+from collections.abc import AsyncIterator, Coroutine
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from node.api.permissions import require_readable
+from node.ipc.address import peer_user, user_name
+from node.ipc.interface import EXIT_USAGE, DoorError
+from node.mirror.endpoint.channel import Broken, Channel, Head, Refused
+from node.objectstore.locations import read_location
+from node.transfer import job_records
+from node.transfer.job_status import ANSWER_SECONDS, Standing
+from node.transfer.jobs import Order, Refusal, State
+from node.transfer.permissions import site_of_bucket, with_settings
+from node.transfer.state_records import states_of, tell
+from protocol.fleet import RESERVED_KIND
+from protocol.links.egress import UNLIMITED, Flow, budgets_of
+from protocol.names import called, is_folder
+from protocol.placement.prices import price, price_from, site_of
+from storage.manifest.queries import Listed, QueryRefused
+
+if TYPE_CHECKING:
+    from node.api.handlers.folder import Copy, FolderAnswers
+
+LINES_MAX = 192  # a thread each; a transfer of artifacts has one for each that it reads
+READ_BYTES_MAX = 1 << 20
+OWNERS_ONLY = ("order", "end", "tell")  # nodes work with their own credentials, which are not every user's
+
+Result = TypeVar("Result")
+_lines = threading.Semaphore(LINES_MAX)
+_ordering = asyncio.Lock()  # a place looks free until its order is committed
+
+
+def serve(answers: FolderAnswers, user: int, sock: socket.socket) -> None:
+    """From now on a duplicate of `sock` is a line. Raises DoorError."""
+    if not _lines.acquire(blocking=False):
+        raise DoorError(f"this node has {LINES_MAX} connections of transfers already")
+    threading.Thread(target=Desk(answers, user, sock.dup()).serve, name="transfer", daemon=True).start()
+
+
+class Desk:
+    """Of one line. `user` is 0 for root and the agent's."""
+
+    def __init__(self, answers: FolderAnswers, user: int, sock: socket.socket) -> None:
+        self._answers, self._core, self._user, self._sock = answers, answers.agent, user, sock
+        self._pages: AsyncIterator[tuple[Listed, ...]] | None = None
+        self._copy: Copy | None = None
+        self._flow: Flow | None = None
+        self._seen: dict[str, Standing] = {}  # by place: pages may come after their record
+
+    def serve(self) -> None:
+        try:
+            self._converse()
+        finally:
+            if self._copy is not None:
+                with suppress(RuntimeError):
+                    self._core.loop.call_soon_threadsafe(self._copy.close)
+            _lines.release()
+
+    def _converse(self) -> None:
+        with self._sock, suppress(Broken, Refused, CancelledError, RuntimeError):  # the last two: the agent has stopped
+            waiting = select.poll()
+            waiting.register(self._sock, select.POLLIN)
+            waiting.poll()  # until then the event loop answers on it, and must not block
+            self._sock.setblocking(True)
+            channel = Channel(self._sock.fileno(), self._sock.fileno())
+            while True:
+                asked = channel.receive()[0]
+                try:
+                    channel.send(*self._answer(asked.pop("do", ""), asked))
+                except (DoorError, QueryRefused, Refusal, ValueError, TypeError, KeyError) as problem:
+                    channel.send({"error": str(problem)})
+
+    def _answer(self, what: str, asked: Head) -> tuple[Head, bytes]:
+        if self._user and what in OWNERS_ONLY:
+            raise DoorError("only the agent's user and root may set nodes to work; use sudo", EXIT_USAGE)
+        if what == "allow":
+            return self._allow(**asked), b""
+        if what == "read":
+            return {}, self._on_loop(self._read(**asked))
+        works = {"order": self._order, "end": self._end, "look": self._look, "tell": self._tell}
+        work: Any = (works | {"facts": self._facts, "artifacts": self._artifacts})[what]
+        return self._on_loop(work(**asked)), b""
+
+    def _on_loop(self, work: Coroutine[Any, Any, Result]) -> Result:
+        return asyncio.run_coroutine_threadsafe(work, self._core.loop).result()
+
+    # --- budgets ---
+
+    def _allow(self, size: int, url: str) -> Head:
+        """As mirrors, it comes after artifacts."""
+        throttle = self._core.throttle
+        if self._flow is None:
+            routing = self._core.fleet.routing_for(self._core.node)
+            site = site_of_bucket(routing, with_settings(routing, read_location(url)))
+            self._flow = Flow("", site.provider, "low", id(self))
+        rate = throttle.budgets.slowest(self._flow)
+        allowed = throttle.allow(max(1, min(int(size), READ_BYTES_MAX)), self._flow)
+        return {"size": allowed, "rate": 0 if rate == UNLIMITED else int(rate)}
+
+    async def _facts(self, url: str, down: bool, endpoint: str, region: str) -> Head:
+        """The settings that the hosts file has for a bucket, and of each node its rate and its price."""
+        core, fleet, members = self._core, self._core.fleet, self._core.replica.members
+        routing = fleet.routing_for(core.node)
+        known = with_settings(routing, read_location(url))
+        site = site_of_bucket(
+            routing, replace(known, endpoint=endpoint or known.endpoint, region=region or known.region)
+        )
+        nodes = {}
+        for node in sorted({core.node, *fleet.hosts, *members.alive} - set(members.removed)):
+            host, member = fleet.host(node), members.alive.get(node)
+            if member is not None and not host.provider:
+                host = replace(host, provider=member.provider)
+            budgets = core.throttle.budgets if node == core.node else budgets_of(fleet, node)
+            rate = UNLIMITED if down else budgets.slowest(Flow("", site.provider))
+            nodes[node] = {
+                "alive": node == core.node or member is not None,
+                "rate": 0 if rate == UNLIMITED else int(rate),
+                "price": price_from(fleet, site, site_of(host)) if down else price(fleet, host, site),
+            }
+        mates = sorted({*fleet.nfs_members(core.node), *members.mates()})
+        return {"location": asdict(known), "nodes": nodes, "mates": mates, "root": str(core.store.root)}
+
+    # --- artifacts ---
+
+    async def _artifacts(self, glob: str) -> Head:
+        """The next page; an empty one at the end. A folder goes as its archive."""
+        manifest, rows = self._core.manifest, list[list[Any]]()
+        self._pages = self._pages or manifest.queries.all_artifacts(glob)
+        while not rows and (page := await anext(self._pages, None)) is not None:
+            for record in (listed.record for listed in page if listed.record.kind != RESERVED_KIND):
+                holders = sorted({held.node for held in manifest.holdings(record.digest) if held.present})
+                name = called(record.name) + ".tar" * is_folder(record.name)
+                rows.append([name, record.size, record.digest.hex(), record.name, holders])
+        return {"page": rows}
+
+    async def _read(self, record: str, digest: str, offset: int, size: int) -> bytes:
+        """A line reads one artifact."""
+        if self._copy is None:
+            found = [each for each in self._core.manifest.versions(record) if each.digest.hex() == digest]
+            if not found:
+                raise DoorError(f"{called(record)} was replaced or deleted meanwhile")
+            if self._user:
+                await require_readable(self._core, found[0], self._user)
+            self._copy = await self._answers.copy_of(found[0])
+        buffer = bytearray(min(size, READ_BYTES_MAX))
+        return bytes(buffer[: await self._copy.read_into(memoryview(buffer), offset)])
+
+    # --- orders ---
+
+    async def _order(self, order: Head) -> Head:
+        """Its place; that of the same transfer, if one is under way."""
+        async with _ordering:
+            return await self._place(Order.read(order))
+
+    async def _place(self, wanted: Order) -> Head:
+        core = self._core
+        names = dict.fromkeys(record.name for record in core.manifest.below(job_records.ORDERS, job_records.ORDERS_MAX))
+        standings = {place: self._standing(place) for name in names if (place := name[len(job_records.ORDERS) + 1 :])}
+        running = {place: each for place, each in standings.items() if each is not None and _runs(each)}
+        for place, standing in running.items():
+            if wanted.does_the_same(standing.order):
+                return {"place": place, "new": False}
+        free = [place for number in range(job_records.PLACES) if (place := f"{core.node}/{number}") not in running]
+        if not free:
+            raise DoorError(f"{job_records.PLACES} transfers that were ordered here still run; wait for one of them")
+        place = min(free, key=lambda place: each.order.at if (each := standings.get(place)) else 0)
+        who = f"{user_name(peer_user(self._sock))}@{core.node}"
+        wanted = replace(wanted, run=os.urandom(8).hex(), who=who, at=int(time.time()))
+        if len(pages := job_records.pages_of(wanted.plain())) > job_records.PAGES_MAX:
+            pages = job_records.pages_of(replace(wanted, only=()).plain())  # all is gone through, and those are moved
+        await job_records.write(core, f"{job_records.ORDERS}/{place}", pages)
+        return {"place": place, "new": True}
+
+    async def _end(self, place: str, run: str) -> Head:
+        if (standing := self._standing(place)) is not None and standing.order.run == run:
+            ended = replace(standing.order, ended=True, only=())
+            await job_records.write(self._core, f"{job_records.ORDERS}/{place}", job_records.pages_of(ended.plain()))
+        return {}
+
+    async def _look(self, place: str) -> Head:
+        standing, earlier = self._standing(place), self._seen.get(place)
+        if standing is not None and earlier is not None and standing.order.run == earlier.order.run:
+            standing = replace(standing, states={**earlier.states, **standing.states})
+        if (standing := standing or earlier) is None:
+            raise DoorError("this transfer is no longer known")
+        self._seen = {place: standing}
+        states = {node: state.plain() for node, state in standing.states.items()}
+        return {"order": standing.order.plain(), "states": states, "alive": sorted(standing.alive)}
+
+    async def _tell(self, place: str, state: Head) -> Head:
+        await tell(self._core, place, State.read(state))
+        return {}
+
+    def _standing(self, place: str) -> Standing | None:
+        core = self._core
+        try:
+            order = Order.read(job_records.read(core, f"{job_records.ORDERS}/{place}"))
+        except ValueError:
+            return None
+        return Standing(order, states_of(core, place, order), {core.node, *core.replica.members.alive})
+
+
+def _runs(standing: Standing) -> bool:
+    fresh = time.time() - standing.order.at < ANSWER_SECONDS and bool(standing.silent())
+    return not standing.order.ended and (fresh or standing.is_at_work())

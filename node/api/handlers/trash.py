@@ -1,0 +1,202 @@
+"""The socket commands `trash` and `undelete`: list the fleet's trash, and restore versions from it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import aclosing
+from typing import TYPE_CHECKING
+
+from node.agent import trash
+from node.agent.trash import Found
+from node.dbsearch.queries import NotAsked
+from node.ipc.address import INLINE_BYTES_MAX
+from node.ipc.folder_names import record_names
+from node.ipc.interface import EXIT_USAGE, DoorError, Facts, PutRequest
+from protocol.chunks import Hasher
+from protocol.clock import modified_ns
+from protocol.names import called, is_folder
+from protocol.replication.removals import standing
+from protocol.replication.undeletion import is_restored, restored_record
+from protocol.values import NodeId, Record
+from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Reason, Trashed
+from storage.errors import StoreError
+from storage.manifest.queries import QueryRefused, check_glob
+
+if TYPE_CHECKING:
+    from node.agent.agent import Agent
+
+LARGE_AT_ONCE = 3  # restores that are streamed; each occupies one of the four threads for large puts
+SMALL_AT_ONCE = 64  # restores that go through the WAL and share a commit
+RETRY_SECONDS = 1.5  # a version is in neither the manifest nor the trash for a moment while it is dropped
+NODES_NAMED_MAX = 3  # in an error message
+
+
+class TrashAnswers:
+    """The part of `node.ipc.interface.Door` that uses the trash, for one running agent."""
+
+    agent: Agent
+    put: Callable[[PutRequest, bytes | AsyncIterator[bytes]], Awaitable[Facts]]  # see `Service`
+
+    async def trash(self, pattern: str) -> AsyncIterator[Facts]:
+        found, not_asked = await self._search_trash(pattern)
+        for each in sorted(found, key=lambda each: (called(each.trashed.record.name), each.trashed.record.order)):
+            if not is_restored(self.agent.replica.ctx, each.trashed.record):
+                yield _row(each)
+        yield _result(not_asked)
+
+    async def undelete(self, pattern: str, version: str, replace: bool) -> AsyncIterator[Facts]:
+        if not pattern:
+            raise DoorError("undelete needs a name or a pattern; '*' selects every deleted name", EXIT_USAGE)
+        found, not_asked = await self._search_trash(pattern)
+        if not (chosen := self._choose(found, pattern, version.lower(), replace)):
+            await asyncio.sleep(RETRY_SECONDS)
+            found, not_asked = await self._search_trash(pattern)
+            chosen = self._choose(found, pattern, version.lower(), replace)
+        if not chosen:
+            raise DoorError(_nothing_found(pattern, version, not_asked))
+        for batch in _batches(chosen):
+            for row in await asyncio.gather(*(self._restore(each, replace) for each in batch)):
+                yield row
+        yield _result(not_asked)
+
+    async def _search_trash(self, pattern: str) -> tuple[list[Found], dict[NodeId, str]]:
+        try:
+            check_glob(pattern)
+        except QueryRefused as refused:
+            raise DoorError(str(refused), EXIT_USAGE) from refused
+        return await trash.search(self.agent, pattern)
+
+    # --- choosing ---
+
+    def _choose(self, found: list[Found], pattern: str, version: str, replace: bool) -> list[Found]:
+        """The version to restore for each selected name, the oldest first, which is the order of eviction."""
+        ctx = self.agent.replica.ctx
+        by_name: defaultdict[str, list[Found]] = defaultdict(list)
+        for each in [*found, *self._still_kept(pattern, version)]:
+            if each.trashed.record.digest.hex().startswith(version):
+                by_name[each.trashed.record.name].append(each)
+        exact = [name for name in by_name if called(name) == pattern.removesuffix("/")]
+        if pattern.endswith("/") and any(map(is_folder, exact)):
+            exact = [name for name in exact if is_folder(name)]
+        if replace and by_name and not (exact or version):
+            raise DoorError("--replace needs one exact name, or --version", EXIT_USAGE)
+        names = exact or [name for name in by_name if version or not standing(ctx.versions(name))]
+        if version and len({each.trashed.record.digest for name in names for each in by_name[name]}) > 1:
+            raise DoorError(f"several versions begin with {version}; give more digits of the digest", EXIT_USAGE)
+        chosen = [max(by_name[name], key=lambda each: each.trashed.record.order) for name in names]
+        return sorted(chosen, key=lambda each: each.trashed.at_ns)
+
+    def _still_kept(self, name: str, version: str) -> list[Found]:
+        """The versions that retention has not dropped yet. `--version` restores these too, so that the command that
+        `spore put` prints works both before and after the replaced version has moved to the trash."""
+        manifest, now_ns = self.agent.manifest, self.agent.now_ms() * 1_000_000
+        names = record_names(manifest, name) if version else []
+        return [
+            Found(
+                Trashed(record, Reason.SUPERSEDED, now_ns),
+                sorted({record.origin, *(holding.node for holding in manifest.holdings(record.digest))}),
+            )
+            for each in names
+            for record in standing(manifest.versions(each))
+        ]
+
+    # --- restoring ---
+
+    async def _restore(self, found: Found, replace: bool) -> Facts:
+        """Restore one version from the first node whose copy is intact. A failure is reported in `error`."""
+        ctx, version = self.agent.replica.ctx, found.trashed.record
+        live = standing(ctx.versions(version.name))[:1]
+        is_newest = any(each.digest == version.digest for each in live)
+        record = live[0] if is_newest else restored_record(ctx, version, replace)
+        tombstones = [each for each in ctx.versions(version.name)[:1] if not live]
+        row = {
+            "name": version.name,
+            "restored_as": record.name,
+            "digest": version.digest.hex(),
+            "size": version.size,
+            "older": any(not tombstone.deletes(version.digest) for tombstone in tombstones),
+            "error": "",
+        }
+        if is_newest or (not replace and live and is_restored(ctx, version)):
+            return row
+        failures = []
+        for node in sorted(found.nodes, key=lambda node: node != self.agent.node):
+            try:
+                await self._submit(record, node)
+                return row
+            except (DoorError, NotAsked, StoreError) as problem:
+                failures.append(f"from {node}: {problem}")
+        return {**row, "restored_as": "", "error": "; ".join(failures[:NODES_NAMED_MAX])}
+
+    async def _submit(self, record: Record, node: NodeId) -> None:
+        request = PutRequest(
+            record.kind,
+            record.name,
+            record.size,
+            record.mode,
+            origin=record.origin,
+            hlc=record.hlc,
+            digest=record.digest.hex(),
+            meta=json.dumps(record.meta),
+            folder=is_folder(record.name),
+        )
+        own = self.agent.depot.trash
+        with own.protected(record.digest):
+            async with aclosing(_verified(record, trash.content(self.agent, node, record.digest))) as blocks:
+                small = record.size <= INLINE_BYTES_MAX
+                await self.put(request, b"".join([block async for block in blocks]) if small else blocks)
+        await asyncio.to_thread(own.evict_first, [record.digest])
+
+
+def _batches(chosen: list[Found]) -> Iterator[list[Found]]:
+    """Split the list, in order, into groups that are restored concurrently."""
+    batch: list[Found] = []
+    for each in chosen:
+        batch.append(each)
+        large = sum(found.trashed.record.size > INLINE_BYTES_MAX for found in batch)
+        if large == LARGE_AT_ONCE or len(batch) == SMALL_AT_ONCE:
+            yield batch
+            batch = []
+    yield batch
+
+
+async def _verified(record: Record, blocks: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
+    """Pass the blocks on. Raises DoorError before the end of the stream unless they have the record's digest."""
+    hasher = Hasher()
+    async with aclosing(blocks):
+        async for block in blocks:
+            await asyncio.to_thread(hasher.update, block)
+            if hasher.size > record.size:
+                break
+            yield block
+    if hasher.finish()[0] != record.digest:
+        raise DoorError("the copy in the trash is damaged or incomplete")
+
+
+def _row(found: Found) -> Facts:
+    record, reason, at_ns = found.trashed
+    return {
+        "name": record.name,
+        "digest": record.digest.hex(),
+        "size": record.size,
+        "origin": record.origin,
+        "folder": is_folder(record.name),
+        "modified_at": modified_ns(record) / SECOND_NS,
+        "reason": str(reason),
+        "trashed_at": at_ns / SECOND_NS,
+        "expires_at": at_ns / SECOND_NS + KEPT_SECONDS,
+        "nodes": found.nodes,
+    }
+
+
+def _result(not_asked: dict[NodeId, str]) -> Facts:
+    return {"result": True, "not_asked": [{"node": node, "why": why} for node, why in sorted(not_asked.items())]}
+
+
+def _nothing_found(pattern: str, version: str, not_asked: dict[NodeId, str]) -> str:
+    what = f"version {version} of {pattern}" if version else f"deleted artifact that matches {pattern}"
+    missed = "".join(f"; {node} was not asked ({not_asked[node]})" for node in sorted(not_asked)[:NODES_NAMED_MAX])
+    return f"the trash has no {what}{missed}; `spore undelete` lists the trash"

@@ -1,0 +1,65 @@
+"""Whose files are handed to whom. The agent can read all that lies below its root, and not each of its clients can."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from node.ipc.interface import EXIT_USAGE, DoorError
+from protocol.names import INCOMPLETE, called, is_folder, publication_path
+from protocol.values import LINK_MARK, Digest, Record
+
+if TYPE_CHECKING:
+    from node.agent.agent import Agent
+
+CLOSED = 0o077  # a file with none of these bits is for its owner alone
+
+
+async def require_readable(agent: Agent, record: Record, user: int, path: str = "") -> None:
+    """Raises DoorError where an artifact, or the file at `path` in one that is a folder, lies here as another user's
+    file that is closed to all others. What the agent wrote itself, as for `spore put`, has no owner that it knows."""
+    root = agent.depot.store.root
+    newest = agent.manifest.versions(record.name)[:1]  # of an older one our copy alone is left
+    places = _own_files(agent, record.digest) or [each for v in newest for each in _own_files(agent, v.digest)]
+    linked = _linked_folder(agent, record)
+    paths = [f"{root}/{place}{path}" for place in linked or places]
+    if await asyncio.to_thread(_are_closed, paths, user, bool(linked)):
+        raise DoorError(
+            f"{called(record.name)} is, or has, a private file of another user here; its owner or root may get it",
+            EXIT_USAGE,
+        )
+
+
+def _own_files(agent: Agent, digest: Digest) -> list[str]:
+    return [place.path for place in agent.replica.ctx.places(digest) if not (place.private or place.published)]
+
+
+def _linked_folder(agent: Agent, record: Record) -> list[str]:
+    """Return the path of a user's directory that was stored with the targets of its links. Its place has no digest."""
+    kind = agent.fleet.kind(record.kind)
+    if kind is None or record.origin != agent.node or LINK_MARK not in record.meta or not is_folder(record.name):
+        return []
+    name = record.sibling_of or record.name.removesuffix(f"~{INCOMPLETE}")
+    return [publication_path(name, record.origin, agent.node, kind.namespace == "node")]
+
+
+def _are_closed(paths: list[str], user: int, follow_links: bool) -> bool:
+    return bool(paths) and all(_is_closed(path, user, follow_links) for path in paths)
+
+
+def _is_closed(path: str, user: int, follow_links: bool) -> bool:
+    for each in _all_in(path):
+        with suppress(OSError):  # of what has just gone nobody can say whose it was
+            status = os.stat(each, follow_symlinks=follow_links)
+            if status.st_uid not in (user, os.geteuid()) and not status.st_mode & CLOSED:
+                return True
+    return False
+
+
+def _all_in(path: str) -> Iterator[str]:
+    yield path
+    for folder, folders, files in os.walk(path):
+        yield from (f"{folder}/{name}" for name in (*folders, *files))

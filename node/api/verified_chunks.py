@@ -1,0 +1,40 @@
+"""Reads this node's copy of an artifact chunk by chunk, and verifies each chunk before `get` passes it on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length, root_digest
+from protocol.values import Digest, Record
+from storage.blobstore.blobs import Blob
+from storage.blobstore.blobstore import Depot
+from storage.errors import BlobChanged, WrongBytes
+
+
+class VerifiedChunks:
+    """Reads one blob. `staged` means that a fetch has just put it into staging."""
+
+    def __init__(self, depot: Depot, record: Record, blob: Blob, staged: bool) -> None:
+        self._depot, self._record, self._blob, self._staged = depot, record, blob, staged
+        self._leaves: Sequence[Digest] | None = None
+
+    def read(self, index: int) -> bytearray:
+        """Return one chunk. Blocks. Raises BlobChanged, StorageFailed, and WrongBytes if the copy is damaged."""
+        chunk = bytearray(chunk_length(self._record.size, index))
+        count = self._blob.read_into(memoryview(chunk), index * CHUNK_BYTES)
+        self._blob.check()
+        if count < len(chunk):
+            raise BlobChanged("the file ended early; it is being checked, try once more")
+        if not self._is_right(index, chunk_digest(chunk)):
+            raise WrongBytes("this node's copy is damaged")
+        return chunk
+
+    def _is_right(self, index: int, leaf: Digest) -> bool:
+        record = self._record
+        if record.size <= CHUNK_BYTES:
+            return root_digest(record.size, (leaf,)) == record.digest
+        if self._leaves is None:
+            self._leaves = self._depot.leaves(record.digest) or ()
+        if not self._leaves:  # rebuilding the chunk list found the copy damaged, or this node holds no copy
+            return self._staged
+        return self._leaves[index] == leaf

@@ -1,0 +1,182 @@
+"""The copy of the fleet's artifacts in one bucket. Everything here blocks, and may run in many threads.
+
+The readable key of a name has the newest version that came. It is written on the condition that it still holds what
+was seen there, and only after that was copied to a key of its own: so an older version never replaces a newer one, and
+none is destroyed, however many nodes write.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+
+from node.backup.objects import Keys, has_record, metadata_of, record_in, version_in, version_of
+from node.backup.ssh_index import note, noted
+from node.objectstore.bucket import Bucket
+from node.objectstore.copies import copy
+from node.objectstore.uploads import WHOLE_BYTES_MAX, upload
+from node.objectstore.values import BucketError, Conflict, Info, InMemory, Missing, Source
+from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length
+from protocol.names import is_folder
+from protocol.values import Digest, Record, State
+from storage.archive.layout import read_listing
+from storage.blobstore.blobs import Blob
+from storage.errors import BlobChanged
+
+RACES_MAX = 5  # lost in a row to other writers of one key; then the caller tries later
+STREAMS = 4  # of one large version: they fill a fast line, and a death costs 32 MiB
+README = b"""Written by spore. Every object beside this folder is the newest version of its name; a folder is a tar.
+versions/ has the older ones, and may be emptied. `spore adopt` with the address of the folder above brings all back.
+"""
+
+
+class CheckedBytes:
+    """A blob of which every chunk is compared with the record's before it is given out: a disk can rot."""
+
+    def __init__(self, blob: Blob, leaves: Sequence[Digest]) -> None:
+        self._blob, self._leaves = blob, leaves
+        self.size = blob.size
+
+    def read_into(self, view: memoryview, offset: int) -> int:
+        done, count = 0, max(0, min(len(view), self.size - offset))
+        while done < count:
+            index, skipped = divmod(offset + done, CHUNK_BYTES)
+            piece = self._chunk(index)[skipped : skipped + count - done]
+            view[done : done + len(piece)] = piece
+            done += len(piece)
+        return count
+
+    def check(self) -> None:
+        """What was read has been compared."""
+
+    def _chunk(self, index: int) -> memoryview:
+        chunk = memoryview(bytearray(chunk_length(self.size, index)))
+        self._blob.read_into(chunk, index * CHUNK_BYTES)
+        if chunk_digest(chunk) != self._leaves[index]:
+            raise BlobChanged("its file here has other bytes by now")
+        return chunk
+
+
+class BucketCopy:
+    """`path` is what `protocol.placement.backup.path_in` calls a version; `is_newest`, whether the fleet knows no
+    newer one of its name. Raises BucketError, and StoreError for the bytes here."""
+
+    def __init__(self, bucket: Bucket) -> None:
+        self.bucket = bucket
+        self.keys = Keys(bucket.location.prefix.rstrip("/"))
+
+    def probe(self) -> bool:
+        """Raises unless the bucket can be written and asked. False where it writes in spite of a condition."""
+        self.bucket.stat(f"{self.keys.readme}.absent")  # S3 denies this to who may not list
+        there = self.bucket.stat(self.keys.readme)
+        with suppress(Conflict):
+            self.bucket.put(self.keys.readme, README, metadata={"probe": secrets.token_hex(4)})
+            return there is None
+        return True
+
+    def find(self, record: Record, path: str, is_newest: bool) -> str | None:
+        """The URL of this very version, where it is there; or of a later one, of another run, with its bytes."""
+        newest = self.keys.newest(path, record)
+        if record.state is not State.LIVE:
+            return self._url(self.bucket.stat(self.keys.removed(newest, record)), record)
+        there = self.bucket.stat(newest)
+        if (url := self._url(there, record)) or (is_newest and _yields(there, record)):
+            return url
+        if is_newest and there is not None and _is_like(there, record):
+            return self.bucket.named(there.key)
+        return self._url(self.bucket.stat(self.keys.kept(newest, version_of(record))), record)
+
+    def put(self, record: Record, path: str, is_newest: bool, source: Source) -> str:
+        """The URL of a version, once the store has verified all its bytes and describes it as that version."""
+        newest = self.keys.newest(path, record)
+        if not has_record(metadata_of(record)):
+            self._create(self.keys.record(version_of(record)), note(record).encode())
+        if is_folder(record.name) and record.state is State.LIVE:
+            self._create(self.keys.listing(newest, record), _listing(source))
+        for _ in range(RACES_MAX):
+            with suppress(Conflict, Missing):
+                self._write(record, newest, is_newest, source)
+            if url := self.find(record, path, is_newest):
+                return url
+        why = "somebody else keeps writing it, or the store does not copy what lies there"
+        raise BucketError(f"{self.bucket.named(newest)} cannot be written: {why}")
+
+    def record_of(self, info: Info) -> Record | None:
+        """Of an object as `stat` describes it; None of what is no version."""
+        version = version_in(info.metadata)
+        if version is None or has_record(info.metadata):
+            return record_in(info.metadata)
+        found = self.bucket.get(self.keys.record(version))
+        return noted(found[1].decode(errors="replace")) if found else None
+
+    def _write(self, record: Record, newest: str, is_newest: bool, source: Source) -> None:
+        if record.state is not State.LIVE:
+            self._upload(self.keys.removed(newest, record), record, InMemory(b""))
+            return
+        there = self.bucket.stat(newest)
+        if self._url(there, record):
+            return
+        if not (is_newest and _yields(there, record)):
+            self._upload(self.keys.kept(newest, version_of(record)), record, source)
+            return
+        if there is not None:
+            self._keep(there)
+        if self.bucket.location.scheme == "gs" and source.size > WHOLE_BYTES_MAX:
+            self._by_draft(newest, record, source, there)
+        else:
+            self._upload(newest, record, source, there)
+
+    def _keep(self, there: Info) -> None:
+        """What is about to be replaced gets a key of its own."""
+        version = version_in(there.metadata)
+        key = self.keys.kept(there.key, version) if version else self.keys.found(there.key, there.etag)
+        kept = self.bucket.stat(key)
+        if kept is None or kept.size != there.size:  # a copy that was broken off may have left an empty object
+            copy(self.bucket, there, key, kept)
+
+    def _by_draft(self, key: str, record: Record, source: Source, replaces: Info | None) -> None:
+        """Google's uploads in parts take no condition (`node.objectstore.gcs`), but its copies do."""
+        draft = self._upload(self.keys.draft(version_of(record)), record, source)
+        try:
+            copy(self.bucket, draft, key, replaces)
+        finally:
+            with suppress(BucketError):
+                self.bucket.delete(draft.key)
+
+    def _upload(self, key: str, record: Record, source: Source, replaces: Info | None = None) -> Info:
+        return upload(self.bucket, key, source, record.digest.hex(), replaces, metadata_of(record), STREAMS)
+
+    def _create(self, key: str, content: bytes) -> None:
+        """Its key says what is in it."""
+        with suppress(Conflict):
+            self.bucket.put(key, content)
+
+    def _url(self, there: Info | None, record: Record) -> str | None:
+        if there is None or there.size != record.size or version_in(there.metadata) != version_of(record):
+            return None
+        return self.bucket.named(there.key)
+
+
+def _yields(there: Info | None, record: Record) -> bool:
+    """Whether what has the readable key is older than this version, or none of ours."""
+    version = version_in(there.metadata) if there else None
+    return version is None or version <= version_of(record)
+
+
+def _is_like(there: Info, record: Record) -> bool:
+    other = record_in(there.metadata)
+    return other is not None and (other.name, other.digest, there.size) == (record.name, record.digest, record.size)
+
+
+def _listing(archive: Source) -> bytes:
+    """A line for each thing in a folder: its size, a tab, and its path as JSON writes a text."""
+
+    def read(size: int, offset: int) -> bytes:
+        content = bytearray(size)
+        return bytes(content[: archive.read_into(memoryview(content), offset)])
+
+    entries = read_listing(archive.size, read).entries
+    lines = (f"{entry.size}\t{json.dumps(entry.path, ensure_ascii=False)}\n" for entry in entries)
+    return "".join(lines).encode(errors="backslashreplace")

@@ -1,0 +1,188 @@
+"""All buckets of one agent: they follow the hosts file, hear of what is committed, and say what lies in them.
+
+An agent whose hosts file names none imports nothing of what talks to them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, NamedTuple
+
+from node.backup.outputs import prepare
+from node.backup.verified_cache import Ledger
+from protocol.effects import Entry, Report
+from protocol.events import BackupVerified
+from protocol.fleet import ExternalStorage
+from protocol.maintenance.recommendations import ROWS_MAX, Advice, upload
+from protocol.placement.backup import key_of
+from protocol.values import OPEN_MARK, Batch, Record, State
+
+if TYPE_CHECKING:
+    from node.backup.backlog import Item
+    from node.backup.uploads import Uploads
+    from node.runtime.context import Core
+
+POLL_SECONDS = 0.05  # between looks whether all has arrived
+AT_ONCE_MAX = 2_000  # versions that one question has under way in one bucket
+
+
+class Fate(NamedTuple):
+    """What became of one version in one bucket: the `url` of its object, or `why` there is none."""
+
+    record: Record
+    bucket: str
+    url: str = ""
+    why: str = ""
+
+
+class Buckets:
+    """`each` has those of the hosts file in force."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self.each: dict[ExternalStorage, Uploads] = {}
+        self._tasks: dict[ExternalStorage, asyncio.Task[None]] = {}
+        self._ledger: Ledger | None = None
+
+    def follow_fleet(self) -> None:
+        core = self._core
+        listed = [storage for storage in core.fleet.routing_for(core.node).allowed_external_storage if storage.url]
+        for storage in [storage for storage in self.each if storage not in listed]:
+            gone = self.each.pop(storage)
+            self._tasks.pop(storage).cancel()
+            if gone.key not in map(key_of, listed):
+                gone.forget()
+        for storage in [storage for storage in listed if storage not in self.each]:
+            from node.backup.uploads import Uploads
+
+            if self._ledger is None:
+                self._ledger = Ledger(core.directory)
+            self.each[storage] = Uploads(core, storage, self._ledger)
+            self._tasks[storage] = asyncio.create_task(self.each[storage].run())
+            core.spawn(_awaited(self._tasks[storage]), for_ever=f"copies to {storage.url}")
+        core.spawn(self._prepare())
+
+    def verified(self, pending: Sequence[Entry]) -> tuple[BackupVerified, ...]:
+        """Return the pending versions that the ledger lists, by bucket. The agent passes them to `Boot`."""
+        core = self._core
+        buckets = [key_of(each) for each in core.fleet.routing_for(core.node).allowed_external_storage if each.url]
+        if not (buckets and core.replica.debts.is_alone):
+            return ()
+        keys = [entry.record.key for entry in pending]
+        with closing(Ledger(core.directory)) as ledger:
+            return tuple(BackupVerified(each, tuple(key for key in keys if ledger.has(each, key))) for each in buckets)
+
+    async def _prepare(self) -> None:
+        for why in (await self.astray()).values():
+            self._core.report(Report("error", "external_link", why))
+
+    async def astray(self) -> dict[str, str]:
+        """By each `link` that does not lead to its folder, why not: what a job writes there goes nowhere."""
+        core, routing = self._core, self._core.fleet.routing_for(self._core.node)
+        with_folders = [storage for storage in self.each if storage.folder]
+        found = [
+            (s.link, await core.in_thread(prepare, s, routing, core.directory, core.store.root)) for s in with_folders
+        ]
+        return {link: why for link, why in found if why}
+
+    def on_committed(self, batches: Sequence[Batch]) -> None:
+        """Nothing that goes wrong here reaches the committer."""
+        if self.each:
+            self._core.loop.call_soon(self._hear, batches)
+
+    def on_many_records(self) -> None:
+        """More were committed than are told one by one."""
+        for uploads in self.each.values():
+            uploads.survey_soon()
+
+    def _hear(self, batches: Sequence[Batch]) -> None:
+        """New versions, and those whose bytes have come here: who holds one may be its uploader."""
+        core = self._core
+        records = [record for batch in batches for record in batch.rows.records]
+        held = [h.digest for batch in batches for h in batch.rows.holdings if h.present and h.node == core.node]
+        records += [record for digest in held for record in core.manifest.sharers(digest)]
+        for uploads in self.each.values():
+            for record in records:
+                uploads.on_record(record)
+
+    async def recorded(self, seconds: float) -> bool:
+        """Wait until what was taken in just now is in the manifest, by which all here goes; whether it is."""
+        ctx, until = self._core.replica.ctx, time.monotonic() + seconds
+        coming = {*ctx.accepted_now()} if self.each else set()
+        while coming := coming and coming.intersection(ctx.accepted_now()):
+            if time.monotonic() >= until:
+                return False
+            await asyncio.sleep(POLL_SECONDS)
+        return True
+
+    def having(self, record: Record) -> list[str]:
+        """The buckets in which this node has seen a version verified; of a file that was open, or a later state."""
+        if not self.each:
+            return []
+        versions = self._core.manifest.versions(record.name) if OPEN_MARK in record.meta else ()
+        meant = [record, *(v for v in versions if v.origin == record.origin and v.order > record.order)]
+        return [storage.url for storage, uploads in self.each.items() if any(map(uploads.has, meant))]
+
+    def taking(self, record: Record) -> list[Uploads]:
+        return [uploads for uploads in self.each.values() if uploads.path_of(record) is not None]
+
+    def advice(self, newest: Sequence[Record]) -> list[Advice]:
+        """What it costs to bring these to the live buckets."""
+        members, found = self._core.replica.members, []
+        for record in newest:
+            holders = [h.node for h in self._core.manifest.holdings(record.digest) if members.is_alive(h.node)]
+            for uploads in self.taking(record):
+                for first in uploads.company.uploaders_of(record)[:1] if uploads.live else ():
+                    prices = {node: uploads.company.price(node) for node in (first, *holders)}
+                    found += upload(record, uploads.storage.url, first, prices, record.key in uploads.backlog.items)
+        return found[:ROWS_MAX]
+
+    async def bring(self, wanted: Mapping[Uploads, Sequence[Record]], until: float, patient: bool = True) -> list[Fate]:
+        """See to it that these are there, until a monotonic time. Unless `patient`, a bucket that is away is not waited
+        for; one that refuses this node never is."""
+
+        def give_up(uploads: Uploads) -> bool:
+            is_away = bool(uploads.trouble) and not uploads.refused
+            return time.monotonic() >= until or uploads.refuses or (is_away and not patient)
+
+        fates = await asyncio.gather(*(bring(uploads, records, give_up) for uploads, records in wanted.items()))
+        return [fate for some in fates for fate in some]
+
+
+async def bring(
+    uploads: Uploads, records: Sequence[Record], give_up: Callable[[Uploads], bool], urgent: bool = True
+) -> list[Fate]:
+    """The small ones first. One that makes room for a newer version meanwhile is followed by that. Unless they are
+    `urgent`, each is tried once."""
+    left, fates = sorted(records, key=lambda record: record.size), list[Fate]()
+    seen = {record.key for record in left}
+    while left:
+        with uploads.asking(left[:AT_ONCE_MAX], urgent) as items:
+            left, waiting = left[AT_ONCE_MAX:], items
+            while waiting := [item for item in waiting if _is_open(uploads, item, urgent)]:
+                if give_up(uploads):
+                    break
+                await asyncio.sleep(POLL_SECONDS)
+            for item in items:
+                if item.url or not item.replaced:
+                    fates.append(Fate(item.record, uploads.storage.url, item.url, uploads.why_not(item)))
+                    continue
+                for newest in uploads.core.manifest.versions(item.record.name)[:1]:
+                    left += [newest] * (newest.state is State.LIVE and newest.key not in seen)
+                    seen.add(newest.key)
+        if waiting:
+            why = uploads.trouble or "it waits for its turn"
+            return fates + [Fate(record, uploads.storage.url, why=why) for record in left]
+    return fates
+
+
+def _is_open(uploads: Uploads, item: Item, urgent: bool) -> bool:
+    return uploads.backlog.items.get(item.record.key) is item and (urgent or not item.failures)
+
+
+async def _awaited(task: asyncio.Task[None]) -> None:
+    """So that the agent ends it with all its other tasks, and tells when it has ended by itself."""
+    await task

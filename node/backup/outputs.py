@@ -1,0 +1,34 @@
+"""The `folder` of a bucket on this node, and the `link` by which jobs find it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from contextlib import suppress
+from pathlib import Path
+
+from node.mirror.endpoint.access import Access
+from node.mirror.permissions import workspace_of
+from protocol.fleet import ExternalStorage, Routing
+
+
+def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: Path) -> str:
+    """Make what is missing of both; a sentence where that cannot be done. Only an empty folder gives way to a link."""
+    folder = os.path.abspath(root / storage.folder)
+    link = Access(workspace_of(routing, directory), {}).spelled_out(storage.link).rstrip("/")
+    try:
+        if not os.path.isdir(folder):
+            os.makedirs(folder)
+            os.chmod(folder, root.stat().st_mode & 0o7777)  # who may write in the root may write here
+        if storage.link and os.path.realpath(link) != os.path.realpath(folder):
+            os.makedirs(os.path.dirname(link), exist_ok=True)
+            with suppress(FileNotFoundError):
+                os.rmdir(link)
+            os.symlink(folder, link)
+    except OSError as problem:
+        if not os.path.isdir(folder):
+            return f"{folder} cannot be made, whose files are to go to {storage.url}: {problem.strerror}"
+        first = "move it away, then " * os.path.lexists(link)
+        command = shlex.join(["ln", "-s", folder, link])
+        return f"what is written in {link} does not reach {storage.url} ({problem.strerror}): {first}run `{command}`"
+    return ""

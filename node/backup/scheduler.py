@@ -1,0 +1,263 @@
+"""Scheduled copies outside the fleet: when they are due, whether this node makes them, and what is told of them.
+
+`protocol.placement.backup` decides who; `node.backup.ssh_copy` does it over SSH, `node.backup.uploads` for a bucket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from node.backup.buckets import Buckets, bring
+from node.backup.ssh_copy import ExternalCopy, Item, Outcome, missing_programs
+from node.backup.uploaders import price_of
+from node.bulk.client import Job
+from node.bulk.stream import StreamBroken, sentence_of
+from node.config.cron import last_due, next_due
+from node.ipc.interface import Facts
+from node.transports.ssh import Reach, reach
+from node.transports.subprocesses import ProgramFailed
+from protocol import events as e
+from protocol.effects import Report
+from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
+from protocol.names import is_folder
+from protocol.placement.backup import DONE, FAILED, RUNNING, Attempt, attempt_of, key_of, record_name, runner
+from protocol.values import NodeId, Record, State
+from storage.errors import StoreError
+
+if TYPE_CHECKING:
+    from node.backup.uploads import Uploads
+    from node.runtime.context import Core
+
+LOOK_SECONDS = 5.0  # between looks whether something is due: schedules are in minutes
+SETTLED_INTERVALS = 2  # of gossip after the start: what the others have done is heard of by then
+TELL_SECONDS = 60.0  # a running attempt says so this often
+PAGE = 1_000
+EGRESS_SHARE = 2  # a run takes at most one part in two of this node's egress
+
+
+class External:
+    """The scheduled copies of one running agent."""
+
+    def __init__(self, core: Core) -> None:
+        self.core = core
+        self.job: Job | None = None
+        self.buckets = Buckets(core)
+
+    @property
+    def storages(self) -> tuple[ExternalStorage, ...]:
+        return self.core.fleet.routing_for(self.core.node).allowed_external_storage
+
+    async def copy_outside(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_SECONDS)
+            for storage in self.storages:
+                if storage.schedule != LIVE:
+                    await self._look_at(storage)
+
+    # --- who and when ---
+
+    async def _look_at(self, storage: ExternalStorage) -> None:
+        settled_seconds = SETTLED_INTERVALS * self.core.fleet.routing.gossip_interval_seconds
+        if time.monotonic() - self.core.started < settled_seconds:
+            return
+        occurrence = last_due(storage.schedule, time.time())
+        if self.runner(storage, occurrence) == self.core.node:
+            await self._run(storage, occurrence)
+
+    def runner(self, storage: ExternalStorage, occurrence: int) -> NodeId | None:
+        eligible, uploads = self.eligible(storage), self.buckets.each.get(storage)
+        prices = {node: price_of(self.core, node, uploads.sending.site) for node in eligible} if uploads else {}
+        return runner(key_of(storage), occurrence, int(time.time()), eligible, self.attempts(storage), prices)
+
+    def eligible(self, storage: ExternalStorage) -> list[NodeId]:
+        """Nodes that are there, are not excluded, last (if any does), and may use this storage."""
+        core = self.core
+        members = [*core.replica.members.alive.values(), core.replica.members.own]
+        able = [m for m in members if not m.excluded and storage in _storages_of(core, m.node)]
+        lasting = [member for member in able if not member.ephemeral]
+        return sorted(member.node for member in lasting or able)
+
+    def attempts(self, storage: ExternalStorage) -> list[Attempt]:
+        """What each node says of its own."""
+        names = [record_name(key_of(storage), node) for node in self.eligible(storage)]
+        newest = [versions[0] for name in names if (versions := self.core.manifest.versions(name))]
+        return [attempt for record in newest if (attempt := attempt_of(record)) is not None]
+
+    # --- a run ---
+
+    async def _run(self, storage: ExternalStorage, occurrence: int) -> None:
+        self.core.report(Report("info", "external_started", f"copies to {storage.name} begin"))
+        outcome, left = Outcome(), 0
+        await self._tell(storage, Attempt(self.core.node, occurrence, RUNNING, int(time.time())))
+        telling = asyncio.create_task(self._go_on_telling(storage, occurrence, outcome))
+        try:
+            why, left = await self._copy_all(storage, outcome)
+        finally:
+            telling.cancel()
+            if self.job is not None:
+                self.job.cancel("it has ended")  # a thread that still works, when the agent stops, ends soon
+            self.job = None
+        state = FAILED if why else DONE
+        ended = Attempt(
+            *(self.core.node, occurrence, state, int(time.time())), outcome.files, outcome.size_bytes, left, why
+        )
+        await self._tell(storage, ended)
+        said = f"copies to {storage.name}: {outcome.files} files sent and verified, {left} left"
+        self.core.report(Report("error" if why else "info", f"external_{state}", f"{said}{'; ' if why else ''}{why}"))
+
+    async def _copy_all(self, storage: ExternalStorage, outcome: Outcome) -> tuple[str, int]:
+        """Why it ended early ("" when it did not), and how many artifacts could not be sent."""
+        if storage.url:
+            uploads = self.buckets.each.get(storage)
+            return await self._copy_to_bucket(uploads, outcome) if uploads else ("the hosts file has changed", 0)
+        why = missing_programs()
+        if why:
+            return why, 0
+        self.job = job = Job()
+        limit = self.core.replica.ctx.egress_bytes_per_second
+        try:
+            way = self._reach(storage)
+            copy = ExternalCopy(way, storage.path, job, limit // EGRESS_SHARE if limit else None)
+            notes = await asyncio.to_thread(copy.notes)
+            records = await self._records()
+            gone = notes.names.difference(record.name for record in records)
+            await asyncio.to_thread(copy.note_removed, await self._removed(gone))
+            wanted = [record for record in records if record.key not in notes.noted]
+            return "", await self._copy(copy, wanted, outcome)
+        except (ProgramFailed, StreamBroken, StoreError, OSError, ValueError) as problem:
+            return sentence_of(problem), 0
+
+    async def _copy_to_bucket(self, uploads: Uploads, outcome: Outcome) -> tuple[str, int]:
+        """The newest version of every name, and which names were deleted."""
+        files, size_bytes, left = uploads.files, uploads.size_bytes, 0
+        async for page in uploads.pages():
+            fates = await bring(uploads, [*filter(uploads.is_newest, page)], lambda _: bool(uploads.trouble), False)
+            outcome.files, outcome.size_bytes = uploads.files - files, uploads.size_bytes - size_bytes
+            left += sum(not fate.url for fate in fates)
+            if uploads.trouble:
+                return uploads.trouble, left
+        return "", left
+
+    async def _copy(self, copy: ExternalCopy, wanted: list[Record], outcome: Outcome) -> int:
+        """Those that lie here first, many at once; the others are fetched, sent and forgotten one by one."""
+        here = [Item(record, path) for record in wanted if (path := await self._path(record)) is not None]
+        sent = await asyncio.to_thread(copy.send, here, lambda so_far: _follow(outcome, so_far))
+        base = Outcome(outcome.files, outcome.size_bytes)
+        left = len(sent.failed)
+        ours = {item.record.key for item in here}
+        for record in wanted:
+            if record.key not in ours:
+                one = await self._fetch_and_send(copy, record)
+                outcome.files, outcome.size_bytes = base.files + one.files, base.size_bytes + one.size_bytes
+                base = Outcome(outcome.files, outcome.size_bytes)
+                left += len(one.failed)
+        return left
+
+    async def _fetch_and_send(self, copy: ExternalCopy, record: Record) -> Outcome:
+        """What is not here as a file: fetched for this, or a folder, which goes as its archive."""
+        if is_folder(record.name):
+            return await self._send_archive(copy, record)
+        answer = await self.core.ask(lambda number: e.Want(number, record))
+        path = self.core.depot.staged_path(record)
+        if answer.error or path is None:
+            return Outcome(failed=[record.name])
+        try:
+            return await asyncio.to_thread(copy.send, [Item(record, path)], lambda so_far: None)
+        finally:
+            await asyncio.to_thread(self.core.depot.forget_staged, record)
+
+    async def _send_archive(self, copy: ExternalCopy, record: Record) -> Outcome:
+        archive = await asyncio.to_thread(self.core.depot.archive_file, record)
+        if archive is None and not (await self.core.ask(lambda number: e.Want(number, record))).error:
+            archive = await asyncio.to_thread(self.core.depot.archive_file, record)
+        if archive is None:
+            return Outcome(failed=[record.name])
+        try:
+            return await asyncio.to_thread(copy.send, [Item(record, archive)], lambda so_far: None)
+        finally:
+            archive.unlink()
+
+    async def _records(self) -> list[Record]:
+        """The newest version of every name."""
+        records: list[Record] = []
+        async for page in self.core.manifest.queries.all_artifacts():
+            records += [listed.record for listed in page if listed.record.kind != RESERVED_KIND]
+        return records
+
+    async def _removed(self, names: Iterable[str]) -> list[Record]:
+        """The tombstones of these names. One that is unknown here may be another fleet's, or not heard of yet."""
+        found = []
+        for number, name in enumerate(sorted(names)):
+            if number % PAGE == 0:
+                await asyncio.sleep(0)
+            versions = self.core.manifest.versions(name)
+            found += [version for version in versions[:1] if version.state is not State.LIVE]
+        return found
+
+    async def _path(self, record: Record) -> Path | None:
+        return await asyncio.to_thread(self.core.depot.path_of, record.digest)
+
+    def _reach(self, storage: ExternalStorage) -> Reach:
+        """Raises ValueError with a sentence when SSH cannot be used."""
+        return reach(Host(storage.host, f"{storage.host}:22", ssh=storage.ssh), self.core.directory)
+
+    # --- what is told ---
+
+    async def _go_on_telling(self, storage: ExternalStorage, occurrence: int, outcome: Outcome) -> None:
+        while True:
+            await asyncio.sleep(TELL_SECONDS)
+            now = int(time.time())
+            running = Attempt(self.core.node, occurrence, RUNNING, now, outcome.files, outcome.size_bytes)
+            await self._tell(storage, running)
+
+    async def _tell(self, storage: ExternalStorage, attempt: Attempt) -> None:
+        name = record_name(key_of(storage), attempt.node)
+        await self.core.ask(lambda number: e.Declare(number, name, attempt.meta))
+
+    def facts(self) -> list[Facts]:
+        """For `spore status`: what is configured, what was done last, who does what is due."""
+        rows = []
+        for storage in self.storages:
+            uploads = self.buckets.each.get(storage)
+            now, live = time.time(), storage.schedule == LIVE
+            told = [uploads.standing()] if live and uploads else self.attempts(storage)
+            attempts = sorted(told, key=lambda attempt: attempt.at)
+            done = max((attempt.occurrence for attempt in attempts if attempt.state == DONE), default=0)
+            rows.append(
+                {
+                    "host": storage.host,
+                    "path": storage.path,
+                    "schedule": storage.schedule,
+                    "next_at": int(now) if live else next_due(storage.schedule, now),
+                    "runner": None if live else self.runner(storage, last_due(storage.schedule, now)),
+                    "done_for": done or None,
+                    "last": _attempt_facts(attempts[-1]) if attempts else None,
+                    **(uploads.facts() if uploads else {}),
+                }
+            )
+        return rows
+
+
+def _attempt_facts(attempt: Attempt) -> Facts:
+    return {
+        "node": attempt.node,
+        "for": attempt.occurrence,
+        "state": attempt.state,
+        "at": attempt.at,
+        "files": attempt.files,
+        "bytes": attempt.size_bytes,
+        "left": attempt.left,
+        "why": attempt.why,
+    }
+
+
+def _follow(outcome: Outcome, so_far: Outcome) -> None:
+    outcome.files, outcome.size_bytes = so_far.files, so_far.size_bytes
+
+
+def _storages_of(core: Core, node: NodeId) -> tuple[ExternalStorage, ...]:
+    return core.fleet.routing_for(node).allowed_external_storage

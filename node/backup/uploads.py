@@ -1,0 +1,389 @@
+"""One bucket of a running agent: which versions it keeps an eye on, and the workers that ask for them or send them.
+
+`protocol.placement.backup.step` decides. A live bucket hears of every version; one with a schedule gets only what it
+is asked for. Nothing else in the agent waits for this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from node.backup.backlog import Backlog, Item, Lane
+from node.backup.objects import is_aside
+from node.backup.sending import NoBytes, Sending
+from node.backup.uploaders import TELL_SECONDS, Company
+from node.backup.verified_cache import LAST, Ledger
+from node.ipc.interface import Facts
+from node.objectstore.values import BucketError, Denied, Unavailable, Unusable
+from protocol.effects import Report
+from protocol.events import BackupLost, BackupVerified
+from protocol.fleet import LIVE, ExternalStorage
+from protocol.names import called
+from protocol.placement import backup
+from protocol.placement.backup import AT_ONCE, DONE, FAILED, RUNNING, Attempt, Due, Step, mark_of
+from protocol.values import OPEN_MARK, Record, RecordKey, State
+from storage.errors import StoreError
+from storage.manifest.manifest import START
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+# Small uploads wait for round trips, large ones for the line.
+WORKERS: dict[Lane, int] = {(False, False): 8, (False, True): 2, (True, False): 16, (True, True): 2}
+TICK_SECONDS = 1.0
+SOON_SECONDS = 0.2  # between looks at what somebody waits for, and the first one at what is fresh
+PAUSE_SECONDS_MAX, AWAITED_PAUSE_SECONDS_MAX = 300.0, 2.0  # pauses double up to these
+PROBE_SECONDS_MAX = 30.0  # between attempts at a bucket that is away
+FAILURES_MAX = 5  # of a version whose bytes nobody has; then the next survey finds it
+SURVEY_SECONDS, SURVEY_SECONDS_MIN = 3600.0, 60.0  # between looks at every record; the least, whatever happens
+START_SECONDS = 5.0  # before the first: who else is there is known by then
+PAGE = 500
+NAMED_MAX = 10  # of the nodes that cannot reach it: one reason usually holds for all
+
+
+class Uploads:
+    """`run` is all its work. `trouble` says why the bucket cannot be used from here."""
+
+    def __init__(self, core: Core, storage: ExternalStorage, ledger: Ledger) -> None:
+        self.core, self.storage, self.ledger = core, storage, ledger
+        self.key, self.live = backup.key_of(storage), storage.schedule == LIVE
+        self._aside_key = f"{self.key} aside"  # in the ledger
+        self.backlog = Backlog()
+        self.sending = Sending(core, storage, lambda: self._awaited > 0)
+        self.company = Company(core, storage, self.sending.site)
+        self.trouble = ""
+        self.refuses = False  # and waiting will not help: there is no such bucket, or no right to it
+        self.refused = False  # the same as of the last probe, even while the next one is awaited
+        self.files = self.size_bytes = 0  # sent by this life
+        self.distrusts = 0  # how often the ledger was proved wrong
+        self._awaited = 0
+        self._sent_at = -TELL_SECONDS
+        self._under_way: dict[str, Item] = {}  # by path: one version of it at a time
+        self._behind: dict[str, float] = {}  # by the path of an open file of ours: since when the bucket lags behind it
+        self._usable, self._doubted, self._unsurveyed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def run(self) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                workers = [self.core.persist(self._work, lane) for lane, count in WORKERS.items() for _ in range(count)]
+                watchers = (self._probe, self._survey, *[self._tick] * self.live)
+                for work in (*workers, *map(self.core.persist, watchers)):
+                    group.create_task(work)
+        finally:
+            self.trouble, self.refuses = "its entry in the hosts file has changed; ask again", True
+            self.backlog.clear()
+            self.sending.close()
+
+    # --- what others say and ask ---
+
+    def path_of(self, record: Record) -> str | None:
+        """None where this bucket does not take it."""
+        kind = self.core.fleet.kind(record.kind)
+        return backup.path_in(self.storage, record, kind.namespace == "node") if kind else None
+
+    def has(self, record: Record) -> bool:
+        """Whether this node has seen it verified there."""
+        return self.ledger.has(self.key, record.key)
+
+    def has_aside(self, record: Record) -> bool:
+        """Whether it was seen among the older versions there, though the fleet knew no newer one."""
+        return self.ledger.has(self._aside_key, record.key)
+
+    def forget(self) -> None:
+        """All that was seen there."""
+        self.ledger.forget_all(self.key)
+        self.ledger.forget_all(self._aside_key)
+        self.core.post(BackupLost(self.key))
+
+    def survey_soon(self) -> None:
+        self._unsurveyed.set()
+
+    def on_record(self, record: Record) -> None:
+        """It was committed here, or its bytes were."""
+        if record.name.startswith(self.company.prefix):
+            self.company.on_record(record)
+        elif self.live and (path := self.path_of(record)) is not None and not self.has(record):
+            if self.backlog.is_full:
+                self._unsurveyed.set()
+            else:
+                self.backlog.add(record, path)
+
+    @contextmanager
+    def asking(self, records: Iterable[Record], urgent: bool = True) -> Iterator[list[Item]]:
+        """While this lasts, those that the bucket takes are looked for over there, whatever the ledger says, and sent
+        by this node if need be."""
+        items = [self.backlog.add(record, path) for record in records if (path := self.path_of(record)) is not None]
+        for item in items:
+            item.waiters += urgent
+            item.asked_at, item.looks, item.failures = item.asked_at or time.monotonic(), 0, 0
+            self.backlog.now(item)
+        if items and self.trouble:
+            self.refuses = False  # that may have been mended since
+            self._doubted.set()
+        self._awaited += urgent * len(items)
+        try:
+            yield items
+        finally:
+            self._awaited -= urgent * len(items)
+            for item in items:
+                item.waiters -= urgent
+                item.asked_at = item.asked_at if item.waiters else None
+                if not (item.waiters or item.url) and self.has(item.record):
+                    self.backlog.drop(item)
+
+    def why_not(self, item: Item) -> str:
+        """Why a version is not there yet."""
+        if item.url:
+            return ""
+        said = self.trouble or self.sending.control.trouble or item.why
+        return said or ("it is being uploaded" if item.running else "it waits for its turn")
+
+    async def pages(self) -> AsyncIterator[list[Record]]:
+        """All versions that the bucket takes and is not known to have. The ledger forgets on the way what is gone."""
+        after, last = RecordKey(*START), False
+        while not last:
+            began = time.monotonic()
+            page, last = await self.core.manifest.scan(after, PAGE)
+            until = LAST if last else page[-1][0].key
+            keys = {record.key for record, _ in page}
+            known = self.ledger.keep_only(self.key, after, until, keys)
+            self.ledger.keep_only(self._aside_key, after, until, keys)
+            self.core.post(BackupVerified(self.key, tuple(sorted(known))))
+            rest_seconds, after = time.monotonic() - began, until
+            yield [record for record, _ in page if record.key not in known and self.path_of(record) is not None]
+            await asyncio.sleep(rest_seconds)  # others have half of the time
+
+    def is_newest(self, record: Record) -> bool:
+        return all(version.order <= record.order for version in self.core.manifest.versions(record.name)[:1])
+
+    def facts(self) -> Facts:
+        """For `spore status`."""
+        waiting = [item.record.size for item in self.backlog.items.values()]
+        failing = {node: each.why for node, each in sorted(self.company.attempts.items()) if each.state == FAILED}
+        return {
+            "url": self.storage.url,
+            "waiting": {"artifacts": len(waiting), "bytes": sum(waiting)},
+            "sent": {"artifacts": self.files, "bytes": self.size_bytes},
+            "sent_bytes": self.sending.control.sent_bytes,
+            "why": self.trouble or next((i.why for i in self.backlog.items.values() if i.failures), ""),
+            "uploaders": len(self.company.able),
+            "failing": dict(list(failing.items())[:NAMED_MAX]),
+        }
+
+    def standing(self) -> Attempt:
+        """For people: that this node cannot reach the bucket is no failure while another one does."""
+        items = self.backlog.items.values()
+        state = FAILED if self.trouble and not self.company.able else RUNNING if items and not self.trouble else DONE
+        left = sum(item.failures >= FAILURES_MAX for item in items)
+        return replace(self.attempt(), state=state, left=left)
+
+    def attempt(self) -> Attempt:
+        """How this node's part stands."""
+        working = self._under_way or time.monotonic() - self._sent_at < TELL_SECONDS
+        return Attempt(
+            *(self.core.node, AT_ONCE, FAILED if self.trouble else RUNNING if working else DONE, int(time.time())),
+            *(self.files, self.size_bytes, 0, self.trouble),
+            tuple(sorted(mark_of(item.record) for item in self._under_way.values() if item.is_large)),
+        )
+
+    # --- one version ---
+
+    async def _work(self, lane: Lane) -> None:
+        while True:
+            item = await self.backlog.next(lane)
+            pause_seconds: float | None = TICK_SECONDS
+            try:
+                await self._usable.wait()
+                pause_seconds = await self._attend(item)
+            except (BucketError, StoreError, OSError) as problem:
+                pause_seconds = self._failed(item, problem)
+            finally:
+                if pause_seconds is None:
+                    self.backlog.drop(item)
+                else:
+                    self.backlog.later(item, pause_seconds)
+            await asyncio.sleep(0)  # thousands may need no request
+
+    async def _attend(self, item: Item) -> float | None:
+        """The next step; how long until the one after it, None when there is none."""
+        record = item.record
+        if self.core.manifest.record(record.key) is None or (OPEN_MARK in record.meta and not self.is_newest(record)):
+            await self._pass_over(item)
+            return None
+        if OPEN_MARK in record.meta and record.origin == self.core.node:
+            self._behind.setdefault(item.path, item.since)
+        if self._under_way.get(item.path, item) is not item:
+            return SOON_SECONDS
+        step = self._step(item)
+        if step is Step.FORGET or (item.asked_at is None and self.has(record)):
+            return None
+        if step is Step.WAIT:
+            return min(max(SOON_SECONDS, (time.monotonic() - item.since) / 2), AWAITED_PAUSE_SECONDS_MAX)
+        is_newest = self.is_newest(record)
+        url = await self.sending.find(record, item.path, is_newest)
+        if url is None and self.has(record):
+            self._distrust(record)
+        if url is None and self._step(item) is Step.UPLOAD and item.path not in self._under_way:
+            url = await self._send(item, is_newest)
+        if url is None:
+            item.looks += 1
+            return self._pause(item, item.looks)
+        item.url = url
+        self._behind.pop(item.path, None)
+        self.ledger.add(self.key, record.key)
+        self.core.post(BackupVerified(self.key, (record.key,)))
+        if is_newest and is_aside(url) and self.is_newest(record):
+            self.ledger.add(self._aside_key, record.key)
+        return None
+
+    async def _pass_over(self, item: Item) -> None:
+        """Retention waits for no bucket. Its origin says so of a version that was to go there and has not."""
+        record, item.replaced = item.record, True
+        owed = self.live and record.origin == self.core.node and record.state is State.LIVE
+        if owed and OPEN_MARK not in record.meta and not await self.sending.find(record, item.path, False):
+            said = f"the fleet dropped {called(record.name)} ({record.digest.hex()[:12]}) before it was in"
+            self.core.report(Report("warning", "external_passed_over", f"{said} {self.storage.url}"))
+
+    def _step(self, item: Item) -> Step:
+        record, node, now = item.record, self.core.node, time.monotonic()
+        if not self.live:
+            return Step.FORGET if item.asked_at is None else Step.UPLOAD
+        debts, uploaders = self.core.replica.debts, self.company.uploaders_of(record)
+        settled = record.state is not State.LIVE or debts.enough(record, 0, 0) or not debts.pool_of(record).enough
+        due = Due(
+            *(mark_of(record), uploaders, now - item.since, record.origin == node, settled),
+            still_open=OPEN_MARK in record.meta,
+            asked_seconds=None if item.asked_at is None else now - item.asked_at,
+            behind_seconds=now - self._behind.get(item.path, now),
+        )
+        step = backup.step(node, due, self.company.attempts, int(time.time()))
+        if step is Step.LOOK:
+            sending = (each.node for each in self.company.attempts.values() if due.mark in each.sending)
+            item.why = f"it is the turn of {next(sending, uploaders[0] if uploaders else node)}"
+        return step
+
+    async def _send(self, item: Item, is_newest: bool) -> str:
+        record = item.record
+        self._under_way[item.path], item.why = item, ""
+        try:
+            self._tell()
+            url = await self.sending.put(record, item.path, is_newest)
+        finally:
+            del self._under_way[item.path]
+        self.files, self.size_bytes, self._sent_at = self.files + 1, self.size_bytes + record.size, time.monotonic()
+        if is_newest and is_aside(url) and self.is_newest(record):
+            said = f"{called(record.name)} lies at {url}: what has its name there ranks above it"
+            self.core.report(Report("warning", "external_older", said))
+        if is_newest and not self.is_newest(record):  # S3 gives equal bytes one ETag, so a condition may have missed it
+            for newest in self.core.manifest.versions(record.name)[:1]:
+                self.ledger.forget(self.key, newest.key)
+                self.core.post(BackupLost(self.key, newest.key))
+                self.on_record(newest)
+        return url
+
+    def _failed(self, item: Item, problem: Exception) -> float | None:
+        item.failures, item.why = item.failures + 1, str(problem)
+        name, url = called(item.record.name), self.storage.url
+        if isinstance(problem, Unavailable | Unusable):
+            self._away(problem)
+        elif isinstance(problem, NoBytes) and not self.is_newest(item.record):
+            item.replaced = True
+            return None
+        elif item.failures == FAILURES_MAX:
+            self.core.report(Report("error", "external_failed", f"{name} is not in {url}: {problem}"))
+        if isinstance(problem, BucketError):
+            self._doubted.set()
+        given_up = isinstance(problem, NoBytes) and item.failures >= FAILURES_MAX and not item.waiters
+        return None if given_up else self._pause(item, item.failures + 1)
+
+    def _pause(self, item: Item, count: int) -> float:
+        """Its origin wants to know soon; for the other uploaders there is time until their turn."""
+        first = SOON_SECONDS if item.asked_at or item.record.origin == self.core.node else 2 * TICK_SECONDS
+        return float(
+            min(first * 2 ** min(count, 16), AWAITED_PAUSE_SECONDS_MAX if item.asked_at else PAUSE_SECONDS_MAX)
+        )
+
+    def _distrust(self, record: Record) -> None:
+        """What was verified there is gone: so may everything else be."""
+        self.distrusts += 1
+        self.forget()
+        self._unsurveyed.set()
+        said = f"{called(record.name)} was in {self.storage.url} and is there no more; all is looked for again"
+        self.core.report(Report("warning", "external_missing", said))
+
+    # --- the bucket as a whole ---
+
+    async def _probe(self) -> None:
+        """Whenever a request has failed: is it that version, or the bucket?"""
+        pause_seconds, warned = TICK_SECONDS, False
+        while True:
+            try:
+                if not await self.sending.probe() and not warned:
+                    said = "ignores conditions: of two versions of one name that come at one moment, one may be lost"
+                    self.core.report(Report("warning", "external_unconditional", f"{self.storage.url} {said}"))
+                    warned = True
+                self._back()
+                pause_seconds = TICK_SECONDS
+            except BucketError as problem:
+                self._away(problem)
+                self.refuses = self.refused = isinstance(problem, Denied | Unusable)
+                pause_seconds = min(
+                    2 * pause_seconds, AWAITED_PAUSE_SECONDS_MAX if self._awaited else PROBE_SECONDS_MAX
+                )
+            self._doubted.clear()
+            await asyncio.sleep(TICK_SECONDS)
+            await _within(self._doubted, None if self._usable.is_set() else pause_seconds)
+
+    def _away(self, problem: Exception) -> None:
+        if not self.trouble:
+            self.core.report(Report("error", "external_failed", f"{problem}; it is tried again and again"))
+        self.trouble = str(problem)
+        self._usable.clear()
+
+    def _back(self) -> None:
+        if self.trouble:
+            self.core.report(Report("info", "external_back", f"{self.storage.url} can be used again"))
+            self.trouble, self.refuses, self.refused = "", False, False
+            self.backlog.wake()
+            self._unsurveyed.set()
+        self._usable.set()
+        self.company.refresh(reaches=True)
+
+    async def _tick(self) -> None:
+        while True:
+            if self.company.refresh(self._usable.is_set()):
+                self.backlog.wake()
+                self._unsurveyed.set()
+            self._tell()
+            await asyncio.sleep(TICK_SECONDS)
+
+    def _tell(self) -> None:
+        if self.live and (self.trouble or self._usable.is_set()):
+            self.company.tell(self.attempt())
+
+    async def _survey(self) -> None:
+        """Finds what was there before this agent, what found no room, and what others have left undone."""
+        await asyncio.sleep(START_SECONDS)
+        while True:
+            await self._usable.wait()
+            self._unsurveyed.clear()
+            async for page in self.pages():
+                while self.backlog.is_full:  # noqa: ASYNC110 - room is no event
+                    await asyncio.sleep(TICK_SECONDS)
+                for record in filter(self._concerns, page if self.live else ()):
+                    self.backlog.add(record, self.path_of(record) or "")
+            await asyncio.sleep(SURVEY_SECONDS_MIN)
+            await _within(self._unsurveyed, SURVEY_SECONDS)
+
+    def _concerns(self, record: Record) -> bool:
+        return record.origin == self.core.node or self.core.node in self.company.uploaders_of(record)
+
+
+async def _within(event: asyncio.Event, seconds: float | None) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(event.wait(), seconds)

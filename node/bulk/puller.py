@@ -1,0 +1,279 @@
+"""The core's pulls: one run of chunks from one source into staging, a few threads at a time.
+
+What belongs to one fetch is kept open from its first pull until the core gives its room back, so that those who fetch
+the same artifact can be served from it meanwhile, and nothing is synced for each piece. Every pull is answered once by
+`Pulled`, from a thread, unless it was cut.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+
+from node.bulk.client import Avoided, Connection, Connections, Job, Unreached
+from node.bulk.progress import DISK, LOGGED_BYTES_MIN, Meter, Progress
+from node.bulk.range_reader import RUN_CHUNKS, Lied, RunReader, SourceFailed, get_leaves
+from node.bulk.store import BulkDepot
+from node.bulk.stream import StreamBroken, sentence_of
+from node.bulk.workers import Workers
+from protocol.chunks import CHUNK_BYTES
+from protocol.effects import Pull, Report
+from protocol.events import Pulled
+from protocol.values import ChunkRange, Digest, NodeId, Record
+from storage.blobstore.partials import Partial
+from storage.errors import StoreError, WrongBytes
+
+THREADS = 24  # two swarms at full speed (see ASKS_MAX in protocol/transfers/swarm.py); each holds 1 MiB
+HEADING_SECONDS = 5.0  # for a listing that another source brings: without it, files that only moved travel again
+OnWrongBytes = Callable[[str, Digest, str], None]
+
+
+@dataclass(slots=True, eq=False)
+class _Target:
+    """What is open for one fetch."""
+
+    record: Record
+    meter: Meter
+    spare: bool  # a copy for safety, which no program here waits for
+    lock: threading.Lock = field(default_factory=threading.Lock)  # of what follows from the chunk list, once
+    heading: threading.Lock = field(default_factory=threading.Lock)  # held by who brings what is of use first
+    partial: Partial | None = None
+    listed: bool = False  # the chunk list is here, and what it names that lay here already
+    readers: list[RunReader] = field(default_factory=list)  # that no thread uses now
+    users: int = 0  # pulls under way
+    sources: set[str] = field(default_factory=set)  # all that it was ever pulled from
+    ended: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class _Task:
+    effect: Pull
+    target: _Target
+    job: Job = field(default_factory=Job)
+
+
+OnEnded = Callable[[Record, int, tuple[NodeId, ...], bool], None]
+
+
+class Puller:
+    """Performs `Pull` and `CutPull`; `end` closes what a fetch kept open."""
+
+    def __init__(
+        self,
+        depot: BulkDepot,
+        connections: Connections,
+        on_pulled: Callable[[Pulled], None],
+        on_wrong_bytes: OnWrongBytes,
+        on_report: Callable[[Report], None],
+    ) -> None:
+        self._depot = depot
+        self._connections = connections
+        self._on_pulled = on_pulled
+        self._on_wrong_bytes = on_wrong_bytes
+        self._on_report = on_report
+        self.on_ended: OnEnded = lambda record, transfer, sources, whole: None
+        self.is_spare: Callable[[Record], bool] = lambda record: False
+        self._lock = threading.Lock()
+        self._targets: dict[int, _Target] = {}
+        self._tasks: dict[int, _Task] = {}
+        self._workers = Workers("bulk-pull", THREADS, self._perform)  # the core asks for a dozen for each fetch
+        self._stopping = False
+
+    def pull(self, effect: Pull) -> None:
+        """Start it; returns at once."""
+        with self._lock:
+            if self._stopping:
+                return
+            if effect.transfer not in self._targets:
+                meter = Meter(effect.transfer, effect.source, "fetch", effect.record.size)
+                self._targets[effect.transfer] = _Target(effect.record, meter, self.is_spare(effect.record))
+            target = self._targets[effect.transfer]
+            target.users += 1
+            target.sources.add(effect.source)
+            task = self._tasks[effect.number] = _Task(effect, target)
+            self._workers.add(task)
+
+    def cut(self, number: int) -> None:
+        """It is of no use any more."""
+        with self._lock:
+            task = self._tasks.pop(number, None)
+        if task is not None:
+            task.job.cancel("it is not needed any more")
+
+    def end(self, transfer: int) -> None:
+        """The fetch is over: cut what is under way and close what is open, as soon as no thread uses it."""
+        with self._lock:
+            target = self._targets.pop(transfer, None)
+            tasks = [task for task in self._tasks.values() if task.target is target]
+            if target is not None:
+                target.ended = True
+        for task in tasks:
+            self.cut(task.effect.number)
+        if target is not None:
+            self._tell_end(target)
+            if target.partial is not None:
+                # The event loop calls this. Closing blocks on a stalled mount, and while a large archive is freed.
+                threading.Thread(target=self._close_unused, args=(target,), name="discard", daemon=True).start()
+
+    def _tell_end(self, target: _Target) -> None:
+        """How it went: to whom it concerns, and in the log when it was large and is whole."""
+        progress = target.meter.read()
+        whole = progress.bytes_done >= progress.bytes_total
+        self.on_ended(target.record, progress.transfer, tuple(sorted(target.sources)), whole)
+        if progress.bytes_done == progress.bytes_total >= LOGGED_BYTES_MIN:
+            told = replace(progress, peer=", ".join(sorted(target.sources)))
+            self._on_report(Report("info", "transferred", told.sentence(target.record.name)))
+
+    def snapshot(self) -> tuple[Progress, ...]:
+        """Each fetch, with those it is pulling from now."""
+        with self._lock:
+            targets = list(self._targets.values())
+            for target in targets:
+                sources = {task.effect.source for task in self._tasks.values() if task.target is target}
+                target.meter.peer = ", ".join(sorted(sources))
+        return tuple(target.meter.read() for target in targets)
+
+    def stop(self, deadline_seconds: float) -> bool:
+        """Cut everything and wait for the threads; whether all have ended."""
+        with self._lock:
+            self._stopping = True
+            tasks = list(self._tasks)
+        self._workers.close()
+        for number in tasks:
+            self.cut(number)
+        for transfer in list(self._targets):
+            self.end(transfer)
+        return self._workers.wait(deadline_seconds)
+
+    # Threads
+
+    def _perform(self, task: _Task) -> None:
+        """Run it and answer, whatever happens."""
+        effect = task.effect
+        answer = Pulled(effect.number, "it failed unexpectedly")
+        try:
+            answer = self._pull(task)
+        except (StoreError, OSError) as problem:
+            answer = Pulled(effect.number, sentence_of(problem))
+        except Exception as problem:  # a fault of ours fails one pull, is seen, and the agent goes on
+            self._on_report(Report("error", "transfer_fault", f"pull {effect.number}: {problem!r}"))
+        finally:
+            task.target.meter.leave()
+            with self._lock:
+                wanted = self._tasks.pop(effect.number, None) is not None
+                task.target.users -= 1
+            self._close_unused(task.target)
+            if wanted:
+                self._on_pulled(answer)
+
+    def _close_unused(self, target: _Target) -> None:
+        with self._lock:
+            partial = target.partial if target.ended and not target.users else None
+            target.partial = None if partial is not None else target.partial
+        if partial is not None:
+            while target.readers:
+                target.readers.pop().close()
+            with suppress(StoreError, OSError):
+                partial.close()
+
+    # Work
+
+    def _pull(self, task: _Task) -> Pulled:
+        """Over a kept connection, or, when the peer has closed that one meanwhile, over a fresh one."""
+        source, number = task.effect.source, task.effect.number
+        for fresh in (False, True):
+            connection, kept = None, False
+            try:
+                connection = self._connections.take(source, task.job, fresh)
+                missing = self._run(task, connection)
+                kept = True
+                self._connections.succeeded(source)
+                return Pulled(number, missing=missing)
+            except (WrongBytes, Lied) as problem:
+                self._on_wrong_bytes(source, task.effect.record.digest, sentence_of(problem))
+                self._connections.failed(source, sentence_of(problem))
+                return Pulled(number, sentence_of(problem), lied=True)
+            except SourceFailed as problem:
+                kept = True
+                self._connections.succeeded(source)
+                return Pulled(number, sentence_of(problem))
+            except Avoided as problem:
+                return Pulled(number, sentence_of(problem), unreached=True)
+            except StreamBroken as problem:
+                if fresh or connection is None or not connection.reused or task.job.cancelled:
+                    if not task.job.cancelled:
+                        self._connections.failed(source, sentence_of(problem))
+                    return Pulled(number, sentence_of(problem), unreached=isinstance(problem, Unreached))
+            finally:
+                if connection is not None:
+                    (self._connections.give_back if kept else self._connections.drop)(connection, task.job)
+        raise AssertionError("a fresh connection returns or raises")
+
+    def _run(self, task: _Task, connection: Connection) -> tuple[ChunkRange, ...] | None:
+        """Bring the chunk list when nobody has yet, then the chunks of the run that are not here. What is missing, told
+        once for each fetch, after what lies here under other names was copied."""
+        target, run = task.target, task.effect.run
+        partial, missing = self._partial(target), None
+        if not target.listed and not partial.leaves_known:
+            # Outside the lock: a source that is silent holds up no other.
+            partial.set_leaves(get_leaves(connection, target.record))
+        self._bring_first(target, partial, connection)
+        reader = self._reader(target, partial)
+        try:
+            with target.lock:
+                if not target.listed:
+                    missing = self._list(target, partial)
+            for part in partial.lacking(run):
+                reader.get(connection, part)
+        finally:
+            target.readers.append(reader)
+        return _without(missing, run) if missing is not None else None
+
+    def _bring_first(self, target: _Target, partial: Partial, connection: Connection) -> None:
+        """What of it is of use before the rest, unless another thread brings that. Its readers are not kept: later ones
+        know the listing, and compare by it."""
+        if target.heading.acquire(timeout=0 if target.listed else HEADING_SECONDS):
+            try:
+                while first := partial.ask_first():
+                    with closing(self._reader(target, partial)) as reader:
+                        reader.get(connection, ChunkRange(first[0].first, min(first[0].count, RUN_CHUNKS)))
+            finally:
+                target.heading.release()
+
+    def _partial(self, target: _Target) -> Partial:
+        with target.lock:
+            if target.partial is None:
+                target.partial = self._depot.partial(target.record)
+                self._depot.unpack(target.partial)
+                if target.spare:
+                    target.partial.spare_cache()
+                target.meter.start()
+            return target.partial
+
+    def _list(self, target: _Target, partial: Partial) -> tuple[ChunkRange, ...]:
+        target.meter.enter(DISK)
+        partial.fill()
+        target.listed = True
+        missing = partial.missing()
+        left = sum(stripe.count for stripe in missing)
+        target.meter.bytes_done = max(0, target.record.size - left * CHUNK_BYTES)
+        return missing or (ChunkRange(0, 0),)
+
+    def _reader(self, target: _Target, partial: Partial) -> RunReader:
+        """A reader that no other thread uses now; each keeps its buffers for the next piece."""
+        with suppress(IndexError):
+            return target.readers.pop()
+        return RunReader(target.record, partial, self._depot, target.meter, Job(), self._connections.speeds)
+
+
+def _without(missing: tuple[ChunkRange, ...], run: ChunkRange) -> tuple[ChunkRange, ...]:
+    """What is missing once this run has come too."""
+    left: list[ChunkRange] = []
+    for stripe in missing:
+        end, run_end = stripe.first + stripe.count, run.first + run.count
+        before, after = min(end, run.first) - stripe.first, end - max(stripe.first, run_end)
+        left += [ChunkRange(stripe.first, before)] if before > 0 else []
+        left += [ChunkRange(max(stripe.first, run_end), after)] if after > 0 else []
+    return tuple(left) or (ChunkRange(0, 0),)

@@ -1,0 +1,104 @@
+"""Parts of an artifact that lies on other nodes, such as the listing of a folder, or one file of it.
+
+Chunks are asked for by range, from one holder after the other, and each is verified before anything of it is given on.
+They are not kept here.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+
+from node.bulk.client import Avoided, Connection, Connections, Job
+from node.bulk.range_reader import RUN_CHUNKS, Lied, SourceFailed, get_leaves, require
+from node.bulk.stream import StreamBroken, sentence_of
+from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length, list_matches
+from protocol.values import Digest, NodeId, Record
+from storage.errors import WrongBytes
+
+
+class Elsewhere:
+    """Of one artifact; for one thread at a time. `on_wrong_bytes(peer, digest, sentence)` is told who lied."""
+
+    def __init__(
+        self,
+        record: Record,
+        sources: Sequence[NodeId],
+        connections: Connections,
+        on_wrong_bytes: Callable[[str, Digest, str], None],
+    ) -> None:
+        self._record = record
+        self._sources = deque(sources)
+        self._connections = connections
+        self._on_wrong_bytes = on_wrong_bytes
+        self._job = Job()
+        self._fresh = False  # the kept connection to the first source was closed by it meanwhile
+        self._leaves: tuple[Digest, ...] = ()
+        self._last = (-1, b"")  # a listing, and small files before it, lie in one chunk
+        self._why = f"no node that holds {record.name} is there"
+
+    def read(self, size: int, offset: int) -> bytes:
+        return b"".join(self.blocks(size, offset))
+
+    def blocks(self, size: int, offset: int) -> Iterator[bytes]:
+        """So many bytes, in pieces. Raises SourceFailed when no source is left."""
+        end = min(offset + size, self._record.size)
+        while offset < end:
+            first = offset // CHUNK_BYTES
+            count = min(RUN_CHUNKS, (end - 1) // CHUNK_BYTES + 1 - first)
+            for chunk in self._chunks(first, count):
+                at = offset % CHUNK_BYTES
+                piece = chunk[at : at + end - offset]
+                offset += len(piece)
+                yield piece
+
+    def _chunks(self, first: int, count: int) -> Iterator[bytes]:
+        """Of a run, as many as the first source gives. Who fails is not asked again."""
+        if self._last[0] == first:
+            yield self._last[1]
+            return
+        if not self._sources:
+            raise SourceFailed(self._why)
+        source, connection, whole = self._sources[0], None, False
+        try:
+            connection = self._connections.take(source, self._job, self._fresh)
+            yield from self._get(connection, first, count)
+            whole = True
+            self._connections.succeeded(source)
+        except (StreamBroken, SourceFailed, WrongBytes) as problem:
+            self._failed(source, problem, kept=connection is not None and connection.reused and not self._fresh)
+        finally:
+            if connection is not None:
+                (self._connections.give_back if whole else self._connections.drop)(connection, self._job)
+
+    def _get(self, connection: Connection, first: int, count: int) -> Iterator[bytes]:
+        record = self._record
+        if not self._leaves:
+            leaves = get_leaves(connection, record)
+            if not list_matches(record.digest, record.size, leaves):
+                raise WrongBytes(f"{connection.peer} sent a wrong chunk list for {record.name}")
+            self._leaves = leaves
+        begin, end = first * CHUNK_BYTES, min((first + count) * CHUNK_BYTES, record.size)
+        head = connection.get(f"/v1/blob/{record.digest.hex()}", {"Range": f"bytes={begin}-{end - 1}"})
+        require(connection, record, head, end - begin, f"bytes {begin}-{end - 1}/{record.size}")
+        for index in range(first, first + count):
+            chunk = bytearray(chunk_length(record.size, index))
+            connection.stream.read_into(memoryview(chunk))
+            if chunk_digest(chunk) != self._leaves[index]:
+                raise WrongBytes(f"{connection.peer} sent wrong bytes for {record.name}; they were dropped")
+            self._last = (index, bytes(chunk))
+            yield self._last[1]
+
+    def _failed(self, source: NodeId, problem: Exception, kept: bool) -> None:
+        self._why = sentence_of(problem)
+        if kept and isinstance(problem, StreamBroken):
+            self._fresh = True
+            return
+        if isinstance(problem, WrongBytes | Lied):
+            self._on_wrong_bytes(source, self._record.digest, self._why)
+        if isinstance(problem, SourceFailed) and not isinstance(problem, Lied):
+            self._connections.succeeded(source)
+        elif not isinstance(problem, Avoided):
+            self._connections.failed(source, self._why)
+        self._sources.popleft()
+        self._fresh = False

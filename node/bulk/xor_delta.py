@@ -1,0 +1,143 @@
+"""Chunks as their difference from an older version that both ends have: XOR, then zstd (see
+protocol/links/xor_delta.py).
+
+    GET /v1/difference/{digest}?from=F&count=N&older={digest}&by=place|path&percent=P
+
+The answer is a chunked body with a frame for each chunk: whether it is packed (u8), its length (u32), its bytes. A
+difference proves nothing: the chunk that is made of it is verified by its digest as ever.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+
+from node.bulk.client import Connection
+from node.bulk.http1 import ChunkedBody
+from node.bulk.store import read_checked
+from node.bulk.stream import Stream, StreamBroken
+from protocol.chunks import CHUNK_BYTES, chunk_length
+from protocol.links.xor_delta import sample_spans
+from protocol.values import ChunkRange, Digest
+from storage.blobstore.blobs import Blob
+from storage.blobstore.delta_base import Predecessor
+from storage.errors import StoreError
+
+LEVEL = 1  # the fastest that codes bytes by their frequency; those below are no faster on zeros, and pack far worse
+_HEAD = struct.Struct("<BI")
+_SIZE_LINE_BYTES = 10  # of an HTTP chunk: eight hexadecimal digits and a line end
+_FRONT_BYTES = _SIZE_LINE_BYTES + _HEAD.size
+
+
+class DifferenceWriter:
+    """What a holder answers; for one connection, which it costs 3 MiB."""
+
+    def __init__(self, stream: Stream) -> None:
+        import zstandard
+
+        self._stream = stream
+        self._pack = zstandard.ZstdCompressor(level=LEVEL).compress
+        self._frame = memoryview(bytearray(_FRONT_BYTES + CHUNK_BYTES + 2))
+        self._spare = memoryview(bytearray(CHUNK_BYTES))
+
+    def send(self, blob: Blob, older: Blob, run: ChunkRange, percent: int, allow: Callable[[int], int]) -> None:
+        """The body. Raises StoreError for `blob`; of an `older` that fails, no difference is made."""
+        for index in range(run.first, run.first + run.count):
+            chunk = self._frame[_FRONT_BYTES : _FRONT_BYTES + chunk_length(blob.size, index)]
+            read_checked(blob, chunk, index * CHUNK_BYTES)
+            packed = b""
+            with suppress(StoreError):
+                packed = self._packed(chunk, older, index * CHUNK_BYTES, percent)
+            chunk[: len(packed)] = packed
+            self._send_frame(bool(packed), len(packed or chunk), allow)
+        self._stream.send(b"0\r\n\r\n")
+
+    def _packed(self, chunk: memoryview, older: Blob, offset: int, percent: int) -> bytes:
+        """The difference; nothing where it is not worth the work, or no shorter than the chunk."""
+        if offset >= older.size or not self._promises(chunk, older, offset, percent):
+            return b""
+        difference = self._spare[: len(chunk)]
+        _read_older(older, difference, offset)
+        _xor(difference, chunk)
+        packed = self._pack(difference)
+        return packed if len(packed) < len(chunk) else b""
+
+    def _promises(self, chunk: memoryview, older: Blob, offset: int, percent: int) -> bool:
+        filled = 0
+        for span in sample_spans(len(chunk)):
+            sample = self._spare[filled : filled + span.stop - span.start]
+            _read_older(older, sample, offset + span.start)
+            _xor(sample, chunk[span])
+            filled += len(sample)
+        return 100 * len(self._pack(self._spare[:filled])) <= percent * filled
+
+    def _send_frame(self, packed: bool, length: int, allow: Callable[[int], int]) -> None:
+        end = _FRONT_BYTES + length
+        self._frame[:_FRONT_BYTES] = b"%08x\r\n" % (_HEAD.size + length) + _HEAD.pack(packed, length)
+        self._frame[end : end + 2] = b"\r\n"
+        self._stream.send(self._frame[: end + 2], allow)
+
+
+def ask_difference(
+    connection: Connection, digest: Digest, older: Predecessor, run: ChunkRange, percent: int, headers: dict[str, str]
+) -> ChunkedBody | None:
+    """The body with the frames of these chunks; None when the peer lacks the older version, or knows no differences."""
+    query = f"from={run.first}&count={run.count}&older={older.digest.hex()}&by={'path' if older.by_path else 'place'}"
+    head = connection.get(f"/v1/difference/{digest.hex()}?{query}&percent={percent}", headers)
+    if head.status != 200:
+        connection.read_sentence(head)
+        return None
+    return ChunkedBody(connection.stream)
+
+
+class DifferenceReader:
+    """What a receiver makes of the frames; for one thread."""
+
+    def __init__(self, older: Blob) -> None:
+        self._older = older
+        self._spare = memoryview(b"")
+
+    def read_chunk(self, body: ChunkedBody, peer: str, index: int, view: memoryview) -> bool:
+        """Fill `view`, of the chunk's length, from the next frame; whether it was made of the older version. Where that
+        cannot be read or the difference is none, the chunk is wrong, which is found, and it is fetched whole."""
+        head = bytearray(_HEAD.size)
+        body.read_into(memoryview(head))
+        packed, length = _HEAD.unpack(head)
+        if (packed, length) == (0, len(view)):
+            body.read_into(view)
+            return False
+        if packed != 1 or not 0 < length < len(view):
+            raise StreamBroken(f"{peer} announces {length} bytes for a chunk of {len(view)}: closed")
+        self._spare = self._spare or memoryview(bytearray(CHUNK_BYTES))
+        body.read_into(self._spare[:length])
+        unpack_into(view, self._spare[:length])
+        with suppress(StoreError):
+            _read_older(self._older, self._spare[: len(view)], index * CHUNK_BYTES)
+        _xor(view, self._spare[: len(view)])
+        return True
+
+
+def unpack_into(view: memoryview, packed: memoryview) -> None:
+    """As far as the view reaches and the bytes are zstd. Not `decompress`, which allocates whatever size a frame states
+    (see its docstring in zstandard's backend_cffi module); a stream takes no more than its window, which is bounded."""
+    import zstandard
+
+    unpacker = zstandard.ZstdDecompressor(max_window_size=CHUNK_BYTES)
+    with suppress(zstandard.ZstdError), unpacker.stream_reader(packed, read_size=len(packed)) as reader:
+        reader.readinto(view)
+
+
+def _read_older(older: Blob, view: memoryview, offset: int) -> None:
+    """With zeros behind its end."""
+    count = min(len(view), max(0, older.size - offset))
+    if count:
+        read_checked(older, view[:count], offset)
+    view[count:] = bytes(len(view) - count)
+
+
+def _xor(target: memoryview, other: memoryview) -> None:
+    import numpy
+
+    array = numpy.frombuffer(target, numpy.uint8)
+    array ^= numpy.frombuffer(other, numpy.uint8)

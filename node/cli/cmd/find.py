@@ -1,0 +1,127 @@
+"""`spore find`: which databases have a row with an id, and how many rows each has."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+
+import click
+
+from node.cli.options import SECONDS, folder_option, json_option
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_DONE, EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
+from node.render.text import (
+    LISTED_MAX,
+    Fields,
+    counted,
+    in_bytes,
+    moment,
+    plain,
+    print_json,
+    print_json_rows,
+    print_table,
+    short,
+)
+
+
+@click.command()
+@click.argument("key", metavar="[ID]", required=False)
+@click.option("--count", is_flag=True, help="Instead of looking for an ID, list how many rows each database has.")
+@click.option("--in", "glob", metavar="GLOB", help="Only databases whose names match (quote it: '*hex8_2p*').")
+@click.option("--rows", metavar="TABLE.COLUMN", default="", help="Where the ids stand (default: `rows` of the kind).")
+@click.option("--fetch", is_flag=True, help="Fetch those databases that none of their holders can look into.")
+@click.option("--timeout", metavar="S", type=SECONDS, default=60.0, help="Look for at most this long (default 60).")
+@folder_option
+@json_option
+def find(
+    key: str | None,
+    count: bool,
+    glob: str | None,
+    rows: str,
+    fetch: bool,
+    timeout: float,
+    directory: Path,
+    as_json: bool,
+) -> int:
+    """Which databases have a game, by its id.
+
+    The newest first, with the nodes that hold them. It looks into the newest snapshot of each database, on a node that
+    holds it, and names what it could not look into. Exit 1 if the id was not found.
+    """
+    if count == (key is not None):
+        raise CommandFailed("give either an ID or --count; see `spore find --help`", EXIT_USAGE)
+    which = {"glob": glob, "rows": rows, "fetch": fetch, "timeout_seconds": timeout}
+    with Client(directory) as client:
+        if count:
+            return _count(list(client.rows("counts", **which)), fetch, as_json)
+        facts = client.ask("find", key=key, **which)
+    print_json(facts) if as_json else _print_found(facts, fetch)
+    return EXIT_DONE if facts["found"] else EXIT_NOT_ACHIEVED
+
+
+def _print_found(facts: Fields, fetched: bool) -> None:
+    print(_verdict(facts))
+    for database in facts["found"]:  # no table: the name is the answer, and stays whole on any terminal
+        held = plain(", ".join(database["holders"]) or database["origin"])
+        print(f"{plain(database['name'])}{_version(database)}")
+        print(f"  {moment(database['modified_at'])}, {counted(database['rows'], 'row')}, on {held}")
+    if more := facts["found_count"] - len(facts["found"]):
+        print(f"and {more:,} older ones; --in GLOB chooses among them")
+    if not facts["complete"]:
+        print()
+        _print_left(facts["unsearched"], facts["unsearched_count"], fetched)
+    if facts["skipped_count"]:
+        print(f"passed over: {counted(facts['skipped_count'], 'file')} without such rows; --count names them")
+
+
+def _verdict(facts: Fields) -> str:
+    key, searched, left = plain(facts["key"]), facts["searched"], facts["unsearched_count"]
+    if facts["found"]:
+        return f"{key} is in {facts['found_count']:,} of {counted(searched + left, 'database')}"
+    if left:
+        return (
+            f"{key} was not found, but it may be there: {left:,} of {counted(searched + left, 'database')} not searched"
+        )
+    if not searched:
+        return "there is no database to search; `spore ls` shows what there is"
+    return (
+        f"{key} is in none of {counted(searched, 'database')}, as of their last snapshots\n"
+        "for newer rows, `spore flush` on the node that writes them takes a snapshot"
+    )
+
+
+def _count(databases: list[Fields], fetched: bool, as_json: bool) -> int:
+    left = [database for database in databases if database["why"] and not database["skipped"]]
+    if as_json:
+        print_json_rows(databases)
+        return EXIT_NOT_ACHIEVED if left else EXIT_DONE
+    known = [database for database in databases if database["rows"] is not None]
+    if known:
+        cells = [
+            (d["name"] + _version(d), f"{d['rows']:,}", in_bytes(d["size"]), moment(d["modified_at"])) for d in known
+        ]
+        print_table(["database", "rows", "size", "modified"], cells, right=["rows", "size"], spare=["size", "modified"])
+    total = counted(sum(database["rows"] for database in known), "row")
+    print(f"{'at least ' * bool(left)}{total} in {counted(len(known), 'database')}")
+    if skipped := [database for database in databases if database["skipped"]]:
+        print()
+        print_table(["passed over", "why"], [(database["name"], database["why"]) for database in skipped])
+    if left:
+        print()
+        _print_left(left, len(left), fetched)
+    return EXIT_NOT_ACHIEVED if left else EXIT_DONE
+
+
+def _version(database: Fields) -> str:
+    return "" if database["newest"] else f" (older version {short(database['digest'])})"
+
+
+def _print_left(left: list[Fields], count: int, fetched: bool) -> None:
+    """Each reason once: one node that is down is the reason of many."""
+    for why, databases in groupby(sorted(left[:LISTED_MAX], key=itemgetter("why")), itemgetter("why")):
+        print(f"not searched ({plain(why)}):", *(f"  {plain(database['name'])}" for database in databases), sep="\n")
+    if count > LISTED_MAX:
+        print(f"and {count - LISTED_MAX:,} more")
+    if not fetched:
+        print("--fetch brings here what nodes that are up cannot look into")

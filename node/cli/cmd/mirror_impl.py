@@ -1,0 +1,369 @@
+"""What the commands of `mirroring` do."""
+
+from __future__ import annotations
+
+import gc
+import os
+import shlex
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.mirror.addresses import Address, read_address
+from node.mirror.connection import connect, paced
+from node.mirror.destination import Lane, listed
+from node.mirror.endpoint.access import of_this_login
+from node.mirror.endpoint.channel import Broken, Refused, reason
+from node.mirror.endpoint.destination import Place
+from node.mirror.endpoint.receiver import Receiver
+from node.mirror.endpoint.sender import Manner, Outcome
+from node.mirror.endpoint.tree import LINK, Tree
+from node.mirror.mirror import Mirror
+from node.mirror.plans import Plan, local_path, source_path
+from node.mirror.registry import Registered, folders_of, register, registered
+from node.render.text import Fields, counted, plain, print_json
+from node.workflows.background import agent_at, is_laptop
+from node.workflows.live_mirror import statuses
+from node.workflows.mirror_output import finish, note, print_mirrors
+from node.workflows.progress import REDRAW_SECONDS, Position, ProgressLine
+
+HEEDED_SECONDS = 30.0  # until a mirror's process has seen that it is to stop or pause
+LOGGED_SECONDS = 30.0  # between lines of progress where there is no terminal
+AT_ONCE_MAX = 4  # connections of one send to one target; sshd drops the eleventh login at once
+
+
+@contextmanager
+def _sentences() -> Iterator[None]:
+    gc.set_threshold(100_000)  # a burst makes many values and no cycles
+    try:
+        yield
+    except Refused as problem:
+        raise CommandFailed(plain(problem), EXIT_USAGE) from None
+    except Broken as problem:
+        raise CommandFailed(plain(f"{problem}; run it again, and it goes on where it was")) from None
+    except BrokenPipeError:
+        raise
+    except OSError as problem:
+        raise CommandFailed(plain(f"{problem.filename or 'a file'} cannot be used: {reason(problem)}")) from None
+
+
+# --- mirror ---
+
+
+@_sentences()
+def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options: Any) -> None:
+    plan, left = _plan(dry, **options)
+    if plan.background and once:
+        raise Refused("--once ends by itself; leave --background out")
+    if as_json and not (once or dry or plan.background):
+        raise Refused("--json goes with --once, --dry-run or --background; `spore mirrors --json` shows a live mirror")
+    once = once or not plan.pairs  # a task may have nothing but outputs
+    mirror = Mirror(plan, dry, take_over)
+    _require_agent(mirror.addresses, Path(plan.directory))
+    lanes = mirror.new_lanes()
+    if not (once or dry):
+        _begin(plan, take_over, as_json)
+        return
+    if unmatched := mirror.unmatched():
+        raise CommandFailed(f"no node matches {unmatched[0]}; `spore peers` lists them")
+    for source in mirror.sources if dry and not options["task"] else ():
+        if not source.tree.only:
+            how = "with a slash at its end, what is in" if source.typed.endswith("/") else "without a slash, the folder"
+            note(f"as with rsync: {how} {source.typed} goes into the destination")
+    _run_once([[lane] for lane in lanes], "mirror")
+    finish([lane.facts(None) for lane in lanes], dry, as_json)
+    if left:
+        raise CommandFailed(f"all is {'listed' if dry else 'equal'} but for {counted(left, 'mount')} of the task")
+
+
+def _plan(
+    dry: bool,
+    places: Sequence[str],
+    task: Path | None,
+    osmo: Path | None,
+    limit: str | None,
+    ssh: str,
+    directory: Path,
+    **stated: Any,
+) -> tuple[Plan, int]:
+    """And how many mounts of a task are left out."""
+    left, notes = list[str](), list[str]()
+    if task:
+        from node.mirror.task_files import sky_pairs
+        from node.workflows.bucket_mounts import BucketMounts
+
+        hosts = [place.removesuffix(":") for place in places]
+        if any(read_address(f"{host}:").path for host in hosts):
+            raise Refused("with --task the paths come from the task; name only NODE, GLOB or USER@HOST")
+        pairs, left = sky_pairs(task, hosts, BucketMounts(hosts, directory, dry, note).source)
+        note("unlike with SkyPilot, deletions are carried, and on a node ~ is its workspace")
+    elif len(places) < 2:
+        raise Refused("say where to: spore mirror SRC NODE:PATH")
+    else:
+        pairs = {source_path(places[0]): list(places[1:])}
+    plan = Plan(pairs, str(directory.absolute()), ssh=_words(ssh))
+    if osmo:
+        from node.mirror.task_files import with_osmo
+
+        plan, notes = with_osmo(plan, osmo)
+    for sentence in (*left, *notes):
+        note(sentence)
+    plan = plan._replace(**{name: value for name, value in stated.items() if value is not None})
+    return plan._replace(bytes_per_second=_rate(limit)) if limit else plan, len(left)
+
+
+def _begin(plan: Plan, take_over: bool, as_json: bool) -> None:
+    mirror, lock = register(plan)
+    if not plan.background:
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, signal.default_int_handler)
+        try:
+            with suppress(KeyboardInterrupt):
+                begun = False
+                for status in statuses(mirror, take_over):
+                    begun = begun or _has_begun(status)
+        finally:
+            mirror.remove()
+            lock.close()
+        return
+    mirror.start(lock, take_over)
+    line = ProgressLine("first copy")
+    try:
+        while not _has_begun(status := mirror.status()):
+            line.show(Position(sum(row["bytes"] for row in status.get("destinations", ()))))
+            if not mirror.is_running():
+                raise CommandFailed(f"the mirror has ended at its start: {plain(mirror.log.read_text()[-300:])}")
+            time.sleep(REDRAW_SECONDS)
+    except CommandFailed:
+        _stop(mirror)
+        raise
+    except KeyboardInterrupt:
+        note("the mirror goes on")
+    finally:
+        line.clear()
+    _show([mirror], [], as_json)
+
+
+def _has_begun(status: Fields) -> bool:
+    """Whether every destination was tried. Raises CommandFailed if all of them refuse."""
+    states = {row["state"] for row in status.get("destinations", ())}
+    if states == {"refused"}:
+        raise CommandFailed(plain("{host}: {why}".format(**status["destinations"][0])), EXIT_USAGE)
+    return bool(status) and not states & {"connecting", "sending"}
+
+
+# --- mirrors ---
+
+
+@_sentences()
+def run_mirrors(action: str | None, names: Sequence[str], directory: Path, as_json: bool) -> None:
+    known = {mirror.name: mirror for mirror in registered(*folders_of(directory))}
+    if unknown := [name for name in names if name not in known]:
+        raise CommandFailed(plain(f"there is no mirror {unknown[0]}; there are: {', '.join(known) or 'none'}"))
+    if action == "stop" and not names and len(known) > 1:
+        raise Refused(f"say which to stop: {', '.join(known)}")
+    if action == "resume" and is_laptop(directory):
+        agent_at(directory)
+    for mirror in [known[name] for name in names or known] if action else ():
+        if action == "stop":
+            _stop(mirror)
+        else:
+            _pause(mirror, action == "pause")
+    targets = []
+    with suppress(CommandFailed), Client(directory) as client:
+        targets = client.ask("targets")
+    _show(registered(*folders_of(directory)), targets, as_json)
+
+
+def _stop(mirror: Registered) -> None:
+    mirror.file.unlink(missing_ok=True)
+    _await(mirror, "stopped")
+    mirror.remove()
+
+
+def _pause(mirror: Registered, paused: bool) -> None:
+    if paused:
+        mirror.paused.touch()
+    else:
+        mirror.paused.unlink(missing_ok=True)
+        if lock := mirror.lock():
+            mirror.start(lock)
+    _await(mirror, "paused" if paused else "running")
+
+
+def _await(mirror: Registered, state: str) -> None:
+    until = time.monotonic() + HEEDED_SECONDS
+    while mirror.is_running() and mirror.status().get("state") != state:
+        if time.monotonic() > until:
+            raise CommandFailed(f"the process {mirror.status().get('pid')} of {mirror.name} does not react")
+        time.sleep(REDRAW_SECONDS)
+
+
+def _show(mirrors: list[Registered], targets: list[Fields], as_json: bool) -> None:
+    rows = []
+    for mirror in mirrors:
+        row: Fields = {"name": mirror.name, "state": "running", "pid": None, "notes": [], "destinations": []}
+        ended = {"state": "ended", "notes": [f"its process has ended; `spore mirrors resume {mirror.name}` starts it"]}
+        rows.append(row | (mirror.status() if mirror.is_running() else ended))
+    if as_json:
+        print_json({"mirrors": rows, "targets": targets})
+    else:
+        print_mirrors(rows, targets)
+
+
+# --- fetch ---
+
+
+@_sentences()
+def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path, as_json: bool) -> None:
+    address = read_address(remote, _words(ssh))
+    if address.is_glob:
+        raise Refused(f"{address.host} may be several nodes; name one")
+    _require_agent([address], directory)
+    began = time.monotonic()
+    with connect(address, directory) as channel:
+        said = channel.open({"do": "send", "path": address.path, "dry": dry})
+        if said["name"] not in {"", os.path.basename(address.path)} - {".."}:
+            raise Refused(f"{address.host} offers another file than was asked for")
+        shape = {key: said[key] for key in ("source", "name", "file", "mode")}
+        place = Place(shape | {"path": local_path(local), "who": address.host, "dry": dry}, of_this_login())
+        receiver = Receiver(channel, place)
+        with _progress("fetch", lambda: [receiver.burst]):
+            end = receiver.serve()
+    why = next((f"{path or '.'}: {why}" for path, why in end["left"].items()), "")
+    why = why or "the source is empty" * (not end["files"])
+    row = {"source": f"{address.host}:{said['source']}", "host": "", "path": place.path}
+    facts: Fields = {
+        "state": "behind" if why else "equal",
+        "why": why,
+        "files": end["files"],
+        "ignored": end["ignored"],
+    }
+    facts |= {"pending": len(end["left"]), "bytes": channel.moved_bytes}
+    facts |= {"bytes_per_second": round(channel.moved_bytes / (time.monotonic() - began))}
+    facts |= {"changed_at": time.time() if end["changes"] and not dry else None}
+    finish([row | facts | listed(Outcome(end["changes"], end["kept"], end["left"]))], dry, as_json)
+
+
+# --- send ---
+
+
+@_sentences()
+def run_send(
+    runs: Sequence[str],
+    to: Sequence[str],
+    dry: bool,
+    newest_only: bool | None,
+    metadata_only: bool,
+    runs_only: bool,
+    limit: str | None,
+    ssh: str,
+    directory: Path,
+    as_json: bool,
+) -> None:
+    from node.mirror.runs import SERIES, VERSIONS, Selection, loads_of
+    from node.mirror.targets import recipients
+
+    if metadata_only and runs_only:
+        raise Refused("--metadata-only and --runs-only leave nothing; say one of them")
+    targets, loads = recipients(to, directory, Path.cwd(), _words(ssh)), loads_of(runs, Path.cwd())
+    _require_agent([target.address for target in targets], directory)
+    way = partial(connect, directory=directory, pace=paced(_rate(limit) if limit else None))
+    if not metadata_only and all(load.is_metadata for load in loads):
+        note("no wandb run belongs to this sweep")
+    lanes: dict[str, list[Lane]] = {}
+    for target in targets:
+        parts = (runs_only, metadata_only) if runs_only or metadata_only else (target.runs, target.metadata)
+        series = SERIES if newest_only else VERSIONS if newest_only is None and target.latest_only else None
+        lanes[target.name] = [
+            Lane(
+                Selection(load, names, series, target.depth_max), "", target.place_of(load.there), Manner(dry=dry), way
+            )
+            for load, names in loads.items()
+            if parts[load.is_metadata]
+        ]
+        if not lanes[target.name]:
+            raise CommandFailed(plain(f"with these options nothing is left to send to {target.name}"))
+    _run_once([each[at::AT_ONCE_MAX] for each in lanes.values() for at in range(AT_ONCE_MAX)], "send")
+    if links := sorted({path for each in lanes.values() for lane in each for path in _links_out(lane.tree)}):
+        note(f"{counted(len(links), 'link')} such as {links[0]} point outside; what they point to is not sent")
+    ignored = {path for each in lanes.values() for lane in each for path in lane.tree.ignored}
+    if weights := sorted(path for path in ignored if path.endswith((".ckpt", ".pth"))):
+        note(f"left at home: {counted(len(weights), 'checkpoint')} such as {weights[0]}; send one by its path")
+    finish([{"target": name} | lane.facts(None) for name in lanes for lane in lanes[name]], dry, as_json)
+
+
+def _links_out(tree: Tree) -> Iterator[str]:
+    """`wandb.save` makes such links. Every run has one to a debug log, which is no news."""
+    for path, entry in tree.entries.items():
+        if entry.kind == LINK and not path.endswith("/logs/debug-core.log"):
+            yield from [path] * (os.path.normpath(os.path.join(os.path.dirname(path), entry.mark)) not in tree.entries)
+
+
+# --- what they share ---
+
+
+def _run_once(queues: list[list[Lane]], label: str) -> None:
+    """The queues side by side. The sources are looked through while the connections are made."""
+    lanes = [lane for queue in queues for lane in queue]
+    threads = [threading.Thread(target=list, args=[map(Lane.once, queue)], daemon=True) for queue in queues]
+    with _progress(label, lambda: [lane.sender for lane in lanes]):
+        for thread in threads:
+            thread.start()
+        for lane in lanes:
+            if not lane.looked.is_set():
+                lane.tree.look()
+                lane.looked.set()
+        for thread in threads:
+            thread.join()
+
+
+@contextmanager
+def _progress(label: str, bursts: Callable[[], Iterable[Any]]) -> Iterator[None]:
+    line, over = ProgressLine(label, logged_seconds=LOGGED_SECONDS), threading.Event()
+
+    def show() -> None:
+        seen = set[Any]()
+        over.wait(0 if os.isatty(2) else LOGGED_SECONDS)
+        while not over.wait(REDRAW_SECONDS):
+            seen.update(filter(None, bursts()))
+            line.show(Position(sum(each.done_bytes for each in seen), sum(each.total_bytes for each in seen)))
+
+    thread = threading.Thread(target=show, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+        line.clear()
+
+
+def _require_agent(addresses: Iterable[Address], directory: Path) -> None:
+    if not all(address.ssh for address in addresses):
+        agent_at(directory)
+
+
+def _words(command: str) -> tuple[str, ...]:
+    try:
+        return tuple(shlex.split(command)) or ("ssh",)
+    except ValueError as problem:
+        raise Refused(f"--ssh cannot be read: {problem}") from None
+
+
+def _rate(text: str) -> int | None:
+    from node.config.errors import BadValueError
+    from node.config.values import read_rate
+
+    try:
+        return read_rate(text).bytes_per_second
+    except BadValueError as problem:
+        raise Refused(f"--limit: {problem.message}; write 50, or '400 Mbit/s'") from None

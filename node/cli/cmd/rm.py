@@ -1,0 +1,213 @@
+"""`spore rm`: delete one name, one version, or all names that a glob or a prefix selects."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+
+from node.cli.cmd.ls import print_set_apart
+from node.cli.options import SECONDS, folder_option, json_option
+from node.ipc.address import LINE_BYTES_MAX
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, AgentRefused, CommandFailed
+from node.render.text import LISTED_MAX, Fields, counted, in_bytes, in_time, plain, print_json, print_table, short
+
+SHOWN_MAX = 10  # names in the confirmation prompt
+
+
+@dataclass(frozen=True, slots=True)
+class _Options:
+    dry_run: bool
+    yes: bool
+    as_json: bool
+
+    @property
+    def asks(self) -> bool:
+        """Whether to ask first. A script that captures stderr would hide the prompt, so both must be terminals."""
+        return not self.yes and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+
+
+@click.command()
+@click.argument("name")
+@click.option(
+    "--expire", metavar="AGE", type=SECONDS, default=None, help="Delete all that match NAME and are older than AGE."
+)
+@click.option("--version", metavar="V", default="", help="Only this version, as `spore versions NAME` names it.")
+@click.option("--dry-run", "-n", is_flag=True, help="List what would be deleted, and delete nothing.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask. A script needs this to delete a whole kind.")
+@folder_option
+@json_option
+def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, directory: Path, as_json: bool) -> None:
+    """Delete artifacts, on every node.
+
+    NAME is a name, a glob (quote it: 'game/play-*') or a prefix that ends in a slash. With --expire, NAME is a glob,
+    and names with a version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours.
+    """
+    if version and expire is not None:
+        raise CommandFailed("--expire deletes whole names; leave it out, or --version", EXIT_USAGE)
+    options = _Options(dry_run, yes, as_json)
+    with Client(directory) as client:
+        if version:
+            _remove_version(client, name, version, options)
+        elif expire is not None:
+            _expire(client, name, expire, options)
+        else:
+            _remove(client, name, options)
+
+
+def _remove(client: Client, name: str, options: _Options) -> None:
+    """An exact name takes precedence over a glob or a prefix, and works with an agent of any release."""
+    if options.dry_run:
+        if not (selected := list(client.rows("matching", pattern=name))):
+            raise CommandFailed(f"no artifact matches {name}; `spore ls` shows what there is")
+        _print_dry_run(selected, options)
+        return
+    try:
+        facts = client.ask("rm", name=name)
+    except AgentRefused as refusal:
+        _remove_selected(client, name, refusal, options)
+        return
+    if options.as_json:
+        print_json(facts)
+    else:
+        print(f"{plain(facts['name'])} is deleted; every node drops its bytes as it hears of it")
+        print_set_apart(facts.get("set_apart", ()))
+        _print_way_back(name)
+
+
+def _remove_selected(client: Client, pattern: str, refusal: AgentRefused, options: _Options) -> None:
+    """Delete what a glob or a prefix selects. Raises `refusal`, the answer to the exact name, if that is nothing."""
+    try:
+        selected = [row for row in client.rows("matching", pattern=pattern) if row["match"] != "name"]
+    except AgentRefused:
+        selected = []  # an older agent, or no valid pattern
+    if not selected:
+        raise refusal
+    whole_kind = not pattern.partition("/")[2].strip("*?/")  # also what "model/$UNSET" expands to
+    if whole_kind and not (options.yes or options.asks):
+        count = counted(len(selected), "artifact")
+        raise CommandFailed(f"{pattern} selects a whole kind or more; to delete {count}, add --yes")
+    bare_prefix = selected[0]["match"] == "prefix" and not pattern.endswith("/")
+    if bare_prefix and not (options.yes or options.asks):
+        below = f"{counted(len(selected), 'artifact')} below it"
+        raise CommandFailed(f"there is no artifact {pattern}; to delete the {below}, add a slash or --yes")
+    if options.asks and (whole_kind or bare_prefix or len(selected) > 1):
+        _confirm(selected, "")
+    _report(_remove_listed(client, selected), "", pattern, options)
+
+
+def _expire(client: Client, glob: str, older_seconds: float, options: _Options) -> None:
+    age = f" older than {in_time(older_seconds)}"
+    if not (options.dry_run or options.asks):
+        _report(client.ask("expire", glob=glob, older_seconds=older_seconds), age, glob, options)
+        return
+    rows = list(client.rows("matching", pattern=glob, older_seconds=older_seconds))
+    selected, kept = [row for row in rows if row["match"] == "glob"], [r["name"] for r in rows if r["match"] != "glob"]
+    if options.dry_run:
+        if not options.as_json:
+            _print_kept(kept)
+        _print_dry_run(selected, options)
+        return
+    if selected:  # even for one name: the user typed an age, and may have left out its unit
+        _confirm(selected, age)
+    _report(_remove_listed(client, selected) | ({"kept": kept} if kept else {}), age, glob, options)
+
+
+def _remove_version(client: Client, name: str, version: str, options: _Options) -> None:
+    if options.dry_run:
+        kept = client.ask("versions", name=name)
+        meant = [row for row in kept if row["digest"].startswith(version.lower())]
+        if len({row["digest"] for row in meant}) != 1:
+            raise CommandFailed(f"{version} does not identify one version; see `spore versions {name}`", EXIT_USAGE)
+        _print_dry_run([{**meant[0], "folder": False}], options)
+        return
+    facts = client.ask("rm", name=name, version=version)
+    if options.as_json:
+        print_json(facts)
+    else:
+        print(f"version {short(facts['digest'])} of {plain(name)} is removed; the newest is {short(facts['newest'])}")
+
+
+def _remove_listed(client: Client, selected: list[Fields]) -> Fields:
+    """Delete exactly the listed versions: a name that was written after the listing is kept."""
+    total: Fields = {"removed": 0, "refused": []}
+    for page in _pages(selected):
+        facts = client.ask("rm_listed", artifacts=page)
+        total["removed"] += facts["removed"]
+        total["refused"] += facts["refused"]
+    return total
+
+
+def _pages(selected: list[Fields]) -> Iterator[list[list[object]]]:
+    """Split the list into requests that fit the socket's line limit."""
+    page: list[list[object]] = []
+    size_bytes = 0
+    for row in selected:
+        page.append([row["name"], row["digest"], row["folder"]])
+        size_bytes += len(json.dumps(page[-1]))
+        if size_bytes > LINE_BYTES_MAX // 2:
+            yield page
+            page, size_bytes = [], 0
+    if page:
+        yield page
+
+
+def _shown(row: Fields) -> str:
+    return plain(row["name"] + "/" * row["folder"])
+
+
+def _summary(selected: list[Fields]) -> str:
+    return f"{counted(len(selected), 'artifact')} ({in_bytes(sum(row['size'] for row in selected))})"
+
+
+def _confirm(selected: list[Fields], age: str) -> None:
+    lines = [f"  {_shown(row)}" for row in selected[:SHOWN_MAX]]
+    if len(selected) > SHOWN_MAX:
+        lines.append(f"  and {len(selected) - SHOWN_MAX:,} more; --dry-run lists them all")
+    question = f"Delete {_summary(selected)}{age} on every node, including the original files? [y/N] "
+    click.echo("\n".join([*lines, question]), err=True, nl=False)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise CommandFailed("nothing was deleted")
+
+
+def _print_dry_run(selected: list[Fields], options: _Options) -> None:
+    if options.as_json:
+        artifacts = [{key: row[key] for key in ("name", "digest", "size")} for row in selected]
+        print_json({"dry_run": True, "would_remove": artifacts})
+        return
+    for row in selected:
+        print(f"would delete {_shown(row)} ({in_bytes(row['size'])}, version {short(row['digest'])})")
+    print(f"dry run: {_summary(selected)} would be deleted; nothing was deleted")
+
+
+def _report(facts: Fields, age: str, pattern: str, options: _Options) -> None:
+    if options.as_json:
+        print_json(facts)
+    else:
+        print(f"{counted(facts['removed'], 'artifact')}{age} deleted, on every node")
+        _print_kept(facts.get("kept", []))
+        if facts["removed"]:
+            _print_way_back(pattern)
+        if facts["refused"]:
+            print_table(["kept", "why"], [(kept["name"], kept["why"]) for kept in facts["refused"][:LISTED_MAX]])
+    if facts["refused"]:
+        raise CommandFailed(f"{counted(len(facts['refused']), 'artifact')} could not be deleted")
+
+
+def _print_kept(names: list[str]) -> None:
+    for name in names[:LISTED_MAX]:
+        print(plain(f"kept {name}, the newest checkpoint of its series; `spore rm` without --expire deletes it"))
+    if len(names) > LISTED_MAX:
+        print(f"kept {counted(len(names) - LISTED_MAX, 'more newest checkpoint')}")
+
+
+def _print_way_back(pattern: str) -> None:
+    """Only on a terminal: scripts keep the output of earlier releases."""
+    if sys.stdout.isatty():
+        print(plain(f"to undo this within 24 hours, if the disks have space: spore undelete {shlex.quote(pattern)}"))

@@ -1,0 +1,355 @@
+"""`spore transfer` at work: from what was typed to an order, which is done here or watched while nodes do it."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from node.cli.views.transfer import Progress, note, print_estimate, print_outcome
+from node.ipc.errors import EXIT_NO_AGENT, EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentRefused, CommandFailed, NoAgent
+from node.mirror.addresses import read_address
+from node.mirror.endpoint.access import of_this_login
+from node.mirror.endpoint.channel import Broken, Head, Refused, reason
+from node.objectstore.locations import Location, is_url, read_location
+from node.objectstore.opening import open_bucket
+from node.objectstore.values import ANYTHING, BucketError, Control, Unusable
+from node.render.text import print_json
+from node.transfer import local
+from node.transfer.job_status import ANSWER_SECONDS, RETURN_SECONDS, Standing
+from node.transfer.jobs import EVERYTHING, STOPPED, Failure, Order, Refusal, State
+from node.transfer.reports import FILE_NAME, Report, order_to_retry, report_of
+from node.transfer.rpc_client import Line
+from node.transfer.runner import PROBLEMS
+
+LOOK_SECONDS = 0.1
+TOLD_SECONDS = 5.0  # after the end, for the figures of all nodes to arrive here
+Outcome = tuple[dict[str, State], list[Failure]]
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    places: tuple[str, ...]
+    nodes: tuple[str, ...]
+    artifacts: bool
+    match: str
+    dry: bool
+    report: str | None
+    retry: str | None
+    overwrite: bool
+    shared: bool
+    background: bool
+    limit: str | None
+    streams: int
+    patience: float
+    endpoint: str
+    region: str
+    profile: str
+    anonymous: bool
+    directory: Path
+    as_json: bool
+
+
+def run_transfer(options: Options) -> None:
+    try:
+        with ExitStack() as stack:
+            _run(options, stack)
+    except (Refusal, Refused, Unusable, ValueError) as problem:
+        raise CommandFailed(str(problem), EXIT_USAGE) from None
+    except Broken:
+        sentence = "the agent of this machine has stopped; nodes go on, and the same command shows them again"
+        raise CommandFailed(sentence, EXIT_NO_AGENT) from None
+    except BucketError as problem:
+        raise CommandFailed(str(problem)) from None
+
+
+def _run(options: Options, stack: ExitStack) -> None:
+    order = _order(options)
+    if order is None:
+        note(f"nothing has failed in {options.retry}")
+        return
+    line = _line(options.directory, needed=order.artifacts or bool(order.nodes))
+    if line is not None:
+        stack.callback(line.close)
+    node = line.node if line else socket.gethostname().partition(".")[0]
+    location, facts = _located(order.of_node(node).url, options, line, order.down)
+    if options.report and not is_url(options.report) and not Path(options.report).absolute().parent.is_dir():
+        raise Refusal(f"the report cannot be written: there is no folder {Path(options.report).parent}")
+    began = time.monotonic()
+    if line is not None and order.nodes:
+        order = _with_nodes(order, facts)
+        if (outcome := _together(order, line, options)) is None:
+            return
+    else:
+        outcome = _alone(order, node, location, line, options)
+    _conclude(order, outcome, facts, options, line, time.monotonic() - began)
+
+
+# --- what was typed ---
+
+
+def _order(options: Options) -> Order | None:
+    if options.retry and options.places:
+        raise Refusal("--retry takes source and destination from its report; leave them out")
+    order = order_to_retry(_read(options.retry, options), options.retry) if options.retry else _typed(options)
+    if order is None:
+        return None
+    order = replace(
+        order,
+        nodes=tuple(glob.strip().lower() for each in options.nodes for glob in each.split(",")) or order.nodes,
+        match=options.match or order.match,
+        overwrite=options.overwrite or order.overwrite,
+        shared=options.shared or order.shared,
+        dry=options.dry,
+        streams=options.streams,
+        patience_seconds=options.patience,
+        limit=_rate(options.limit),
+    )
+    try:
+        re.compile(order.match)
+    except re.error as problem:
+        raise Refusal(f"--match takes a regular expression, such as '\\.pt$'; this one has {problem.msg}") from None
+    if order.nodes and (options.endpoint or options.region or options.profile or options.anonymous):
+        raise Refusal("nodes use the endpoint and the credentials of their own agent and hosts file; state them there")
+    if options.background and (not order.nodes or options.report or order.dry):
+        raise Refusal("--background needs --nodes, and has neither a report nor a dry run")
+    return order
+
+
+def _typed(options: Options) -> Order:
+    if len(options.places) != 2:
+        raise Refusal("name one source and one destination, as in `spore transfer data s3://bucket/data`")
+    source, destination = options.places
+    if is_url(source) == is_url(destination):
+        raise Refusal("one side must be a bucket (s3://, gs://, az://), and the other must not")
+    if options.artifacts:
+        if is_url(source):
+            raise Refusal("--artifacts names a source; to make artifacts of objects, transfer them to a watched folder")
+        return Order(source, destination, artifacts=True)
+    path, nodes = destination if is_url(source) else source, tuple[str, ...]()
+    if not path:
+        raise Refusal("the folder's name is empty; this folder is written .")
+    with suppress(Refused):
+        if not os.path.lexists(path) and not (address := read_address(path)).ssh:
+            path, nodes = address.path or ".", (address.host,)
+    if not nodes and not path.startswith("~"):
+        path = os.path.abspath(path) + "/" * (path.endswith("/") and path != "/")
+    return Order(source, path, nodes=nodes) if is_url(source) else Order(path, destination, nodes=nodes)
+
+
+def _rate(text: str | None) -> int:
+    if text is None:
+        return 0
+    from node.config.errors import BadValueError
+    from node.config.values import read_rate
+
+    try:
+        return read_rate(text).bytes_per_second or 0
+    except BadValueError as problem:
+        raise Refusal(f"--limit: {problem}; write 50 or '400 Mbit/s'") from None
+
+
+def _line(directory: Path, needed: bool) -> Line | None:
+    """Where no agent runs, there are no budgets to obey."""
+    try:
+        return Line(directory)
+    except CommandFailed as problem:
+        older = isinstance(problem, AgentRefused) and problem.sentence.startswith("there is no command")
+        sentence = "the agent of this machine is a release without transfers" if older else problem.sentence
+        if needed:
+            raise CommandFailed(sentence, problem.exit_code) from None
+        if not isinstance(problem, NoAgent):
+            note(f"the egress limits of this node are not obeyed: {sentence}")
+        return None
+
+
+def _located(url: str, options: Options, line: Line | None, down: bool = False) -> tuple[Location, Head]:
+    """What is typed goes before what the hosts file has for this bucket."""
+    typed = read_location(url, options.endpoint, options.region, options.profile)
+    if line is None:
+        return typed, {}
+    facts = line.ask("facts", url=url, down=down, endpoint=typed.endpoint, region=typed.region)
+    stated = {name: getattr(typed, name) for name in ("endpoint", "region", "profile") if getattr(typed, name)}
+    return Location(**facts["location"] | stated), facts
+
+
+def _with_nodes(order: Order, facts: Head) -> Order:
+    known = facts["nodes"]
+    for glob in order.nodes:
+        if not any(fnmatchcase(node, glob) for node in known):
+            raise Refusal(f"no node is called {glob}; `spore peers` lists them, and --nodes chooses")
+    nodes = tuple(node for node in sorted(known) if any(fnmatchcase(node, glob) for glob in order.nodes))
+    return replace(order, nodes=nodes, rates=tuple(known[node]["rate"] for node in nodes))
+
+
+# --- the work ---
+
+
+def _alone(order: Order, node: str, location: Location, line: Line | None, options: Options) -> Outcome:
+    state = State()
+    with ExitStack() as stack:
+        progress = stack.enter_context(closing(Progress(quiet=options.as_json or order.dry)))
+        try:
+            way = stack.enter_context(local.prepared(order, node, location, of_this_login(), line, options.anonymous))
+        except PROBLEMS as problem:
+            if not options.report or isinstance(problem, Refusal | Refused | Unusable):
+                raise
+            return {node: state}, [Failure(EVERYTHING, reason(problem), node)]
+        threads = ThreadPoolExecutor(1, "pass")
+        stack.callback(threads.shutdown, wait=False)
+        work = threads.submit(local.run, way, node, state)
+        with suppress(KeyboardInterrupt):
+            while not wait([work], LOOK_SECONDS).done:
+                progress.show({node: state}, (node,))
+        if not work.done():
+            return {node: state}, [Failure(EVERYTHING, STOPPED, node)]
+    ending = work.result()
+    if isinstance(ending, Unusable | Refusal) and not state.chunks[-1].size_bytes:  # a mistake, not a bad day
+        raise ending
+    return {node: state}, state.failures
+
+
+def _together(order: Order, line: Line, options: Options) -> Outcome | None:
+    """A transfer that was under way has listed the source before this command was typed, so another follows it."""
+    place, standing, is_new = _placed(order, line)
+    if options.background:
+        note("the nodes are at work; the same command without --background shows how far they are")
+        return None
+    earlier, failures = _watched(place, standing, line, options)
+    if is_new or order.dry or any(failure.name == EVERYTHING for failure in failures):
+        return earlier, failures
+    place, standing, _ = _placed(order, line)
+    states, failures = _watched(place, standing, line, options)
+    for node, was in earlier.items():
+        state = states.setdefault(node, State())
+        state.chunks, state.kept = was.chunks + state.chunks, was.kept + state.kept
+    return states, failures
+
+
+def _placed(order: Order, line: Line) -> tuple[str, Standing, bool]:
+    placed = line.ask("order", order=order.plain())
+    standing = Standing.read(line.ask("look", place=placed["place"]))
+    if not placed["new"]:
+        note(f"this transfer is under way already, ordered by {standing.order.who}")
+    return placed["place"], standing, placed["new"]
+
+
+def _watched(place: str, standing: Standing, line: Line, options: Options) -> Outcome:
+    run = standing.order.run
+    began = at_work = time.monotonic()
+    unheard: list[str] = []  # nodes that were stopped before their first word
+    with closing(Progress(quiet=options.as_json or options.dry)) as progress:
+        try:
+            while not standing.order.ended:
+                time.sleep(LOOK_SECONDS)
+                if (latest := Standing.read(line.ask("look", place=place))).order.run != run:
+                    break
+                standing, now = latest, time.monotonic()
+                progress.show(standing.states, standing.alive)
+                if standing.is_at_work() or (standing.silent() and now - began < ANSWER_SECONDS):
+                    at_work = now
+                elif now - at_work >= max(RETURN_SECONDS * standing.is_awaited(), TOLD_SECONDS * standing.is_untold()):
+                    break
+        except KeyboardInterrupt:
+            note("the nodes stop; what they have moved stays")
+            unheard = standing.silent()
+    with closing(Line(options.directory)) as fresh:  # an interruption may have cut a message in two
+        fresh.ask("end", place=place, run=run)
+    failures = [failure for failure in standing.failures() if failure.node not in unheard]
+    if unheard and Failure(EVERYTHING, STOPPED) not in failures:
+        failures.append(Failure(EVERYTHING, STOPPED))
+    for node, why in standing.absent().items():
+        if node not in unheard and Failure(EVERYTHING, why, node) not in failures:
+            note(f"others did the part of {node}: {why}")
+    return dict(standing.states), failures
+
+
+def _conclude(order: Order, outcome: Outcome, facts: Head, options: Options, line: Line | None, seconds: float) -> None:
+    states, failures = outcome
+    report = report_of(order, states, failures)
+    if order.dry:
+        from node.transfer.estimates import estimate
+
+        kept = (
+            "source",
+            "destination",
+            "source_files",
+            "source_bytes",
+            "replaced_files",
+            "failed_messages",
+            "failures",
+        )
+        report = {name: report[name] for name in kept} | estimate(order, states, facts)
+    if options.as_json:
+        print_json(report)
+    elif order.dry:
+        print_estimate(order, report)
+    else:
+        ours = (sum(chunk.end_ms - chunk.start_ms for chunk in state.chunks) / 1000 for state in states.values())
+        print_outcome(order, report, max([seconds, *ours]))  # the nodes may have begun before this command
+    written = _write(options.report, report, options, line) if options.report and not order.dry else ""
+    if failures:
+        again = f"`{_retry_command(written, options)}`" if written else "running it again"
+        raise CommandFailed(
+            "not all of it could be moved" if order.dry else f"not all was moved; {again} goes on", EXIT_NOT_ACHIEVED
+        )
+
+
+# --- reports ---
+
+
+def _retry_command(report: str, options: Options) -> str:
+    """A report names no server: whoever can write one could else have the credentials sent anywhere."""
+    stated = {"--endpoint": options.endpoint, "--region": options.region, "--profile": options.profile}
+    words = [word for pair in stated.items() if pair[1] for word in pair] + ["--anonymous"] * options.anonymous
+    return shlex.join(["spore", "transfer", "--retry", report, *words])
+
+
+def _read(origin: str, options: Options) -> bytes:
+    if not is_url(origin):
+        try:
+            return (Path(origin) / FILE_NAME if os.path.isdir(origin) else Path(origin)).read_bytes()
+        except OSError as problem:
+            raise Refusal(f"{origin} cannot be read: {problem.strerror}") from None
+    with ExitStack() as stack:
+        if line := _line(options.directory, needed=False):
+            stack.callback(line.close)
+        location = _located(origin, options, line)[0]
+        found = stack.enter_context(open_bucket(location)).get(_report_key(location))
+    if found is None:
+        raise Refusal(f"there is no report at {origin}")
+    return found[1]
+
+
+def _write(target: str, report: Report, options: Options, line: Line | None) -> str:
+    """Returns where it lies: here, if its place fails, for the list of failures is needed most just then."""
+    content, path = json.dumps(report, indent=2).encode() + b"\n", Path(target)
+    if is_url(target):
+        try:
+            location = _located(target, options, line)[0]
+            with open_bucket(location, Control(patience_seconds=options.patience)) as bucket:
+                bucket.put(_report_key(location), content, ANYTHING)
+            return location.url(_report_key(location))
+        except (BucketError, ValueError) as problem:
+            path = Path(f"result_all-{time.strftime('%Y%m%d-%H%M%S')}.json")
+            path.write_bytes(content)
+            raise CommandFailed(f"the report is in {path}, for {problem}") from None
+    path = path / FILE_NAME if path.is_dir() or target.endswith("/") else path
+    try:
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes(content)
+    except OSError as problem:
+        raise CommandFailed(f"the report {path} cannot be written: {problem.strerror}") from None
+    return str(path)
+
+
+def _report_key(location: Location) -> str:
+    return location.prefix if location.prefix.endswith(".json") else location.key(FILE_NAME)

@@ -1,0 +1,89 @@
+"""`spore undelete`: list the trash of all nodes, and restore versions from it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import click
+
+from node.cli.options import folder_option, json_option
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
+
+
+@click.command()
+@click.argument("pattern", metavar="[NAME]", required=False, default="")
+@click.option("--list", "only_list", is_flag=True, help="List the matching trash, and restore nothing.")
+@click.option("--version", metavar="V", default="", help="This version: the first digits of its digest.")
+@click.option("--replace", is_flag=True, help="Make it the newest version, even if the name has a newer one.")
+@folder_option
+@json_option
+def undelete(pattern: str, only_list: bool, version: str, replace: bool, directory: Path, as_json: bool) -> None:
+    """List the trash, or restore artifacts from it.
+
+    Deleted, expired and superseded data is kept for 24 hours where there is free space. NAME is a name, a prefix or a
+    glob (quote it). If the name has a newer version, the restored one is stored beside it as NAME~restored-DIGEST.
+    """
+    if pattern and not only_list:
+        _restore(directory, pattern, version, replace, as_json)
+        return
+    if version or replace:
+        raise CommandFailed("--version and --replace restore data; give a NAME, and no --list", EXIT_USAGE)
+    with Client(directory) as client:
+        *rows, result = client.rows("trash", pattern=pattern)
+    if as_json:
+        print_json(rows)
+    elif rows:
+        _print_trash(rows)
+    else:
+        print(f"nothing in the trash matches {plain(pattern)}" if pattern else "the trash is empty")
+    _print_not_asked(result["not_asked"])
+
+
+def _print_trash(rows: list[Fields]) -> None:
+    headings = ["name", "size", "reason", "trashed", "version", "on"]
+    cells = [
+        (
+            row["name"] + "/" * row["folder"],
+            in_bytes(row["size"]),
+            row["reason"],
+            moment(row["trashed_at"]),
+            short(row["digest"]),
+            ", ".join(row["nodes"]),
+        )
+        for row in rows
+    ]
+    print_table(headings, cells, right=["size"], spare=["on", "trashed"])
+
+
+def _restore(directory: Path, pattern: str, version: str, replace: bool, as_json: bool) -> None:
+    rows, not_asked = [], []
+    with Client(directory) as client:
+        for row in client.rows("undelete", pattern=pattern, version=version, replace=replace):
+            if row.get("result"):
+                not_asked = row["not_asked"]
+                continue
+            rows.append(row)
+            if not as_json:
+                print(plain(_outcome(row)), flush=True)
+    if as_json:
+        print_json(rows)
+    _print_not_asked(not_asked)
+    if failed := [row for row in rows if row["error"]]:
+        raise CommandFailed(f"{counted(len(failed), 'artifact')} could not be restored")
+
+
+def _outcome(row: Fields) -> str:
+    what = f"{row['name']} ({in_bytes(row['size'])}, version {short(row['digest'])})"
+    if row["error"]:
+        return f"could not restore {what}: {row['error']}"
+    if row["restored_as"] != row["name"]:
+        return f"restored {what} as {row['restored_as']}; the newer version is unchanged (see --replace)"
+    return f"restored {what}" + ("; this is older than the version that was deleted" if row["older"] else "")
+
+
+def _print_not_asked(nodes: Iterable[Fields]) -> None:
+    for each in list(nodes)[:LISTED_MAX]:
+        click.echo(plain(f"spore: the trash of {each['node']} was not searched: {each['why']}"), err=True)

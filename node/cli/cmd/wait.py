@@ -1,0 +1,200 @@
+"""Commands that take their time: wait, flush, verify."""
+
+from __future__ import annotations
+
+import fcntl
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import click
+
+from node.cli.options import SECONDS, folder_option, json_option
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
+from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table, short
+from node.workflows.progress import Position, ProgressLine, watching
+
+WHY_MAX = 300  # characters in a last line: a thousand files may be open
+FLUSH_SECONDS = 60.0  # what people wait for by hand; on a signal the agent has its own, shorter limit
+LAST_SECONDS = 0.5  # for one question to the buckets, when the copies have used up the time
+MANIFEST_NAME, LOCK_NAME = "manifest.db", "lock"
+
+
+@click.command()
+@click.argument("name")
+@click.option("--copies", metavar="K", type=click.IntRange(min=1), help="Receipts to wait for.")
+@click.option("--outside", is_flag=True, help="Wait until it is verified in every bucket that takes it.")
+@click.option("--domains", metavar="D", type=click.IntRange(min=0), default=0, help="Failure domains to spread over.")
+@click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="Give up after S (default: never).")
+@folder_option
+@json_option
+def wait(
+    name: str, copies: int | None, outside: bool, domains: int, timeout: float, directory: Path, as_json: bool
+) -> None:
+    """Wait until K other stores, or a bucket, hold an artifact.
+
+    Exit 1 on time-out.
+    """
+    if not copies and (domains or not outside):
+        raise click.UsageError("Missing option '--copies'" + " or '--outside'" * (not domains) + ".")
+    began = time.monotonic()
+    facts = _wait_for_copies(name, copies, domains, timeout, directory) if copies else {}
+    durable = facts.get("durable", True)
+    if outside and durable:
+        left = timeout and max(LAST_SECONDS, began + timeout - time.monotonic())
+        with Client(directory) as client, watching(directory, ProgressLine(f"wait {name}"), uploading):
+            facts |= client.ask("outside", name=name, timeout_seconds=left)
+    if as_json:
+        print_json(facts)
+    if not durable:
+        raise CommandFailed(f"{name} has {facts['copies']} of {copies} copies; `spore risk` says why")
+    if not as_json:
+        said = [f"{facts['copies']} copies on other stores"] if copies else []
+        said += [f"verified at {url}" for url in facts.get("outside", ())]
+        print(plain(f"{facts['name']}: {', '.join(said)}"))
+
+
+def _wait_for_copies(name: str, copies: int, domains: int, timeout: float, directory: Path) -> dict[str, Any]:
+    def look(client: Client) -> Position:
+        facts = client.ask("progress", name=name)
+        return Position(facts["copies"], copies, "copies", facts["why"])
+
+    with Client(directory) as client, watching(directory, ProgressLine(f"wait {name}"), look):
+        return dict(client.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=timeout))
+
+
+def uploading(client: Client) -> Position:
+    """What this node has sent to its buckets, and what is not there yet."""
+    buckets = [place for place in client.ask("status")["external"] if "url" in place]
+    left = {key: sum(place["waiting"][key] for place in buckets) for key in ("artifacts", "bytes")}
+    why = next((place["why"] for place in buckets if place["why"]), "")
+    waiting = f"{counted(left['artifacts'], 'artifact')}, {in_bytes(left['bytes'])}, not there yet"
+    return Position(sum(place["sent_bytes"] for place in buckets), why=why or waiting)
+
+
+def at_risk() -> Callable[[Client], Position]:
+    """How much of what is at risk has been pushed: the first look says what the whole of it is."""
+    sizes: list[int] = []
+
+    def look(client: Client) -> Position:
+        left = client.ask("risk")
+        sizes.append(sum(row["size"] for row in left))
+        why = f"{counted(len(left), 'artifact')} at risk" + (f" ({left[0]['why']})" if left else "")
+        return Position(max(0, sizes[0] - sizes[-1]), sizes[0], why=why)
+
+    return look
+
+
+@click.command()
+@click.option("--deadline", metavar="S", type=SECONDS, default=FLUSH_SECONDS, help="At most this long (default 60).")
+@folder_option
+@json_option
+def flush(deadline: float, directory: Path, as_json: bool) -> None:
+    """Push what is at risk now.
+
+    Exit 1 if something still is at risk at the deadline.
+    """
+
+    with Client(directory) as client:
+        with watching(directory, ProgressLine("flush"), at_risk()):
+            facts = client.ask("flush", deadline_seconds=deadline)
+        left = [] if facts["durable"] else client.ask("risk")
+    if as_json:
+        print_json(facts)
+    elif facts["durable"]:
+        print("all that was accepted here is durable on other nodes")
+    elif left:
+        rows = [(row["name"], in_bytes(row["size"]), row["why"]) for row in left[:LISTED_MAX]]
+        print_table(["at risk", "size", "why"], rows, right=["size"])
+    if not (facts["durable"] or facts["at_risk"]["artifacts"]) and facts["why"]:
+        raise CommandFailed(f"not all is durable ({plain(facts['why'])[:WHY_MAX]}); `spore risk` says more")
+    if not facts["durable"]:
+        left_text = f"{counted(facts['at_risk']['artifacts'], 'artifact')}, {in_bytes(facts['at_risk']['bytes'])}"
+        raise CommandFailed(f"{left_text}, not durable after {in_time(deadline)}; `spore risk` says why")
+
+
+@click.command()
+@click.option(
+    "--rebuild", is_flag=True, help="With the agent stopped: make the manifest anew from WAL, files and peers."
+)
+@folder_option
+@json_option
+def verify(rebuild: bool, directory: Path, as_json: bool) -> None:
+    """Hash again all that this node holds.
+
+    Damage is set aside and fetched again from a good copy. Exit 1 if there was any.
+    """
+    if rebuild:
+        _rebuild(directory, as_json)
+        return
+    result: dict[str, Any] = {}
+    line = ProgressLine("verify")
+    with Client(directory) as client:
+        for row in client.rows("verify"):
+            if row.get("result"):
+                result = {key: value for key, value in row.items() if key != "result"}
+            else:
+                line.show(Position(row["bytes"], row["bytes_total"]))
+    line.clear()
+    if as_json:
+        print_json(result)
+    else:
+        _print_verified(result)
+    if result["damaged"]:
+        found = counted(len(result["damaged"]), "damaged file")
+        raise CommandFailed(f"{found} set aside; good copies are fetched again, watch them with `spore risk`")
+
+
+def _print_verified(result: dict[str, Any]) -> None:
+    print(f"{counted(result['checked'], 'file')}, {in_bytes(result['bytes'])}, hashed again")
+    if result["damaged"]:
+        rows = [(found["path"], short(found["digest"]), found["problem"]) for found in result["damaged"]]
+        print_table(["damaged", "digest", "problem"], rows)
+
+
+def _rebuild(directory: Path, as_json: bool) -> None:
+    """Set the manifest aside and make an empty one; the next start fills it."""
+    from storage.manifest.file import rebuild
+
+    with _agent_stopped(directory):
+        try:
+            aside = rebuild(directory / MANIFEST_NAME)
+        except OSError as problem:
+            raise CommandFailed(
+                f"the manifest of {directory} cannot be replaced ({problem.strerror or problem}); run this as the "
+                "agent's user",
+                EXIT_NOT_ACHIEVED,
+            ) from problem
+    if as_json:
+        print_json({"manifest": str(directory / MANIFEST_NAME), "aside": None if aside is None else str(aside)})
+        return
+    if aside is not None:
+        print(f"the old manifest lies at {aside}")
+    print(f"start the agent: it fills the new manifest from WAL, files and peers (`spore agent {directory}`)")
+
+
+@contextmanager
+def _agent_stopped(directory: Path) -> Iterator[None]:
+    """Hold the lock that a running agent holds."""
+    from node.host.atomic_files import open_lock
+
+    if not (directory / "identity").is_dir():
+        raise CommandFailed(f"no node lives at {directory}; name its folder with --dir or $SPORE_DIR", EXIT_USAGE)
+    try:
+        lock = open_lock(directory / LOCK_NAME)
+    except OSError as problem:
+        raise CommandFailed(
+            f"{directory} cannot be used ({problem.strerror}); run this as the agent's user", EXIT_USAGE
+        ) from problem
+    with lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise CommandFailed(
+                f"the agent at {directory} is running; stop it, run `spore verify --rebuild`, and start it again",
+                EXIT_USAGE,
+            ) from None
+        yield

@@ -1,0 +1,236 @@
+"""The hosts file of the system that spore replaces, put into our words as far as it means the same.
+
+What its settings mean was read off its own reader, `ai-service/app/config/cluster_config.py` of RingRift. What has no
+counterpart is left out, and named.
+"""
+
+from __future__ import annotations
+
+import json
+import os.path
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from node.config.checks import CLUSTER_DEFAULT
+from node.config.errors import Findings, Path, dotted
+from node.config.schema import ExternalSettings, FileSettings, HostSettings, SyncRoutingSettings
+from node.config.template import SPECIAL_WORDS
+from protocol.fleet import PORT_DEFAULT, PROVIDER_BANDWIDTH
+
+Tree = dict[str, object]
+
+PLAIN = re.compile(r"[A-Za-z0-9/][\w./-]*( [\w./-]+)*|~/[\w./-]+", re.ASCII)
+
+# What no hosts file of ours can have, by section.
+TOP = frozenset({"auto_sync", "elo_sync", "p2p_voters"})
+ROUTING = frozenset({"replication_target", "excluded_hosts", "priority_hosts", "target_disk_usage_percent"})
+HOST = frozenset({"ssh_host", "ssh_user", "ssh_port", "ssh_key", "tailscale_ip"})
+# Its names of settings that mean the same here.
+RENAMED_ROUTING: Mapping[str, str] = {"replication_target": "min_copies"}
+RENAMED_AUTO_SYNC: Mapping[str, str] = {"interval_seconds": "auto_sync_interval_seconds"}
+RENAMED_SSH: Mapping[str, str] = {"ssh_host": "host", "ssh_user": "user", "ssh_port": "port", "ssh_key": "key"}
+RENAMED_HOST: Mapping[str, str] = {"bandwidth_mbps": "bandwidth_limit_mbps", "skip_sync_receive": "excluded"}
+GONE = frozenset({"retired", "terminated"})  # of `status`: such a host does not come back
+
+
+@dataclass(slots=True)
+class Former:
+    """One file in our words. `left_out` has what has no counterpart, by where it stood. Read by the checks and by
+    `spore check --convert`."""
+
+    tree: Tree = field(default_factory=dict)
+    left_out: dict[Path, object] = field(default_factory=dict)
+    lines: dict[Path, int] = field(default_factory=dict)
+
+
+def is_former(tree: Mapping[str, object]) -> bool:
+    """Whether a file has any setting that only that system knew."""
+    hosts = _section(tree.get("hosts")).values()
+    return (
+        not TOP.isdisjoint(tree)
+        or not ROUTING.isdisjoint(_section(tree.get("sync_routing")))
+        or any(not HOST.isdisjoint(_section(entry)) for entry in hosts)
+    )
+
+
+def translated(tree: Tree, findings: Findings) -> Former:
+    """The file in our words; a warning says what is left out."""
+    made = Former(lines=dict(findings.lines))
+    hosts = _section(tree.get("hosts"))
+    gone = {name for name, entry in hosts.items() if str(_section(entry).get("status")).lower() in GONE}
+    for key, value in tree.items():
+        if key in FileSettings.model_fields:
+            made.tree[key] = value
+        elif key != "auto_sync":
+            made.left_out[(key,)] = value
+    made.tree["sync_routing"] = _routing(tree, gone, made)
+    if isinstance(tree.get("hosts"), dict):
+        made.tree["hosts"] = _hosts(tree, gone, made)
+    findings.lines = made.lines
+    names = sorted({dotted((*path[:1], *path[-1:]) if len(path) > 1 else path) for path in made.left_out})
+    message = "this is written for the system that spore replaces, and read as far as it means the same"
+    hint = f" Left out: {', '.join(names)}." if names else ""
+    findings.warning((), message, f"`spore check --convert` writes it in our words.{hint}")
+    return made
+
+
+def _section(content: object) -> Mapping[str, object]:
+    return content if isinstance(content, dict) else {}
+
+
+def _names(content: object) -> list[object]:
+    """A list of hosts, or a single one."""
+    if isinstance(content, list):
+        return content
+    return [content] if content else []
+
+
+def _excluded(routing: Mapping[str, object], made: Former) -> list[object]:
+    """That system takes a name there, or a section with `name` and what the host receives all the same."""
+    entries = _names(routing.get("excluded_hosts"))
+    for number, entry in enumerate(entries):
+        here = ("sync_routing", "excluded_hosts", number)
+        made.left_out |= {(*here, key): value for key, value in _section(entry).items() if key != "name"}
+    return [_section(entry).get("name", entry) for entry in entries]
+
+
+def _routing(tree: Tree, gone: set[str], made: Former) -> Tree:
+    """`sync_routing` and `auto_sync` in one."""
+    routing, automatic = _section(tree.get("sync_routing")), _section(tree.get("auto_sync"))
+    found: Tree = {}
+    excluded = [*_excluded(routing, made), *_names(automatic.get("exclude_hosts"))]
+    if kept := [name for name in dict.fromkeys(map(str, excluded)) if name not in gone]:
+        found["exclude_from_sync"] = kept
+    if limits := _section(automatic.get("host_bandwidth_overrides")):
+        found["peer_limits"] = {pattern: f"{limit} MB/s" for pattern, limit in limits.items()}
+    understood = {"excluded_hosts", "priority_hosts", "exclude_hosts", "host_bandwidth_overrides"}
+    for section, content, renamed in (
+        ("auto_sync", automatic, RENAMED_AUTO_SYNC),
+        ("sync_routing", routing, RENAMED_ROUTING),
+    ):
+        for key, value in content.items():
+            ours, here = renamed.get(key, key), (section, key)
+            if ours == "allowed_external_storage" and isinstance(value, list):
+                found[ours] = [_storage(place, tree, (*here, number), made) for number, place in enumerate(value)]
+            elif ours in SyncRoutingSettings.model_fields:
+                found[ours] = value
+                made.lines["sync_routing", ours] = made.lines.get(here, 0)
+            elif key not in understood:
+                made.left_out[here] = value
+    return found
+
+
+def _storage(place: object, tree: Tree, here: Path, made: Former) -> object:
+    """There it is a host of the file; here one outside, with its own way to reach it."""
+    if not isinstance(place, dict):
+        return place
+    made.left_out |= {(*here, key): value for key, value in place.items() if key not in ExternalSettings.model_fields}
+    found = {key: value for key, value in place.items() if key in ExternalSettings.model_fields}
+    ssh = _ssh(_section(_section(tree.get("hosts")).get(str(place.get("host")))))
+    if "host" in ssh:
+        found["host"] = ssh.pop("host")
+        found |= {"ssh": ssh} if ssh and "ssh" not in found else {}
+    return found
+
+
+def _hosts(tree: Tree, gone: set[str], made: Former) -> Tree:
+    first = _names(_section(tree.get("sync_routing")).get("priority_hosts"))
+    found: Tree = {}
+    for name, entry in _section(tree["hosts"]).items():
+        if name in gone:
+            made.left_out["hosts", name] = entry
+        else:
+            found[name] = _host(name, entry, made) if isinstance(entry, dict) else entry
+            if name in first and isinstance(entry, dict):
+                found[name] = {"sync_priority": "high", **_section(found[name])}
+    return found
+
+
+def _host(name: str, entry: Tree, made: Former) -> Tree:
+    """One entry. It is dialled as that system did: at its Tailscale address, else where SSH reaches it."""
+    ssh = _ssh(entry)
+    mapped = ssh.get("port", "22") != "22"  # a proxy or a container's port: ours is not behind it
+    where = entry.get("tailscale_ip") or (None if mapped else ssh.get("host"))
+    found: Tree = {}
+    if where:
+        found["address"] = f"[{where}]:{PORT_DEFAULT}" if ":" in str(where) else where
+    if where == ssh.get("host"):
+        ssh.pop("host", None)
+    if ssh:
+        found["ssh"] = ssh
+    if (provider := name.partition("-")[0]) in PROVIDER_BANDWIDTH:
+        found["provider"] = provider
+    if root := _common_folder(entry.get("storage_paths")):
+        found["root"] = root
+    for key, value in entry.items():
+        ours = RENAMED_HOST.get(key, key)
+        if ours in HostSettings.model_fields:
+            found[ours] = value
+            made.lines["hosts", name, ours] = made.lines.get(("hosts", name, key), 0)
+        elif key not in HOST and key != "status":
+            made.left_out["hosts", name, key] = value
+    return found
+
+
+def _ssh(entry: Mapping[str, object]) -> Tree:
+    found = {ours: entry[theirs] for theirs, ours in RENAMED_SSH.items() if entry.get(theirs)}
+    user, at, host = str(found.get("host", "")).rpartition("@")
+    return {"user": user, **found, "host": host} if at else found
+
+
+def _common_folder(paths: object) -> str:
+    """The root in which all kinds of files lie; which is which, `kinds` says for all hosts."""
+    places = [str(path) for path in _section(paths).values()]
+    if not places or not all(path.startswith("/") for path in places):
+        return ""
+    common = os.path.commonpath(places if len(places) > 1 else [os.path.dirname(places[0])])
+    return common if common != "/" else ""
+
+
+def written(made: Former) -> str:
+    """The file anew, in YAML. What is left out stands as a comment where it would belong."""
+    lines = [
+        "# Written by `spore check --convert`. Settings in comments have no counterpart here.",
+        "",
+        _line("cluster", made.tree.get("cluster", CLUSTER_DEFAULT)),
+    ]
+    lines += ["", "sync_routing:", *_settings(_section(made.tree.get("sync_routing")), "  ")]
+    lines += [_comment(path[1:], value, "  ") for path, value in made.left_out.items() if path[0] == "sync_routing"]
+    lines += [_comment(path, value, "  ") for path, value in made.left_out.items() if path[0] == "auto_sync"]
+    if kinds := _section(made.tree.get("kinds")):
+        lines += ["", "kinds:", *_settings(kinds, "  ")]
+    lines += ["", "hosts:  # mark two with `issuer: true`: they admit nodes and renew certificates"]
+    for name, entry in _section(made.tree.get("hosts")).items():
+        lines += [f"  {_flow(name)}:", *_settings(_section(entry), "    ")]
+        own = {path[2:]: value for path, value in made.left_out.items() if path[:2] == ("hosts", name)}
+        lines += [_comment(path, value, "    ") for path, value in own.items()]
+    whole = {path: value for path, value in made.left_out.items() if path[0] == "hosts" and len(path) == 2}
+    lines += [_comment(path[1:], value, "  ") for path, value in whole.items()]
+    lines += [""] + [_comment(path, value, "") for path, value in made.left_out.items() if len(path) == 1]
+    return "\n".join(lines).rstrip("\n") + "\n"
+
+
+def _settings(content: Mapping[str, object], indent: str) -> list[str]:
+    return [indent + _line(key, value) for key, value in content.items()]
+
+
+def _comment(path: Path, value: object, indent: str) -> str:
+    return f"{indent}# {_line(dotted(path), value)}"
+
+
+def _line(key: str, value: object) -> str:
+    return f"{_flow(key)}: {'' if value is None else _flow(value)}".rstrip()
+
+
+def _flow(value: object) -> str:
+    """A value on one line: plain where every reader takes it for the same text, else quoted as JSON and YAML are."""
+    if isinstance(value, dict):
+        return f"{{{', '.join(_line(str(key), each) for key, each in value.items())}}}"
+    if isinstance(value, list):
+        return f"[{', '.join('null' if each is None else _flow(each) for each in value)}]"
+    text = str(value)
+    if PLAIN.fullmatch(text) and text.lower() not in SPECIAL_WORDS - {"true", "false"}:
+        return text
+    quoted = json.dumps(text, ensure_ascii=False)
+    return "".join(c if c.isprintable() else f"\\U{ord(c):08x}" for c in quoted)

@@ -1,0 +1,97 @@
+"""This node's own entry, as it holds on this machine: the hosts file, then what the machine and its environment say.
+
+The fleet's hash stays that of the file: other nodes go by what this one says of itself in its row.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from node.config import apply_environment, apply_host_environment
+from node.host.cloud_detection import Machine
+from node.pki.load_node import StartRefused
+from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Fleet, Host
+from protocol.names import OWN_FOLDER
+
+STATED = "its entry in the hosts file"  # as `node.config.checks` writes it: what is stated is not detected otherwise
+
+
+def on_this_machine(fleet: Fleet, node: str, env: Mapping[str, str], machine: Machine, laptop: bool = False) -> Fleet:
+    """The fleet with this node's entry changed for this process. Raises ConfigError for bad variables."""
+    host = _detected(fleet, fleet.host(node), machine)
+    if laptop:
+        host = replace(host, excluded=True, address=None, advertise=None, listen="127.0.0.1:0")
+    host = apply_host_environment(host, env)
+    host = _limited(fleet, host, env)
+    overrides = _overrides(fleet, host, env, machine)
+    if overrides:
+        host = replace(host, overrides={**host.overrides, **overrides})
+    return fleet if host == fleet.host(node) else replace_host(fleet, host)
+
+
+def _detected(fleet: Fleet, host: Host, machine: Machine) -> Host:
+    """Never against what is stated; and a node that keeps the cluster's key, or shares its root, is what it is."""
+    if host.provider is None and machine.provider:
+        host = replace(host, provider=machine.provider)
+    bound = host.issuer or host.nfs_group is not None or host.ephemeral_by == STATED
+    if machine.ephemeral and not host.ephemeral and not bound:
+        host = replace(host, ephemeral=True, ephemeral_by=machine.ephemeral)
+    return host
+
+
+def _limited(fleet: Fleet, host: Host, env: Mapping[str, str]) -> Host:
+    """The core plans with the limit that the environment states."""
+    if not env.get(BANDWIDTH_VARIABLE, "").strip():
+        return host
+    return replace(host, bandwidth_limit=Bandwidth(fleet.egress_bytes_per_second(host.name, env)))
+
+
+def _overrides(fleet: Fleet, host: Host, env: Mapping[str, str], machine: Machine) -> dict[str, object]:
+    """Settings of routing: what the environment states, and the budget of the last flush where nobody states one."""
+    routing = replace_host(fleet, host).routing_for(host.name)
+    if routing.flush_seconds is None and machine.flush_seconds is not None:
+        routing = replace(routing, flush_seconds=machine.flush_seconds)
+    applied = apply_environment(routing, env)
+    before = replace_host(fleet, host).routing_for(host.name)
+    names = [name for name in applied.__dataclass_fields__ if name != "bandwidth_limit"]
+    return {name: getattr(applied, name) for name in names if getattr(applied, name) != getattr(before, name)}
+
+
+def replace_host(fleet: Fleet, host: Host) -> Fleet:
+    """The fleet with one host's entry changed for this process; the hash stays that of the file."""
+    if not host.listed:
+        return fleet.with_joined(host)
+    changed = replace(fleet, hosts={**fleet.hosts, host.name: host})
+    object.__setattr__(changed, "hash", fleet.hash)
+    return changed
+
+
+def root_of(host: Host, directory: Path) -> Path:
+    """A relative root lies in the node's folder. The first release took it from the working directory: a store that it
+    made there stays in use. So does a store in a directory named `~`, made by a release that did not expand it.
+
+    Raises StartRefused if the root names the home directory of an unknown user.
+    """
+    stated = host.root or "files"
+    expanded = os.path.expanduser(stated)
+    root = directory / expanded
+    for earlier in (directory / stated, Path(stated).absolute()) if host.root else ():
+        if not os.path.exists(root / OWN_FOLDER) and os.path.exists(earlier / OWN_FOLDER / "store"):
+            return earlier
+    if expanded.startswith("~") and not os.path.exists(root / OWN_FOLDER):
+        raise StartRefused(f"the root {stated} cannot be expanded: there is no such user here; write an absolute path")
+    return root
+
+
+def unexpanded_root(host: Host, root: Path) -> str:
+    """A warning if `root_of` chose a store in a directory named `~`; otherwise ""."""
+    expanded = os.path.expanduser(host.root or "")
+    if expanded == (host.root or "") or root == Path(expanded):
+        return ""
+    return (
+        f"`root: {host.root}` means {expanded}, but an earlier release created the store in {root}, which stays in "
+        f"use: stop the agent, move everything in {root} (including .spore) to {expanded}, and start it again"
+    )

@@ -1,0 +1,396 @@
+"""`spore agent`: one process. Lock, log, signals, service manager; everything else is `node.agent.agent`.
+
+Exit codes: 0 when the verdict after the final flush is yes (see `node.agent.shutdown`), 1 when it is no (the log says
+why), 2 when the node cannot start as it is configured. An agent whose core has halted restarts itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import logging
+import os
+import signal
+import sqlite3
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from node.agent import supervisor
+from node.agent.agent import Agent
+from node.agent.preemption import Announced
+from node.agent.shutdown import LastFlush
+from node.agent.startup import Phases, Starting
+from node.api.server import AdminRefused, AdminServer
+from node.api.service import Service
+from node.config import HOSTS_FILE_NAME, ConfigError
+from node.config.local_host import root_of
+from node.host.atomic_files import open_lock
+from node.host.priority import go_first
+from node.host.restart import Restarts
+from node.host.sd_notify import Notifier
+from node.host.tuning import tune
+from node.network.listener import ListenError
+from node.pki.identity import Identity, IdentityError
+from node.pki.load_node import StartRefused, load_node
+from node.safety import group
+from protocol.effects import Exit, Report
+from protocol.fleet import Fleet, Host
+from protocol.shutdown.sequence import farewell_sentence, unsafe_sentence
+from protocol.verdict import Verdict
+from storage.errors import StoreError
+from storage.manifest.file import ManifestRefused
+from storage.mounts import is_on_fuse, network_file_system
+
+EXIT_UNSAFE = 1
+EXIT_USAGE = 2
+DISK_SECONDS = 2.0  # between looks whether the manifest has been unreadable for too long
+TOGETHER_SECONDS = 1.0  # signals within this are one: a whole process group is signalled, and a parent in it forwards
+END_SHARE, END_SECONDS_MIN, END_SECONDS_MAX = 0.05, 0.25, 1.0  # before the budget is over the process ends regardless
+CLOSE_SECONDS = 3.0  # for a halted agent to close its connections and end its child processes before it restarts
+RECONNECT_SECONDS = 3.0  # between a restart and its final flush, which gives up at once if no peer is connected
+RESTART_SECONDS = 5.0  # with less of the grace period left, a restart would not get to the final flush
+LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+
+
+def run(directory: Path, starting: Starting | None = None) -> int:
+    """Run the agent of a node's folder until a signal ends it. Returns the exit code of the process."""
+    logger = _logger()
+    tune()
+    try:
+        with _lock(directory):
+            identity, fleet = load_node(directory)
+            restarts = Restarts.inherited(os.environ)
+            starting = starting or Starting(directory)
+            supervised = supervisor.is_supervised(os.environ)
+            if not (supervised or restarts.count) and _needs_supervisor(directory, fleet.host(identity.node)):
+                starting.end()  # its thread would not survive the fork
+                supervisor.fork_agent(os.environ)
+                starting, supervised = Starting(directory), True
+            if supervised:
+                supervisor.die_with_supervisor(os.environ)
+            return asyncio.run(_serve(directory, identity, fleet, logger, starting, restarts))
+    except (
+        AdminRefused,
+        StartRefused,
+        ConfigError,
+        IdentityError,
+        ListenError,
+        ManifestRefused,
+        StoreError,
+    ) as problem:
+        print(f"spore agent: {problem}", file=sys.stderr)
+        return EXIT_USAGE
+    except (OSError, sqlite3.Error) as problem:
+        print(f"spore agent: {directory} cannot be used: {problem}; check the disk and its rights", file=sys.stderr)
+        return EXIT_USAGE
+
+
+def _needs_supervisor(directory: Path, host: Host) -> bool:
+    """systemd accepts notifications only from the process that it started, and has a stop timeout of its own."""
+    return "NOTIFY_SOCKET" not in os.environ and is_on_fuse(root_of(host, directory))
+
+
+def _logger() -> logging.Logger:
+    """One line an event on stderr: time, level, word, sentence. journald and people both read that.
+
+    What libraries warn of goes there in the same form, with its traceback; so does whatever ends a thread.
+    """
+    handler = logging.StreamHandler(sys.stderr)
+    formatter = logging.Formatter("%(asctime)s.%(msecs)03dZ %(levelname)-7s %(message)s", "%Y-%m-%dT%H:%M:%S")
+    formatter.converter = time.gmtime
+    handler.setFormatter(formatter)
+    logger = logging.getLogger("spore")
+    logger.handlers[:] = [handler]
+    logger.setLevel(LEVELS.get(os.environ.get("SPORE_LOG_LEVEL", "info"), logging.INFO))
+    logger.propagate = False
+    others = logging.getLogger()
+    others.handlers[:] = [handler]
+    others.setLevel(logging.WARNING)
+    threading.excepthook = lambda ended: logger.error("fault: %s", _words_of_thread(ended), exc_info=ended.exc_value)
+    return logger
+
+
+def _words_of_thread(ended: threading.ExceptHookArgs) -> str:
+    name = ended.thread.name if ended.thread is not None else "without a name"
+    return f"the thread {name} ended: {ended.exc_type.__name__}: {ended.exc_value}"
+
+
+def unexpected(report: Callable[[Report], None]) -> Callable[[asyncio.AbstractEventLoop, dict[str, Any]], None]:
+    """What the event loop does with an exception that nobody awaits: a fault like any other, and its traceback."""
+
+    def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        problem = context.get("exception")
+        if problem is not None:
+            sentence = f"{context['message']}: {type(problem).__name__}: {problem}"
+            report(Report("error", "fault", sentence))
+        loop.default_exception_handler(context)
+
+    return handle
+
+
+@contextlib.contextmanager
+def _lock(directory: Path) -> Iterator[None]:
+    """One agent for a folder, and a folder on a local disk: SQLite and the WAL trust their locks and syncs."""
+    if not directory.is_dir():
+        raise StartRefused(f"there is no folder {directory}; make one with `spore init` or `spore join`")
+    network = network_file_system(directory)
+    if network is not None:
+        raise StartRefused(
+            f"{directory} lies on a network file system ({network}); the node's folder must be on a local disk, only "
+            "its root may be shared"
+        )
+    with open_lock(directory / "lock") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise StartRefused(f"another agent runs on {directory}; stop it first") from None
+        yield
+
+
+async def _serve(
+    directory: Path, identity: Identity, fleet: Fleet, logger: logging.Logger, starting: Starting, restarts: Restarts
+) -> int:
+    def report(report: Report) -> None:
+        logger.log(LEVELS.get(report.level, logging.INFO), "%s: %s", report.event, report.message)
+
+    with starting, Notifier.from_environment(os.environ) as notifier:
+        agent = Agent(directory, identity, fleet, os.environ, report)
+        asyncio.get_running_loop().set_exception_handler(unexpected(agent.report))
+        process = _Process(agent, notifier, restarts)
+        if restarts.count:
+            starting.phase = lambda: (f"waiting {restarts.pause_seconds():g} s after repeated failures", None)
+            restarts.enforce_grace_period(process.started)
+            restarts.pause(agent.fleet.flush_seconds(agent.node))
+        try:
+            starting.phase = Phases(agent)
+            try:
+                await agent.start()
+            except (StoreError, OSError) as problem:
+                # A network mount caches a removed store's directories for up to a minute, so a restart keeps trying.
+                process.restarting = bool(restarts.count and not restarts.over_at)
+                if process.restarting:
+                    report(Report("error", "restarting", f"the restart failed and will be repeated: {problem}"))
+                raise
+            code = await process.run(starting)
+            if agent.store_monitor.hangs() and not process.restarting:  # closing the store would block
+                logging.shutdown()
+                os._exit(EXIT_UNSAFE)
+            return code
+        finally:
+            try:
+                await agent.stop()
+            finally:
+                if process.restarting:
+                    process.restart()
+
+
+class _Process:
+    """Signals and the service manager around one running agent."""
+
+    def __init__(self, agent: Agent, notifier: Notifier, restarts: Restarts) -> None:
+        self.agent = agent
+        self.restarts = restarts
+        self.started = threading.Event()  # set once the handlers of SIGTERM and SIGINT are installed
+        self.halted = asyncio.Event()
+        self.restarting = False
+        agent.on_halt = self.halted.set
+        self.notifier = notifier
+        self.report = agent.report
+        self.stopping = asyncio.Event()
+        self.last = LastFlush(agent)
+        self.told = False  # whether the log says what is not safe
+        self.budget_seconds = 0.0
+        self.over_at = 0.0  # by the monotonic clock; 0 while nobody has told this process to end
+        self.signalled_at: float | None = None  # by the same clock: the first SIGTERM or SIGINT
+        try:
+            self.announced = Announced(agent, self._stop)
+        except ValueError as problem:
+            raise StartRefused(str(problem)) from problem
+        self.service = Service(agent, self.announced.facts)
+        self.admin = AdminServer(agent.directory / "agent.sock", self.service, halted=lambda: agent.halted)
+
+    async def run(self, starting: Starting) -> int:
+        await self.service.entrance.resume()
+        await self.admin.start()
+        starting.end()
+        self.agent.inspect_for_peer = partial(group.answer, self.agent)
+        self.agent.start_mirrors()
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda *_: self._signalled(loop))
+        self.started.set()
+        if self.restarts.over_at:
+            self._count_down()
+            loop.call_later(min(RECONNECT_SECONDS, self.budget_seconds / 3), self._stop)
+        loop.add_signal_handler(signal.SIGHUP, self._reload)
+        loop.add_signal_handler(signal.SIGUSR1, self.announced.signalled)
+        self.announced.start()
+        self.restarts.deliver_deferred()
+        watchdog = asyncio.create_task(self.notifier.keep_watchdog(self.agent.healthy))
+        disk = asyncio.create_task(self._end_without_disk())
+        agent = self.agent
+        self.notifier.ready(f"{agent.node} of {agent.fleet.cluster}")
+        self.report(
+            Report("info", "started", f"{agent.node} of {agent.fleet.cluster} listens on port {agent.listener.port}")
+        )
+        try:
+            return await self._until_the_end()
+        finally:
+            self.announced.stop()
+            watchdog.cancel()
+            disk.cancel()
+            await asyncio.gather(watchdog, disk, return_exceptions=True)
+            await self.admin.stop()
+            await self.service.entrance.stop()
+            self.service.close()
+
+    async def _until_the_end(self) -> int:
+        """Wait for the final flush to finish, or for the core to halt."""
+
+        async def leave() -> int:
+            await self.stopping.wait()
+            return await self._leave()
+
+        leaving, halted = asyncio.create_task(leave()), asyncio.create_task(self.halted.wait())
+        try:
+            await asyncio.wait({leaving, halted}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            leaving.cancel()
+            halted.cancel()
+        if not self.agent.halted:
+            return leaving.result()
+        await self._prepare_restart()
+        return EXIT_UNSAFE
+
+    async def _prepare_restart(self) -> None:
+        """Wait until the manifest is readable, because a start would be refused otherwise, and begin the restart."""
+        while not await self.agent.unreadable.readable():  # noqa: ASYNC110 - `_end_without_disk` bounds this wait
+            await asyncio.sleep(DISK_SECONDS)
+        if self.over_at and (self.restarts.over_at or self.over_at - time.monotonic() < RESTART_SECONDS):
+            self.report(Report("error", "unsafe", f"the final flush was not finished: {self.agent.halted}"))
+            return
+        self.restarting = True
+        pause = self.restarts.following(self.over_at).pause_seconds()
+        self.report(Report("error", "restarting", f"restarting from disk in {pause:g} s: {self.agent.halted}"))
+        self.notifier.reloading()
+        late = threading.Timer(CLOSE_SECONDS, self.restart)
+        late.daemon = True
+        late.start()
+
+    def restart(self) -> None:
+        self.restarts.following(self.over_at or self.restarts.over_at).execute(self.agent.directory)
+
+    def _signalled(self, loop: asyncio.AbstractEventLoop) -> None:
+        """The first signal begins the final flush, the second means now. The time that is left runs from here, however
+        much the loop has to do before it hears of the signal."""
+        self._count_down()
+        now = time.monotonic()
+        self.signalled_at = now if self.signalled_at is None else self.signalled_at
+        again = now - self.signalled_at >= TOGETHER_SECONDS
+        loop.call_soon_threadsafe(self._stop_now if again else self._stop)
+
+    def _stop_now(self) -> None:
+        self.report(Report("warning", "stopped_now", "a second signal: stopping without finishing the flush"))
+        if why := self.last.verdict().why:
+            self.report(Report("error", "unsafe", why))
+        self._end_now()
+
+    def _stop(self) -> None:
+        """Begin the final flush: for a signal, or because a notice says that it is time."""
+        self._count_down()
+        self.stopping.set()
+
+    def _count_down(self) -> None:
+        if self.over_at:
+            return
+        go_first()
+        flush_seconds = self.agent.fleet.flush_seconds(self.agent.node)
+        self.budget_seconds = self.announced.ending.budget_seconds(flush_seconds)
+        if self.restarts.over_at:
+            self.budget_seconds = max(0.0, min(self.budget_seconds, self.restarts.over_at - time.monotonic()))
+        self.over_at = time.monotonic() + self.budget_seconds
+        reserve = min(END_SECONDS_MAX, max(END_SECONDS_MIN, self.budget_seconds * END_SHARE))
+        end = threading.Timer(max(END_SECONDS_MIN, self.budget_seconds - reserve), self._time_is_over)
+        end.daemon = True
+        end.start()
+
+    def _time_is_over(self) -> None:
+        """Seldom: the loop had no time to end by itself. What is not safe is named all the same."""
+        if not self.told:
+            with contextlib.suppress(Exception):  # the core is at work meanwhile
+                unsafe = tuple(debt.record for debt in self.agent.replica.debts.own_open())
+                self._tell(Exit(unsafe, self.agent.replica.evacuation.farewell()), self.last.verdict())
+        self._end_now()
+
+    def _end_now(self) -> None:
+        """Whatever still runs: everything accepted is in the log on the disk, and the provider waits for nobody."""
+        logging.shutdown()
+        os._exit(EXIT_UNSAFE if self._is_unsafe() else 0)
+
+    def _is_unsafe(self) -> bool:
+        try:
+            return not self.last.verdict().safe
+        except (RuntimeError, sqlite3.Error):  # the event loop changes the evidence while this thread reads it
+            return True
+
+    async def _end_without_disk(self) -> None:
+        """Nothing can be flushed or closed properly where the manifest cannot be read."""
+        while not self.agent.unreadable.too_long():
+            await asyncio.sleep(DISK_SECONDS)
+            await self.agent.unreadable.look(writes=self.agent.replica.acceptance.healthy)
+        then = "start the agent again when it works; all that it accepted is there"
+        self.report(Report("error", "ended", f"the disk of {self.agent.directory} fails: {then}"))
+        logging.shutdown()
+        os._exit(EXIT_UNSAFE)
+
+    def _reload(self) -> None:
+        """Read the hosts file and the identity again. What the next start would refuse is reported, and those in force
+        stay."""
+        self.notifier.reloading()
+        path = self.agent.directory / HOSTS_FILE_NAME
+        try:
+            _, fleet = load_node(self.agent.directory)
+            if fleet.cluster != self.agent.fleet.cluster:
+                raise StartRefused(f"{path} is of cluster {fleet.cluster}, this node is of {self.agent.fleet.cluster}")
+            self.agent.contexts.reload()  # it may have become an issuer
+            self.agent.change_fleet(fleet)
+        except (ConfigError, StartRefused, IdentityError, OSError) as problem:
+            self.report(Report("error", "not_reloaded", f"the hosts file in force stays: {problem}"))
+        else:
+            but = ", except for the settings named above" if self.agent.not_applied() else ""
+            self.report(Report("info", "reloaded", f"{path} is in force{but}"))
+        self.notifier.ready()
+
+    async def _leave(self) -> int:
+        self.notifier.stopping("flushing what is at risk")
+        self.notifier.extend_timeout(self.budget_seconds + 5)
+        self.report(Report("info", "leaving", f"pushing what is at risk for at most {self.budget_seconds:g} s"))
+        machine_goes = self.agent.fleet.host(self.agent.node).ephemeral or self.announced.ending.end is not None
+        result = await self.last.leave(max(0.0, self.over_at - time.monotonic()), machine_goes)
+        verdict = self.last.verdict()
+        self._tell(result, verdict)
+        return 0 if verdict.safe else EXIT_UNSAFE
+
+    def _tell(self, result: Exit, verdict: Verdict) -> None:
+        self.told = True
+        for reason in self.last.reasons(verdict, but=result.unsafe):
+            self.report(Report("error", "unsafe", reason))
+        if result.farewell is not None:
+            self.report(Report("info", "farewell", farewell_sentence(result.farewell)))
+        if verdict.safe:
+            or_outside = " or verified in a bucket" * bool(self.agent.external.buckets.each)
+            self.report(Report("info", "left", f"everything accepted here is durable on other nodes{or_outside}"))
+        if verdict.safe and verdict.ephemeral_only:
+            said = f"{verdict.ephemeral_only} artifacts have copies on ephemeral nodes only"
+            self.report(Report("warning", "ephemeral_only", said))
+        named = result.farewell.named if result.farewell is not None else ()
+        for unsafe in named:
+            self.report(Report("error", "unsafe", unsafe_sentence(unsafe)))
+        for record in result.unsafe if not named else ():
+            self.report(Report("error", "unsafe", f"{record.name} ({record.size} bytes) is not durable"))

@@ -1,0 +1,97 @@
+"""A fleet of any size on one screen: its nodes by provider and failure domain, and what needs attention first."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+
+NAMED_MAX = 48  # in a larger fleet a domain shows its sums, and names only nodes in trouble
+TROUBLED_MAX = 3  # named of a domain then
+DOMAINS_MAX = 24  # the others are found in the list
+ALARMS_MAX = 5
+PAGE_ROWS = 50
+AWAY = ("silent", "suspect", "down")  # news first: machines that vanished stay down until they are removed
+STATES = (*AWAY, "alive", "left", "removed")  # the worst first
+SHOWN = ("node", "state", "role", "ephemeral", "used_bytes", "capacity_bytes", "at_risk_bytes")
+
+
+def nodes(status: Facts, peers: list[Facts]) -> list[Facts]:
+    """The rows of `Door.peers` and one for this node, each with the state that the page shows."""
+    disk = status["disk"]
+    own = {
+        **{key: status[key] for key in ("node", "role", "provider", "domain", "ephemeral")},
+        "state": "alive",
+        "accepting": disk["accepting"],
+        "capacity_bytes": disk["capacity_bytes"],
+        "used_bytes": round(disk["capacity_bytes"] * disk["used_percent"] / 100),
+        "at_risk_bytes": status["at_risk"]["bytes"],
+    }
+    for peer in peers:
+        # A dial has failed and no session stands: known seconds before the fleet agrees on a death.
+        if peer["state"] == "alive" and peer["unreachable"] and peer["rtt_ms"] is None:
+            peer["state"] = "silent"
+    return [own, *peers]
+
+
+def drawn(rows: list[Facts]) -> Facts:
+    """Of a size that does not grow with the fleet."""
+    rows = sorted((row for row in rows if row["state"] != "removed"), key=_worst_first)
+    places: dict[tuple[str, str], list[Facts]] = {}
+    for row in rows:
+        places.setdefault((row["provider"], row["domain"]), []).append(row)
+    shown = sorted(list(places)[:DOMAINS_MAX])
+    away = [row for row in rows if row["state"] in AWAY]
+    return {
+        "count": len(rows),
+        "states": Counter(row["state"] for row in rows),
+        "domains": [_domain(*place, places[place], named=len(rows) <= NAMED_MAX) for place in shown],
+        "domains_count": len(places),
+        "away": [{key: row[key] for key in (*SHOWN, "unreachable")} for row in away[:ALARMS_MAX]],
+        "away_count": len(away),
+    }
+
+
+def _domain(provider: str, domain: str, rows: list[Facts], named: bool) -> Facts:
+    troubled = [row for row in rows if row["state"] in AWAY][:TROUBLED_MAX]
+    there = [row for row in rows if row["state"] == "alive"]
+    return {
+        "provider": provider,
+        "domain": domain,
+        "count": len(rows),
+        "states": Counter(row["state"] for row in rows),
+        "used_percent": _percent(sum(row["used_bytes"] for row in there), sum(row["capacity_bytes"] for row in there)),
+        "nodes": [_tile(row) for row in (sorted(rows, key=lambda row: row["node"]) if named else troubled)],
+    }
+
+
+def _tile(row: Facts) -> Facts:
+    """In whole percents: the map is sent anew when anything in it changes."""
+    kept = {key: row[key] for key in (*SHOWN, "accepting") if key != "used_bytes"}
+    return {**kept, "used_percent": _percent(row["used_bytes"], row["capacity_bytes"])}
+
+
+def listed(rows: list[Facts], query: Mapping[str, str]) -> Facts:
+    """A page of the nodes: one `node`, those of a `domain`, or those that have `text` in what is shown of them; after
+    the `first` so many. Raises DoorError."""
+    first, text = query.get("first", "0"), query.get("text", "").strip().lower()
+    if not (first.isascii() and first.isdigit() and len(first) < 10):
+        raise DoorError("first must be a whole number", EXIT_USAGE)
+    exact = {key: query[key] for key in ("node", "provider", "domain") if key in query}
+    found = [
+        row
+        for row in rows
+        if all(row[key] == value for key, value in exact.items())
+        and text in " ".join(row[key] for key in ("node", "provider", "domain", "role", "state")).lower()
+    ]
+    page = sorted(found, key=_worst_first)[int(first) :][:PAGE_ROWS]
+    return {"count": len(found), "page_rows": PAGE_ROWS, "nodes": [{**row, **_tile(row)} for row in page]}
+
+
+def _worst_first(row: Facts) -> tuple[int, bool, str]:
+    return STATES.index(row["state"]), not row["at_risk_bytes"], row["node"]
+
+
+def _percent(used: int, capacity: int) -> int | None:
+    return round(100 * used / capacity) if capacity else None

@@ -1,0 +1,162 @@
+"""The page over HTTP: its document for whoever is on this machine, all else for who shows a pass.
+
+No cookie is used: a browser would send it to every port of this machine, and with what other sites make it ask.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import re
+import socket
+import time
+from contextlib import aclosing, suppress
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from node.dashboard import actions, fleet_map
+from node.dashboard.document import document
+from node.dashboard.feed import Feed, frame
+from node.dashboard.tokens import Grant, Tokens
+from node.ipc.address import LINE_BYTES_MAX
+from node.ipc.interface import EXIT_USAGE, Door, DoorError
+
+CONNECTIONS_MAX = 64  # a browser opens six; every local user can connect, and must not use up the agent's descriptors
+IDLE_SECONDS = 15.0  # of a connection that asks nothing
+STREAM_SECONDS = 600.0  # then a tab that still looks asks again; one behind a dead tunnel does not
+STOP_SECONDS = 0.05  # streams never end by themselves
+
+# Any port, for a tunnel may end on another. Any other name is a site that was made to resolve to loopback.
+OWN_HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d{1,5})?", re.IGNORECASE)
+HEADERS = {
+    "Cache-Control": "no-store",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+class PageServer:
+    """`start`, then `stop`."""
+
+    def __init__(self, door: Door, tokens: Tokens) -> None:
+        self.tokens = tokens
+        self._door, self.feed = door, Feed(door)
+        html, self._policy = document(tokens.life)
+        self._packed = gzip.compress(html)
+        self._listening: asyncio.Server | None = None
+        app = web.Application(middlewares=[self._guard], client_max_size=LINE_BYTES_MAX)
+        app.on_response_prepare.append(self._with_headers)
+        app.router.add_get("/api/stream", self._stream, allow_head=False)
+        app.router.add_get("/api/nodes", self._nodes)
+        app.router.add_post("/api/check", self._check)
+        app.router.add_post("/api/ask", self._ask)
+        app.router.add_get("/", self._document)
+        self._runner = web.AppRunner(
+            app,
+            access_log=None,
+            handler_cancellation=True,
+            keepalive_timeout=IDLE_SECONDS,
+            shutdown_timeout=STOP_SECONDS,
+            auto_decompress=False,
+        )
+
+    async def start(self, sock: socket.socket) -> None:
+        await self._runner.setup()
+        server = self._runner.server
+        assert server is not None, "the runner is set up"
+        self._listening = await asyncio.get_running_loop().create_server(lambda: _Gate(server), sock=sock)
+
+    async def stop(self) -> None:
+        if self._listening is not None:
+            self._listening.close()
+        await self._runner.cleanup()
+        await self.feed.stop()
+
+    # --- who is let in ---
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        host = request.headers.get("Host", "")
+        if not OWN_HOST.fullmatch(host):
+            return _refusal(403, "the page answers only as 127.0.0.1 or localhost")
+        if request.headers.get("Origin", f"http://{host}") != f"http://{host}":
+            return _refusal(403, "the page answers no other site")
+        if request.path.startswith("/api/") and self._grant(request) is None:
+            refusal = {"error": "this address is not valid; `spore ui` gives one", "life": self.tokens.life}
+            return web.json_response(refusal, status=401, headers={"WWW-Authenticate": "Bearer"})
+        try:
+            return await handler(request)
+        except DoorError as problem:
+            return _refusal(400 if problem.exit_code == EXIT_USAGE else 503, problem.sentence)
+
+    def _grant(self, request: web.Request) -> Grant | None:
+        return self.tokens.admit(request.headers.get("Authorization", "").removeprefix("Bearer "), time.time())
+
+    def _user(self, request: web.Request) -> int:
+        grant = self._grant(request)
+        if grant is None:
+            raise DoorError("this address has just ended; `spore ui` gives another")
+        return grant.user
+
+    # --- answers ---
+
+    async def _with_headers(self, _: web.Request, response: web.StreamResponse) -> None:
+        response.headers.update({**HEADERS, "Content-Security-Policy": self._policy})
+
+    async def _document(self, request: web.Request) -> web.Response:
+        body, headers = self._packed, {"Content-Encoding": "gzip"}
+        if "gzip" not in request.headers.get("Accept-Encoding", ""):
+            body, headers = gzip.decompress(body), {}
+        return web.Response(body=body, headers=headers, content_type="text/html", charset="utf-8")
+
+    async def _stream(self, request: web.Request) -> web.StreamResponse:
+        """Server-sent events, for as long as the pass is valid."""
+        hello = frame("hello", {"now": time.time(), "owner": self._user(request) == 0})
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        with suppress(TimeoutError, ConnectionError):
+            await response.prepare(request)
+            async with asyncio.timeout(STREAM_SECONDS), aclosing(self.feed.frames()) as frames:
+                await response.write(hello)
+                async for each in frames:
+                    if self._grant(request) is None:
+                        break
+                    await response.write(each)
+        return response
+
+    async def _nodes(self, request: web.Request) -> web.Response:
+        return web.json_response(fleet_map.listed(await self.feed.nodes(), request.query))
+
+    async def _check(self, _: web.Request) -> web.Response:
+        return web.json_response({"safe": await self.feed.check_now()})
+
+    async def _ask(self, request: web.Request) -> web.StreamResponse:
+        line, user = actions.checked(await request.read()), self._user(request)
+        response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
+        with suppress(ConnectionError):
+            await response.prepare(request)
+            async with aclosing(actions.answers(self._door, user, line)) as blocks:
+                async for block in blocks:
+                    await response.write(block)
+        return response
+
+
+class _Gate(asyncio.Protocol):
+    """Hands a connection to the server while that has room."""
+
+    def __init__(self, server: web.Server) -> None:
+        self._server = server
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        if len(self._server.connections) >= CONNECTIONS_MAX:
+            transport.close()
+            return
+        handler = self._server()
+        transport.set_protocol(handler)
+        handler.connection_made(transport)
+
+
+def _refusal(status: int, sentence: str) -> web.Response:
+    return web.json_response({"error": sentence}, status=status)

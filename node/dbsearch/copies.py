@@ -1,0 +1,183 @@
+"""Looking into the databases that lie on this node: snapshots and other copies that nobody writes, never a live one."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import sqlite3
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from node.ingest.sqlite.checks import load_schema
+from node.ingest.sqlite.row_sample import quoted
+from node.ingest.sqlite.snapshot import connect_at_rest
+from node.ingest.stability import DATABASE_MAGIC, has_log
+from protocol.values import Digest
+from storage.blobstore.blobs import Blob, FileBlob, InlineBlob, whole
+from storage.blobstore.blobstore import Depot
+from storage.errors import StoreError
+
+AT_ONCE = 2  # databases that are read here at a time: the disk is there for artifacts first
+COUNTS_MAX = 20_000  # that are remembered: 5 MiB
+KEY_CHARACTERS_MAX = 256  # of a key, a table and a column each: with a page of digests a question stays below 16 KiB
+TIME_IS_UP = "the time was up before it was looked into"
+
+_INTEGER = re.compile(r"-?[0-9]{1,19}")
+# A view, or a virtual table, would run code that came with the file.
+_TABLE = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 AND name = ? COLLATE NOCASE"
+_COLUMN = "SELECT 1 FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE"
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """Whether a column has a key, and how many rows its table has; without a key only how many."""
+
+    table: str
+    column: str
+    key: str | None = None
+
+
+class Looked(NamedTuple):
+    """What became of one database. `skipped`: no copy of it has such rows. `failed`: another copy may tell. `rows` is
+    counted unless a key was looked for and is not there."""
+
+    state: Literal["done", "skipped", "failed"]
+    has_key: bool = False
+    rows: int | None = None
+    why: str = ""
+
+
+class _NotAtRest(Exception):
+    """This copy must not be read now; the message says why."""
+
+
+class Copies:
+    """Of one agent. `look` and `look_into` run on the event loop, and read in threads of their own."""
+
+    def __init__(self, depot: Depot, stopping: Callable[[], bool]) -> None:
+        self._depot = depot
+        self._stopping = stopping
+        self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="rows")
+        self._counts: dict[tuple[Digest, Question], Looked] = {}
+
+    def counted(self, digest: Digest, question: Question) -> Looked | None:
+        """What was said to a question without a key before, here or elsewhere: the bytes of a digest never change."""
+        return self._counts.get((digest, question))
+
+    def remember(self, digest: Digest, question: Question, looked: Looked) -> None:
+        if question.key is None and looked.state != "failed":
+            if len(self._counts) >= COUNTS_MAX:
+                del self._counts[next(iter(self._counts))]
+            self._counts[digest, question] = looked
+
+    async def look(self, digests: Sequence[Digest], question: Question, seconds: float) -> list[Looked]:
+        """An answer for each, within so long."""
+        until, answers = time.monotonic() + seconds, []
+        for digest in digests:
+            looked = self.counted(digest, question) or await self._in_thread(self._look, digest, question, until)
+            self.remember(digest, question, looked)
+            answers.append(looked)
+        return answers
+
+    async def look_into(self, blob: Blob, question: Question, seconds: float) -> Looked:
+        """The same of bytes that were fetched for this."""
+        return await self._in_thread(self._look_into, blob, question, time.monotonic() + seconds)
+
+    async def _in_thread(
+        self, look: Callable[..., Looked], what: Digest | Blob, question: Question, until: float
+    ) -> Looked:
+        left = threading.Event()
+
+        def stop() -> bool:
+            return left.is_set() or self._stopping() or time.monotonic() > until
+
+        try:
+            async with asyncio.timeout(until - time.monotonic()):  # the threads may be busy with others' questions
+                return await asyncio.get_running_loop().run_in_executor(self._threads, look, what, question, stop)
+        except TimeoutError:
+            return Looked("failed", why=TIME_IS_UP)
+        finally:
+            left.set()
+
+    def _look(self, digest: Digest, question: Question, stop: Callable[[], bool]) -> Looked:
+        try:
+            blob = self._depot.open_blob(digest)
+        except StoreError as problem:
+            return Looked("failed", why=str(problem))
+        if blob is None:
+            return Looked("failed", why="its copy is gone")
+        with closing(blob):
+            return self._look_into(blob, question, stop)
+
+    def _look_into(self, blob: Blob, question: Question, stop: Callable[[], bool]) -> Looked:
+        try:
+            beginning = bytearray(len(DATABASE_MAGIC))
+            blob.read_into(memoryview(beginning), 0)
+            if beginning != DATABASE_MAGIC:
+                blob.check()
+                return Looked("skipped", why="it is no SQLite database")
+            with self._opened(blob, stop) as connection:
+                return _answer(connection, question)
+        except (sqlite3.Error, StoreError, OSError, _NotAtRest) as problem:
+            return Looked("failed", why=TIME_IS_UP if stop() else f"its copy cannot be read: {problem}")
+
+    @contextmanager
+    def _opened(self, blob: Blob, stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
+        """What was read counts only if the file had the blob's bytes until the end."""
+        if isinstance(blob, InlineBlob):  # it stands in the log; `deserialize` is missing with RHEL 9's SQLite
+            with tempfile.NamedTemporaryFile(prefix="spore-find-") as file:
+                file.write(whole(blob))
+                file.flush()
+                with closing(connect_at_rest(Path(file.name), stop)) as connection:
+                    yield connection
+            return
+        path = self._depot.store.root / blob.place.path if isinstance(blob, FileBlob) else None
+        if path is None or has_log(str(path)):
+            raise _NotAtRest("a program has it open")
+        with closing(connect_at_rest(path, stop)) as connection:
+            yield connection
+        blob.check()
+        if not os.path.samestat(os.fstat(blob.fileno()), os.stat(path)):
+            raise _NotAtRest("a newer version took its place meanwhile")
+
+
+def _answer(connection: sqlite3.Connection, question: Question) -> Looked:
+    table, column = question.table, question.column
+    custom = load_schema(connection)
+    if connection.execute(_TABLE, (table,)).fetchone() is None:
+        return Looked("skipped", why=f"it has no table {table}")
+    if connection.execute(_COLUMN, (table, column)).fetchone() is None:
+        return Looked("skipped", why=f"its table {table} has no column {column}")
+    if question.key is not None:
+        forms = _forms(question.key)
+        marks = ", ".join("?" * len(forms))
+        compared = f"t.{quoted(column)}" + " COLLATE BINARY" * _mentions(connection, table, custom)
+        search = f"SELECT 1 FROM {quoted(table)} AS t WHERE {compared} IN ({marks}) LIMIT 1"  # noqa: S608
+        if connection.execute(search, forms).fetchone() is None:
+            return Looked("done")
+    (rows,) = connection.execute(f"SELECT count(*) FROM {quoted(table)}").fetchone()  # noqa: S608 - it is quoted
+    return Looked("done", question.key is not None, rows)
+
+
+def _mentions(connection: sqlite3.Connection, table: str, collations: Sequence[str]) -> bool:
+    """Return whether a table's definition names one of these collations. Its keys can then only be matched exactly."""
+    named = "SELECT 1 FROM sqlite_schema WHERE name = ? COLLATE NOCASE AND instr(lower(sql), lower(?))"
+    return any(connection.execute(named, (table, collation)).fetchone() for collation in collations)
+
+
+def _forms(key: str) -> list[object]:
+    """What a typed key may be stored as: a text, a number in a column without a type, the bytes of a hash or a UUID."""
+    forms: list[object] = [key, key.encode()]
+    if _INTEGER.fullmatch(key) and str(int(key)) == key and int(key).bit_length() < 64:
+        forms.append(int(key))
+    with suppress(ValueError):
+        forms += [binary] if len(binary := bytes.fromhex(key.replace("-", ""))) >= 8 else []
+    return forms

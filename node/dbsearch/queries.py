@@ -1,0 +1,141 @@
+"""`POST /v1/rows`, at both ends: one node asks another to look into databases that it holds.
+
+The question is JSON: `table`, `column`, `key` (or null), `digests` in hexadecimal, and `seconds` to answer in.
+The answer is a list with `[state, has_key, rows, why]` for each digest. An agent of an older release answers 404.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
+
+from node.dbsearch.copies import KEY_CHARACTERS_MAX, Copies, Looked, Question
+from node.network.dialer import explain_dial_error
+from node.network.listener import WEB_ALPN
+from node.pki.admission import PeerRefused
+from node.pki.tls import IdentityContexts, shown_certificate
+from protocol.fleet import split_address
+from protocol.values import DIGEST_BYTES, Digest, NodeId
+
+DIGESTS_MAX = 64  # in one question: 4 KiB of the 16 that a request may have
+SECONDS_MAX = 3600.0  # for one question; nobody reads on for a client that has long gone
+DIAL_SECONDS = 5.0  # a node that hangs must leave time to ask another
+LATE_SECONDS = 2.0  # for an answer that was given in time to arrive
+ANSWER_BYTES_MAX = 1 << 20  # 64 sentences, of which each may name a path
+PIECE_BYTES = 1 << 20  # the size of one read from a response body
+WHY_CHARACTERS_MAX = 300
+
+
+class NotAsked(Exception):
+    """A node gave no answer; the message says why."""
+
+
+async def answer(copies: Copies, body: bytes) -> list[Looked]:
+    """The holder's end. Raises ValueError for what is no question."""
+    match json.loads(body):
+        case {
+            "table": str(table),
+            "column": str(column),
+            "key": str() | None as key,
+            "digests": list(listed),
+            "seconds": int() | float() as seconds,
+        } if len(listed) <= DIGESTS_MAX and 0 <= seconds <= SECONDS_MAX and all(map(is_usable, (table, column, key))):
+            digests = [bytes.fromhex(str(each)) for each in listed]
+            if all(len(digest) == DIGEST_BYTES for digest in digests):
+                return await copies.look(digests, Question(table, column, key), seconds)
+    raise ValueError("it needs table, column, key, digests and seconds, each within its bounds")
+
+
+def is_usable(text: str | None) -> bool:
+    """Whether a key or a name can be handed to SQLite: no NUL, no half of a character."""
+    if text is None:
+        return True
+    return 0 < len(text) <= KEY_CHARACTERS_MAX and not any(c == "\0" or "\ud800" <= c <= "\udfff" for c in text)
+
+
+async def ask(
+    contexts: IdentityContexts,
+    node: NodeId,
+    address: str,
+    digests: Sequence[Digest],
+    question: Question,
+    seconds: float,
+) -> list[Looked]:
+    """The asker's end: an answer for each digest. Raises NotAsked."""
+    seconds = min(seconds, SECONDS_MAX)
+    until = asyncio.get_running_loop().time() + seconds + LATE_SECONDS
+    fields = {"table": question.table, "column": question.column, "key": question.key, "seconds": seconds}
+    body = json.dumps({**fields, "digests": [digest.hex() for digest in digests]}).encode()
+    answered = bytearray()
+    async with request(contexts, node, address, "POST /v1/rows", body, seconds + LATE_SECONDS) as response:
+        if response.status == b"404":
+            raise NotAsked("it runs an older release, which looks into no database")
+        async with asyncio.timeout_at(until):
+            while len(answered) <= ANSWER_BYTES_MAX and (piece := await response.read()):
+                answered += piece
+    return _read(bytes(answered), len(digests))
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """The status of an HTTP response, and its body."""
+
+    status: bytes
+    reader: asyncio.StreamReader
+    stall_seconds: float
+
+    async def read(self) -> bytes:
+        """The next piece of the body; b"" at its end."""
+        async with asyncio.timeout(self.stall_seconds):
+            return await self.reader.read(PIECE_BYTES)
+
+
+@asynccontextmanager
+async def request(
+    contexts: IdentityContexts, node: NodeId, address: str, line: str, body: bytes, seconds: float
+) -> AsyncIterator[Response]:
+    """Send one request, such as "GET /path", after checking that the peer is `node`. Raises NotAsked.
+
+    The request is HTTP/1.0, so the response ends with the connection. `seconds` limits each wait for data.
+    """
+    try:
+        async with asyncio.timeout(min(DIAL_SECONDS, seconds)):
+            host, port = split_address(address)
+            reader, writer = await asyncio.open_connection(host, port, ssl=contexts.client(WEB_ALPN), limit=PIECE_BYTES)
+        with closing(writer):
+            contexts.check(shown_certificate(writer), expected_node=node)
+            writer.write(b"%b HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (line.encode(), len(body), body))
+            async with asyncio.timeout(seconds):
+                head = await reader.readuntil(b"\r\n\r\n")
+            yield Response(head.partition(b" ")[2][:3], reader, seconds)
+    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        raise NotAsked("it hung up") from None
+    except TimeoutError:
+        raise NotAsked("it did not answer in time") from None
+    except PeerRefused as refusal:
+        raise NotAsked(refusal.message) from refusal
+    except OSError as problem:
+        raise NotAsked(f"{address}: {explain_dial_error(problem).sentence}") from problem
+
+
+def _read(answered: bytes, count: int) -> list[Looked]:
+    try:
+        rows = json.loads(answered)
+    except (ValueError, RecursionError):
+        rows = None
+    answers = [_looked(row) for row in rows] if isinstance(rows, list) else []
+    if len(answers) != count:
+        said = answered[:WHY_CHARACTERS_MAX].decode(errors="replace").strip()
+        raise NotAsked(f"it answered: {said}" if said else "it hung up")
+    return answers
+
+
+def _looked(row: object) -> Looked:
+    """Fields that a later release adds are passed over."""
+    match row:
+        case ["done" | "skipped" | "failed" as state, bool(has_key), int() | None as rows, str(why), *_]:
+            return Looked(state, has_key, rows, why[:WHY_CHARACTERS_MAX])
+    return Looked("failed", why="its answer is not understood")

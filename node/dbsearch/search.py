@@ -1,0 +1,166 @@
+"""One question to the fleet's databases: each is looked into once, by this node or by another that holds it.
+
+Where a holder fails the next is asked, and where none is left an older version is looked into. What could not be looked
+into says so: it is never taken for a database without the key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from node.dbsearch.copies import TIME_IS_UP, Copies, Looked, Question
+from node.dbsearch.queries import DIGESTS_MAX, NotAsked, ask
+from protocol.replication.removals import standing
+from protocol.values import NodeId, Record
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+NODES_AT_ONCE = 32  # connections of one search
+FETCHES_AT_ONCE = 2  # each takes room in staging
+REASONS_MAX = 3  # holders that a sentence names
+
+Fetch = Callable[[Record, Question, float], Awaitable[Looked]]
+
+
+@dataclass(slots=True)
+class Database:
+    """One name in a search. `record` is the version that was looked into, or the newest where none was. `why` says
+    why the newest was not."""
+
+    record: Record
+    question: Question
+    looked: Looked | None = None
+    why: str = ""
+    tried: dict[NodeId, str] = field(default_factory=dict)  # who failed at this version, and why
+
+
+class Search:
+    """On the event loop. `fetch` brings a version here and looks into it; without it no database is moved."""
+
+    def __init__(self, core: Core, copies: Copies, seconds: float, fetch: Fetch | None) -> None:
+        self._core = core
+        self._copies = copies
+        self._until = time.monotonic() + seconds if seconds else math.inf
+        self._fetch = fetch
+        self._connections = asyncio.Semaphore(NODES_AT_ONCE)
+        self._fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
+        self.not_asked: dict[NodeId, str] = {}  # holders whose turn it was, and why they gave no answer
+
+    @property
+    def _seconds(self) -> float:
+        return self._until - time.monotonic()
+
+    async def through(self, databases: Sequence[Database]) -> None:
+        """Give each its `looked`, or its `why`, or both."""
+        newest = [database.record for database in databases]
+        left = await self._versions(databases)
+        for database in left:
+            database.why = self._why(database)
+        while left := [database for database in left if self._seconds > 0 and self._go_back(database)]:
+            left = await self._versions(left)
+        for database, record in zip(databases, newest, strict=True):
+            if database.looked is None:
+                database.record = record
+
+    def holders(self, record: Record) -> list[NodeId]:
+        """Who has its bytes, those that are alive first."""
+        nodes = {held.node for held in self._core.manifest.holdings(record.digest)}
+        return sorted(nodes, key=lambda node: (not self._core.replica.members.is_alive(node), node))
+
+    async def _versions(self, databases: Sequence[Database]) -> list[Database]:
+        """Look into the `record` of each; returns those at which all failed."""
+        for database in databases:
+            database.looked = self._copies.counted(database.record.digest, database.question)
+        while self._seconds > 0 and (turns := self._turns(databases)):
+            await asyncio.gather(*(self._ask(node, question, its) for (node, question), its in turns.items()))
+        await asyncio.gather(*(self._fetched(database) for database in databases if database.looked is None))
+        return [database for database in databases if database.looked is None]
+
+    def _turns(self, databases: Sequence[Database]) -> dict[tuple[NodeId, Question], list[Database]]:
+        """Who is asked next for which: this node where it can, else the holder that has least to read so far."""
+        turns: defaultdict[tuple[NodeId, Question], list[Database]] = defaultdict(list)
+        load = Counter[NodeId]()
+        for database in databases:
+            if database.looked is None and (nodes := self._candidates(database)):
+                node = self._core.node if self._core.node in nodes else min(nodes, key=load.__getitem__)
+                load[node] += database.record.size
+                turns[node, database.question].append(database)
+        return turns
+
+    def _candidates(self, database: Database) -> list[NodeId]:
+        """The holders that are left, and after them the origin: what stands in its log is no holding."""
+        holders, origin = self.holders(database.record), database.record.origin
+        may_have_it = not holders or self._core.replica.members.is_alive(origin)
+        return self._left(database, holders) or self._left(database, [origin] * may_have_it)
+
+    def _left(self, database: Database, nodes: list[NodeId]) -> list[NodeId]:
+        for node in nodes:
+            if node not in database.tried and (why := self.not_asked.get(node) or self._hindrance(node)):
+                database.tried[node] = self.not_asked[node] = why
+        return [node for node in nodes if node not in database.tried]
+
+    def _hindrance(self, node: NodeId) -> str:
+        if node == self._core.node:
+            return ""
+        if not self._core.replica.members.is_alive(node):
+            return "it is down"
+        return "" if self._core.address_of(node) else "it only dials out"
+
+    async def _ask(self, node: NodeId, question: Question, databases: list[Database]) -> None:
+        async with self._connections:
+            for first in range(0, len(databases), DIGESTS_MAX):
+                if node in self.not_asked or self._seconds <= 0:
+                    return
+                page = databases[first : first + DIGESTS_MAX]
+                try:
+                    answers = await self._answers(node, question, page)
+                except NotAsked as problem:
+                    self.not_asked[node] = str(problem)
+                    return
+                for database, looked in zip(page, answers, strict=True):
+                    self._take(database, node, looked)
+
+    async def _answers(self, node: NodeId, question: Question, page: list[Database]) -> list[Looked]:
+        core, digests = self._core, [database.record.digest for database in page]
+        if node == core.node:
+            return await self._copies.look(digests, question, self._seconds)
+        if (address := core.address_of(node)) is None:
+            raise NotAsked("it only dials out")
+        return await ask(core.contexts, node, address, digests, question, max(0.0, self._seconds))
+
+    def _take(self, database: Database, node: NodeId, looked: Looked) -> None:
+        if looked.state == "failed":
+            database.tried[node] = looked.why
+        else:
+            database.looked = looked
+            self._copies.remember(database.record.digest, database.question, looked)
+
+    async def _fetched(self, database: Database) -> None:
+        if self._fetch is None or not any(map(self._core.replica.members.is_alive, database.tried)):
+            return
+        async with self._fetches:
+            if self._seconds > 0:
+                self._take(
+                    database, self._core.node, await self._fetch(database.record, database.question, self._seconds)
+                )
+
+    def _why(self, database: Database) -> str:
+        reasons = [f"{node}: {why}" for node, why in database.tried.items() if why != TIME_IS_UP]
+        more = [f"and {len(reasons) - REASONS_MAX} more"] if len(reasons) > REASONS_MAX else []
+        late = [TIME_IS_UP] if self._seconds <= 0 or len(reasons) < len(database.tried) else []
+        return "; ".join([*late, *reasons[:REASONS_MAX], *more])
+
+    def _go_back(self, database: Database) -> bool:
+        """Take the version before this one, if there is any: a node that died may have delivered all but its last."""
+        versions = standing(self._core.manifest.versions(database.record.name))
+        older = next((version for version in versions if version.order < database.record.order), None)
+        if older is not None:
+            database.record, database.tried = older, {}
+        return older is not None

@@ -1,0 +1,101 @@
+"""What the files of a folder tell, whoever wrote it: which are open, which are logs, and whether it was saved anew."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median_high
+
+from node.ingest.open_logs import stays_open
+from protocol.clock import modified_ns, saved_stamp
+from protocol.names import SQLITE_SIDECARS
+from protocol.values import SAVED, Record, State
+from storage.archive.link_targets import WEIGHTS
+from storage.archive.tree import NO_FILE, Tree
+from storage.blobstore.leases import OpenState
+from storage.blobstore.leases import writer_of as open_by
+from storage.errors import LEFT_BEHIND
+
+RECENT_SECONDS = 60.0  # a file that was not written for so long has no writer worth asking for
+
+
+def _is_log(path: str) -> bool:
+    """In a folder, lines of JSON may be its data, of which half will not do."""
+    return stays_open(path) and not path.endswith(".jsonl")
+
+
+def mark_without_logs(tree: Tree, settle_seconds: float) -> int:
+    """A number that changes with any file but a log; 0 while one of them was written lately."""
+    stamps = tuple(tree.stamp(index) for index, entry in enumerate(tree.listing.entries) if not _is_log(entry.path))
+    return hash(stamps) if all(mtime_ns / 1e9 <= time.time() - settle_seconds for *_, mtime_ns in stamps) else 0
+
+
+def saved_before(tree: Tree, versions: Sequence[Record]) -> tuple[tuple[str, int], ...]:
+    """A checkpoint to which an evaluation adds its results is no newer than it was."""
+    if not versions or versions[0].state is not State.LIVE:
+        return ()
+    entries, since_ns = tree.listing.entries, modified_ns(versions[0])
+    largest = max((entry.size for entry in entries), default=0)
+    written = [entry for entry, mtime_ns in zip(entries, tree.mtimes_ns, strict=True) if mtime_ns > since_ns]
+    anew = not written or any(entry.size == largest or entry.path.endswith(WEIGHTS) for entry in written)
+    return () if anew else ((SAVED, saved_stamp(versions[0])),)
+
+
+def save_time_ns(tree: Tree) -> int:
+    """Return when a checkpoint was saved: when its weights, its largest file and half of its files had been written.
+
+    Unlike the latest modification time, this ignores a few results that an evaluation added later.
+    """
+    files = [pair for pair in zip(tree.listing.entries, tree.mtimes_ns, strict=True) if pair[0].type == "file"]
+    if not files:
+        return 0
+    largest = max(entry.size for entry, _ in files)
+    weights = (mtime_ns for entry, mtime_ns in files if entry.size == largest or entry.path.endswith(WEIGHTS))
+    links = (target.linked_ns for target in tree.linked.values())
+    return max(median_high(mtime_ns for _, mtime_ns in files), *weights, *links)
+
+
+def broken_link(tree: Tree, is_checkpoint: bool) -> str:
+    """Describe the first link without which a directory is incomplete: any in a checkpoint, else one to weights."""
+    for path, why in tree.left_out.items():
+        if why != NO_FILE and (is_checkpoint or path.endswith(WEIGHTS)):
+            return f"{path[:80]!r} {why}; copy its target into the folder, or remove it"
+    return ""
+
+
+def left_out_of(left_out: dict[str, str]) -> str:
+    """What a folder is kept without, in words that follow its name."""
+    path, why = next(iter(left_out.items()))
+    others = f", and {len(left_out) - 1} more" if len(left_out) > 1 else ""
+    return f"is kept without {path[:80]!r}, which {why}{others}; copy into the folder what belongs to it"
+
+
+def open_file(folder: Path, tree: Tree, logs: bool) -> str:
+    """The first log, or the first other file, that a program has open for writing, in words."""
+    recent_ns = time.time_ns() - int(RECENT_SECONDS * 1e9)
+    for index, entry in enumerate(tree.listing.entries):
+        recent = entry.type == "file" and tree.mtimes_ns[index] >= recent_ns
+        if recent and _is_log(entry.path) == logs and _is_open(tree.file_path(folder, entry.path)):
+            return f"a program is writing {entry.path}"
+    return ""
+
+
+def _is_open(path: Path) -> bool:
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)  # another program holds a write lease
+    try:
+        return open_by(fd) is OpenState.PRESENT
+    finally:
+        os.close(fd)
+
+
+def database_in(paths: list[str]) -> str:
+    """A database with its log beside it is in use, or was left by a program that was killed."""
+    names = set(paths)
+    logs = (path for path in paths if path.endswith(SQLITE_SIDECARS))
+    base = next((path for path in logs if path.rpartition("-")[0] in names), None)
+    return f"the database {base.rpartition('-')[0]} is in use, {LEFT_BEHIND}" if base is not None else ""

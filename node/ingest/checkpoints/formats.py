@@ -1,0 +1,234 @@
+"""Whether a file that a trainer wrote is whole, told by its own format: by a few reads, whatever its size.
+
+Nothing in a file is run or believed: what it names is never imported, what it says of lengths is checked against what
+is there. Whatever is wrong is said in words that follow the name of the file, as in "model.safetensors is cut off".
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import stat
+import struct
+import subprocess
+import sys
+import zipfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from io import FileIO
+from pathlib import Path
+from typing import Any
+
+from node.ingest.checkpoints import pickles
+
+PARSED_BYTES_MAX = 64 << 20  # of what is read whole; the history in a long run's trainer_state.json takes some 10 MB
+SAFETENSORS_HEADER_MAX = 100_000_000  # safetensors/src/tensor.rs, MAX_HEADER_SIZE
+ZIP_END_BYTES = 22  # APPNOTE.TXT, 4.3.16
+CUT = "is cut off"
+GARBLED = "is garbled"
+UNREADABLE = "cannot be read"
+
+
+class Damaged(Exception):
+    """A file is not what its name says. The text follows its name."""
+
+
+@contextmanager
+def opened(path: Path) -> Iterator[FileIO]:
+    """A regular file, and nothing else: no link is followed, and a pipe does not hold us up. Raises Damaged."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
+        with open(descriptor, "rb", buffering=0) as file:
+            if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+                raise Damaged("is no regular file")
+            yield file
+    except FileNotFoundError:
+        raise Damaged("is missing") from None
+    except OSError:
+        raise Damaged(UNREADABLE) from None
+
+
+def read_whole(path: Path, bytes_max: int = PARSED_BYTES_MAX) -> bytes:
+    """Raises Damaged, for a file that is longer too."""
+    with opened(path) as file:
+        size = os.fstat(file.fileno()).st_size
+        content = file.read(size) if size <= bytes_max else b""
+    if size > bytes_max:
+        raise Damaged(f"is longer than {bytes_max:,} bytes")
+    return content
+
+
+def damage_of(path: Path, size: int, suffix: str = "") -> str:
+    """What is wrong with a file that had this size a moment ago: "" when it is whole, or of a format not known here.
+
+    `suffix` names the format where the path does not, as in the Hugging Face cache.
+    """
+    check = _CHECKS.get(suffix or path.suffix)
+    if check is None:
+        return ""
+    try:
+        with opened(path) as file:
+            if os.fstat(file.fileno()).st_size != size:
+                raise Damaged("is being written")
+            check(file, size)
+    except Damaged as damage:
+        return str(damage)
+    return ""
+
+
+def _check_safetensors(file: FileIO, size: int) -> None:
+    """Eight bytes say how long the header is, and the header where each tensor ends; the last one ends the file."""
+    length = int.from_bytes(file.read(8), "little")
+    if size < 8 or 8 + length > size:
+        raise Damaged(CUT)
+    if length > SAFETENSORS_HEADER_MAX:
+        raise Damaged(GARBLED)
+    tensors = parse_json(file.read(length))
+    tensors.pop("__metadata__", None)
+    try:
+        end = 8 + length + max((int(tensor["data_offsets"][1]) for tensor in tensors.values()), default=0)
+    except (TypeError, ValueError, KeyError, IndexError, OverflowError):
+        raise Damaged(GARBLED) from None
+    if end != size:
+        raise Damaged(CUT if end > size else "is longer than its header says")
+
+
+def _check_torch(file: FileIO, size: int) -> None:
+    """`torch.save` writes a zip, whose end comes last. Before 1.6 it wrote pickles, which say nothing of their length;
+    and others use these endings for formats of their own."""
+    if not size:
+        raise Damaged("is empty")
+    if file.read(4) == b"PK\x03\x04":
+        file.seek(max(0, size - ZIP_END_BYTES))
+        if file.read(4) != b"PK\x05\x06" and not zipfile.is_zipfile(file):  # with a comment the end is longer
+            raise Damaged(CUT)
+
+
+_CHECKS: dict[str, Callable[[FileIO, int], None]] = {
+    ".safetensors": _check_safetensors,
+    ".pt": _check_torch,
+    ".pth": _check_torch,
+    ".ckpt": _check_torch,
+    ".bin": _check_torch,
+}
+CHECKED = tuple(_CHECKS)  # how the names of files end that `damage_of` knows
+
+
+def parse_json(content: bytes) -> dict[str, Any]:
+    """An object. Raises Damaged for anything else."""
+    try:
+        parsed = json.loads(content)
+    except (ValueError, RecursionError):
+        raise Damaged(GARBLED if content else "is empty") from None
+    if not isinstance(parsed, dict):
+        raise Damaged(GARBLED)
+    return parsed
+
+
+# --- pickles ---
+
+
+def read_shards(path: Path) -> dict[str, int]:
+    """The files that a `.metadata` of torch.distributed.checkpoint names, and how long each is at least. Raises
+    Damaged."""
+    shards = _told(path).get("shards")
+    if not isinstance(shards, dict):
+        raise Damaged(GARBLED)
+    return shards
+
+
+def read_ranks(path: Path) -> tuple[int, int]:
+    """On how many ranks DeepSpeed divided an optimizer, and a model; 0 where this file of it does not say that."""
+    try:
+        told = _told(path)
+    except Damaged:
+        return 0, 0
+    return told.get("optimizer_ranks", 0), told.get("model_ranks", 0)
+
+
+def _told(path: Path) -> dict[str, Any]:
+    """Raises Damaged."""
+    with opened(path) as file:
+        if not os.fstat(file.fileno()).st_size:
+            raise Damaged("is empty")
+        reader = [sys.executable, "-I", "-S", pickles.__file__]
+        done = subprocess.run(reader, stdin=file, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, check=False)
+    if done.returncode:
+        limits = f"{pickles.MEMORY_BYTES_MAX >> 30} GiB of memory or {pickles.PROCESSOR_SECONDS_MAX} seconds"
+        raise Damaged(f"needs more than {limits} to be read")
+    told = json.loads(done.stdout)
+    if told is None:
+        raise Damaged(GARBLED)
+    return dict(told)
+
+
+# --- the log of a wandb run ---
+
+_LOG_BLOCK = 32_768  # a record never begins in one block's last bytes, and each block begins with one
+_LOG_RECORD = struct.Struct("<IHB")  # checksum, length, and whether it is whole (1) or a first, middle or last part
+_LOG_START = b":W&B"
+_VARINT = re.compile(rb"[\x80-\xff]{0,9}[\x00-\x7f]")
+_EXIT_FIELD = 18  # wandb/proto/wandb_internal.proto, Record.exit
+
+
+def has_exit_record(path: Path, size: int) -> bool:
+    """Whether the log of a wandb run says that the run ended. It is among the last records, so only these are read
+    (LevelDB's log format: wandb/sdk/internal/datastore.py). Raises Damaged."""
+    with opened(path) as file:
+        if file.read(len(_LOG_START)) != _LOG_START:
+            raise Damaged(GARBLED if size else "is empty")
+        begin = max(0, size // _LOG_BLOCK - 1) * _LOG_BLOCK
+        file.seek(begin)
+        tail = file.read(3 * _LOG_BLOCK)
+    return any(_EXIT_FIELD in _fields(record) for record in log_records(tail, 0 if begin else _LOG_RECORD.size))
+
+
+def log_records(log: bytes, at: int) -> Iterator[bytes]:
+    """The whole records in a log, from a place on where a part of one begins."""
+    parts: list[bytes] = []
+    while True:
+        left = _LOG_BLOCK - at % _LOG_BLOCK
+        if left < _LOG_RECORD.size:
+            at += left
+        if at + _LOG_RECORD.size > len(log):
+            return
+        _, length, kind = _LOG_RECORD.unpack_from(log, at)
+        at += _LOG_RECORD.size
+        if kind in (1, 2):
+            parts = [b""]
+        parts += [log[at : at + length]] if parts else []  # what began before is passed over
+        at += length
+        if kind in (1, 4) and parts and at <= len(log):
+            yield b"".join(parts)
+            parts = []
+
+
+def _fields(message: bytes) -> set[int]:
+    """The numbers of the fields in a protocol buffer."""
+    found: set[int] = set()
+    at = 0
+    while at < len(message):
+        tag, at = _varint(message, at)
+        found.add(tag >> 3)
+        match tag & 7:
+            case 0:
+                _, at = _varint(message, at)
+            case 1:
+                at += 8
+            case 2:
+                length, at = _varint(message, at)
+                at += length
+            case 5:
+                at += 4
+            case _:
+                break
+    return found
+
+
+def _varint(message: bytes, at: int) -> tuple[int, int]:
+    """A number of variable length (Protocol Buffers, "Base 128 Varints"), and where it ends."""
+    match = _VARINT.match(message, at)
+    if match is None:
+        return 0, len(message)
+    return sum((byte & 0x7F) << 7 * place for place, byte in enumerate(match[0])), match.end()

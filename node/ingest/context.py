@@ -1,0 +1,71 @@
+"""What the parts of the intake need to know of each other, and of the node around them; `Intake` is it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Coroutine, Sequence
+from concurrent.futures import Executor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Protocol
+
+from node.ingest.found import Found
+from node.ingest.preexisting import Latecomers
+from node.ingest.sqlite.reset_detection import Judged
+from node.ingest.watcher import Watcher
+from protocol.effects import Report
+from protocol.events import Event
+from protocol.fleet import Fleet
+from protocol.values import Digest, NodeId
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.ingest import Accepted
+from storage.manifest.manifest import Manifest
+
+
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """An accepted file, folder or snapshot and, of a database, what its rows say of the versions before it."""
+
+    accepted: Accepted
+    judged: Judged = field(default_factory=Judged)
+    meta: tuple[tuple[str, str | int], ...] = ()
+    saved_ns: int = 0  # when a checkpoint directory was saved; 0 stands for the modification time
+
+
+class Surroundings(Protocol):
+    node: NodeId
+    root: Path
+    depot: Depot
+    manifest: Manifest
+    threads: Executor
+    watcher: Watcher | None
+    latecomers: Latecomers
+    stopping: bool
+    writing: asyncio.Event
+
+    def fleet(self) -> Fleet: ...
+
+    def post(self, event: Event, /) -> None: ...
+
+    def report(self, report: Report, /) -> None: ...
+
+    def without_folders(self) -> Sequence[NodeId]:
+        """Members that would refuse a folder as one artifact."""
+        ...
+
+    def is_durable(self, digest: Digest, /) -> bool: ...
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
+
+    def is_known(self, path: str, status: os.stat_result) -> bool: ...
+
+    def gone(self, path: Path) -> None: ...
+
+    def say_once(self, path: str, trouble: Report) -> None: ...
+
+    def is_new(self, name: str, found: Found, accepted: Accepted) -> bool: ...
+
+    async def wait_for_room(self) -> None: ...
+
+    def put(self, name: str, taken: Taken, known: bool) -> None: ...

@@ -1,0 +1,494 @@
+"""The intake: files found below the root become accepted artifacts, live databases become snapshots of them.
+
+The watcher finds, the depot makes safe and hashes (in threads), the core decides. A file that changes while it is
+read is looked at again; one that another member of an NFS group has claimed is left to it. Nothing is ever dropped
+for its size. What cannot be taken in waits alone: the first scan ends without it, and nobody else is kept waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import Executor
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from node.ingest import initial_scan, open_logs
+from node.ingest.checkpoints.ingest import WholeFolders
+from node.ingest.context import Taken
+from node.ingest.failures import Failures
+from node.ingest.found import Found
+from node.ingest.preexisting import FACT, Latecomers
+from node.ingest.sqlite.scheduler import Databases
+from node.ingest.stability import has_log
+from node.ingest.symlinks import file_of, named_by_link
+from node.ingest.wall_clock import save_time_meta
+from node.ingest.watcher import Watcher
+from protocol.effects import Answer, PrivateCopy, Referenced, Report
+from protocol.events import Event, Put, Withdrawn
+from protocol.fleet import Fleet
+from protocol.names import NameRefused, is_folder_path, is_held, name_of
+from protocol.values import Digest, NodeId, Place, Record
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.claims import UNHEARD_SECONDS, Claims
+from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
+from storage.blobstore.safe_paths import Stamp, stamp_of
+from storage.errors import ClaimedElsewhere, FileChanging, FileGone, StoreError, sentences
+from storage.files import FileLayer
+from storage.manifest.manifest import Manifest
+
+WORKERS = 2  # files hashed at once: one per core of the smallest machines in use
+TOGETHER_MAX = 64  # small files taken in by one worker at once: one hop to a thread, one group commit
+TOGETHER_BYTES = 512 << 10  # of them all; what is larger than the log takes in is taken in alone
+RETRY_SECONDS = 1.0  # a file that changed while it was read is looked at again after this
+CLAIM_PATIENCE_SECONDS = 120.0  # a claim without a record after two rescans: its claimer died
+MISSING_SECONDS = 600.0  # between looks for files that vanished unseen: a stat each
+PLACES_PAGE = 500
+NUMBER = re.compile(r"\d+")  # in a sentence that is said once: how much room is missing changes at each try
+TROUBLES_MAX = 10_000  # files whose trouble is said once; beyond, it is said at each try
+WAL_WAIT_SECONDS = 0.2  # the WAL is full: acceptance waits for receipts to release entries
+
+
+@dataclass(frozen=True, slots=True)
+class FileRequest:
+    """One file to make safe: made on the loop, read in a thread."""
+
+    name: str
+    path: str
+    stamp: Stamp
+    take_over: bool
+    unheard: bool  # recorded by another member of the group, and no record of it came here
+    copy_max_bytes: int
+    versions: Sequence[Record] | None  # of a database: what its rows are compared with
+    is_open: bool = False
+    final: bool = False
+
+
+@dataclass(slots=True)
+class Intake:
+    """Feeds the core with `Put` and `Withdrawn`. All methods run on the event loop."""
+
+    node: NodeId
+    root: Path
+    fleet: Callable[[], Fleet]
+    depot: Depot
+    manifest: Manifest
+    threads: Executor
+    post: Callable[[Event], None]
+    report: Callable[[Report], None]
+    room: Callable[[], bool]
+    request: Callable[[], tuple[int, asyncio.Future[Answer]]]
+    without_folders: Callable[[], Sequence[NodeId]] = tuple  # members that would refuse a folder as one artifact
+    is_durable: Callable[[Digest], bool] = lambda digest: True
+    committed: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)  # all that was posted so far, or it has failed
+    stand_in: Callable[[str, Digest, Sequence[Digest]], open_logs.Meta] = lambda *_: ()  # see `guessing`
+    watcher: Watcher | None = None
+    queue: dict[str, Found] = field(default_factory=dict)
+    databases: Databases = field(init=False)
+    folders: WholeFolders = field(init=False)
+    running: set[str] = field(default_factory=set)
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
+    writing: asyncio.Event = field(default_factory=asyncio.Event)  # a file or folder may be growing; see `guessing`
+    tasks: list[asyncio.Task[None]] = field(default_factory=list)  # that go on until `stop`
+    spawned: set[asyncio.Task[None]] = field(default_factory=set)  # that end by themselves
+    watching: asyncio.Lock = field(default_factory=asyncio.Lock)
+    stopping: bool = False
+    began_seconds: float = field(default_factory=time.monotonic)  # a new member hears of what others recorded only now
+    latecomers: Latecomers = field(default_factory=Latecomers)  # here before our first look: below all known versions
+    root_scanned: bool = False  # the first scan of this life is complete
+    unheard: dict[str, int] = field(default_factory=dict)  # by path, the mtime of what a dead member alone had recorded
+    troubles: dict[str, str] = field(default_factory=dict)  # by path, what was said last of a file not taken in
+    failures: Failures = field(default_factory=Failures)
+    changing: dict[str, None] = field(default_factory=dict)  # changed while they were read: read again in a moment
+    let_go: set[str] = field(default_factory=set)  # second names that were missing at the last look
+    missing_due_seconds: float = 0.0
+    pace: open_logs.Pace = field(default_factory=open_logs.Pace)  # of files that stay open
+    put_at: float = 0.0  # when the last file or snapshot was taken in, by the wall clock
+
+    def __post_init__(self) -> None:
+        self.databases = Databases(self)
+        self.folders = WholeFolders(self)
+
+    # --- life ---
+
+    async def start(self) -> None:
+        if self.manifest.scanned():
+            note = self.manifest.fact(FACT)
+            self.latecomers = Latecomers.read(note)
+            if note is None:  # the first release left none, and went by these alone
+                self.latecomers.watched = {kind.name: list(kind.paths) for kind in self.fleet().kinds}
+        else:  # the manifest is new or rebuilt
+            self.latecomers = Latecomers.all_there_is(time.time_ns())
+        for worker in range(WORKERS):
+            self.tasks.append(asyncio.create_task(self._work(), name=f"intake {worker}"))
+        self.tasks.append(asyncio.create_task(self.databases.run(), name="snapshots"))
+        self.tasks.append(asyncio.create_task(self.folders.run(), name="folders"))
+        await self.watch()
+
+    async def watch(self) -> None:
+        """(Re)start the watcher with the kinds of the hosts file in force; twice at once means one after the other."""
+        async with self.watching:
+            await self._watch()
+
+    async def _watch(self) -> None:
+        if self.watcher is not None:
+            await self.watcher.stop()
+        fleet = self.fleet()
+        routing = fleet.routing_for(self.node)
+        globs = {kind.name: kind.paths for kind in fleet.kinds}
+        usual = {kind.name: kind.usual for kind in fleet.kinds}
+        self.latecomers.watch({kind: (*paths, *usual[kind]) for kind, paths in globs.items()}, time.time_ns())
+        self.watcher = Watcher(
+            self.root,
+            globs,
+            usual,
+            rescan_seconds=routing.auto_sync_interval_seconds,
+            settle_seconds=routing.settle_seconds,
+            on_found=self.found,
+            on_gone=self.gone,
+            is_known=self.is_known,
+            on_scanned=self._scanned,
+            stats_at=self.manifest.shelf.stats_at,
+            on_unchanged=self.latecomers.taken_in,
+            is_own_link=self.depot.is_own_link,
+            snapshot_kinds=frozenset(kind.name for kind in fleet.kinds if kind.snapshot),
+            units=self.folders.units(),
+            on_folder=self.folders.found,
+            on_open=self.writing.set,
+        )
+        await self.watcher.start()
+
+    async def stop(self) -> None:
+        """Stop watching; what is being accepted is finished by the caller's flush or given up with the process."""
+        self.stopping = True
+        if self.watcher is not None:
+            await self.watcher.stop()
+        tasks = [*self.tasks, *self.spawned]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self.tasks.clear()
+        self.databases.close()
+        self.folders.close()
+
+    def ended(self) -> list[str]:
+        """Which of the works begun at the start go on no more."""
+        return [task.get_name() for task in self.tasks if task.done()]
+
+    # --- what the watcher says ---
+
+    def found(self, found: Found) -> None:
+        if found.is_open and not self.pace.is_due(found.path, found.size_bytes, self._interval_seconds()):
+            return
+        if found.snapshot and self.databases.takes(found):
+            self.databases.found(found)
+        else:
+            self.queue[found.path] = found
+        self.wake.set()
+
+    def _interval_seconds(self) -> float:
+        return self.fleet().routing_for(self.node).auto_sync_interval_seconds
+
+    def gone(self, path: Path) -> None:
+        """A watched file, or a folder with all that was in it, is gone: withdraw, never delete."""
+        self.queue.pop(path.as_posix(), None)
+        self.databases.gone(path.as_posix())
+        self.folders.remainders.pop(path.as_posix(), None)
+        self.spawn(self._withdraw_missing(path.as_posix(), seen=True))
+
+    async def _withdraw_missing(self, below: str = "", seen: bool = False) -> None:
+        """State that what is not there any more is not held: a path and all below it, or (below nothing) everywhere."""
+        known = (self.manifest.place(path) for path in (below, f"{below}/")) if below else ()
+        await self._withdraw_if_missing([place for place in known if place is not None], seen)
+        after = f"{below}/" if below else ""
+        while page := await self.manifest.queries.places(after, PLACES_PAGE):
+            inside = [place for place in page if not below or place.path.startswith(f"{below}/")]
+            await self._withdraw_if_missing(inside, seen)
+            if len(inside) < len(page):
+                return
+            after = page[-1].path
+
+    async def _withdraw_if_missing(self, places: list[Place], seen: bool) -> None:
+        """`seen`: they went while we watched; what we took away ourselves is no user's deletion."""
+        loop = asyncio.get_running_loop()
+        missing = await loop.run_in_executor(self.threads, self.depot.missing, places)
+        for place in missing:
+            ours, why = self.depot.took_away(place.path), f"{place.path} was deleted or moved by a user"
+            if ours and is_held(place.path):
+                why = f"{place.path} was let go"
+                if place.path not in self.let_go:  # whoever does so says why; a word that got lost is made good later
+                    self.let_go.add(place.path)
+                    continue
+            self.let_go.discard(place.path)
+            self.post(Withdrawn(place, why, removed=seen and not ours))
+
+    def is_known(self, path: str, status: os.stat_result) -> bool:
+        """Whether this very file (or folder, by a path that ends in "/") is already kept, or was published by us."""
+        if is_folder_path(path):
+            return self.depot.place_at(path) is not None
+        known = self.depot.knows(path, stamp_of(status))
+        if known:
+            self.latecomers.taken_in(path)
+        return known
+
+    def _scanned(self) -> None:
+        """The whole root was read: what it found and nobody knows yet is noted. What is missing is looked for now and
+        then."""
+        assert self.watcher is not None, "it says that it has scanned"
+        now = asyncio.get_running_loop().time()
+        seen = self.watcher.liveness
+        self.latecomers.scanned(seen.old, seen.unread, seen.remembers_all, time.time_ns())
+        if self.latecomers.worth_noting() or not self.manifest.scanned():
+            self.spawn(initial_scan.note_latecomers(self))
+        if not self.root_scanned:
+            self.root_scanned = True
+            self.spawn(initial_scan.until_root_is_known(self))
+        if now >= self.missing_due_seconds:
+            self.missing_due_seconds = now + MISSING_SECONDS
+            self.spawn(self._withdraw_missing())
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self.spawned.add(task)
+        task.add_done_callback(self.spawned.discard)
+
+    # --- files ---
+
+    async def _work(self) -> None:
+        while True:
+            batch = self._next_files()
+            if not batch:
+                self.wake.clear()
+                await self.wake.wait()
+                continue
+            self.running.update(found.path for found in batch)
+            try:
+                await self._accept(batch)
+            except Exception as problem:  # as of a manifest that cannot be read now: these wait, and the others go on
+                for found in batch:
+                    self._not_accepted(found, problem)
+            finally:
+                self.running.difference_update(found.path for found in batch)
+
+    def _next_files(self) -> list[Found]:
+        """What is taken in next: small files together, so that thousands of them cost no hop and no sync each."""
+        batch: list[Found] = []
+        room = TOGETHER_BYTES
+        for path, found in self.queue.items():
+            if path in self.running:
+                continue
+            alone = found.size_bytes > INLINE_BYTES_MAX
+            if batch and (alone or found.size_bytes > room):
+                break
+            batch.append(found)
+            room -= found.size_bytes
+            if alone or len(batch) == TOGETHER_MAX:
+                break
+        for found in batch:
+            del self.queue[found.path]
+        return batch
+
+    async def _accept(self, batch: list[Found]) -> None:
+        await self.wait_for_room()
+        asked = [(found, request) for found in batch if (request := self._request(found)) is not None]
+        loop = asyncio.get_running_loop()
+        answers = await loop.run_in_executor(self.threads, self._take_in, [request for _, request in asked])
+        for (found, _), (name, taken) in zip(asked, answers, strict=True):
+            if isinstance(taken, Taken):
+                self.troubles.pop(found.path, None)
+                self.failures.file_read(found.path, "")
+                unheard = self.unheard.pop(found.path, None) == found.mtime_ns  # it may have been replaced since
+                known = not unheard and (found.live or self.is_new(name, found, taken.accepted))
+                self.put(name, taken, known)
+                if isinstance(taken.accepted.source, Referenced):
+                    await self.committed()  # until then it is not known, and whoever finds it would have it hashed anew
+                if self.queue.get(found.path) in (found, replace(found, live=False)):  # found once more meanwhile
+                    del self.queue[found.path]
+            else:
+                self._not_accepted(found, taken)
+
+    def _request(self, found: Found) -> FileRequest | None:
+        """What a thread needs to know of a file; None for one that cannot be an artifact."""
+        kind = self.fleet().kind(found.kind)
+        if kind is None:
+            return None
+        try:
+            name = name_of(kind.name, found.path, self.node, kind.namespace == "node")
+        except NameRefused as refused:
+            self._not_accepted(found, refused)
+            return None
+        stamp = Stamp(found.device, found.inode, found.size_bytes, found.mtime_ns)
+        copy_max = self.fleet().copy_max_bytes(kind, self.node)
+        versions = self.databases.versions(found.kind, found.path) if found.snapshot else None
+        unheard = self.unheard.get(found.path) == found.mtime_ns
+        orphaned = self._claim_is_orphaned(found)
+        return FileRequest(name, found.path, stamp, orphaned, unheard, copy_max, versions, found.is_open, found.final)
+
+    def _take_in(self, requests: list[FileRequest]) -> list[tuple[str, Taken | Exception]]:
+        """In a thread. One file that nobody expected must not end the taking in of the others."""
+        answers: list[tuple[str, Taken | Exception]] = []
+        for asked in requests:
+            try:
+                taken: Taken | Exception = self._take_in_one(asked)
+            except Exception as problem:
+                taken = problem
+            answers.append((asked.name, taken))
+        return answers
+
+    def _take_in_one(self, asked: FileRequest) -> Taken:
+        if asked.is_open:
+            return Taken(open_logs.copied_so_far(self.depot, asked.path, asked.final), meta=open_logs.META)
+        file = file_of(self.root, asked.path)
+        if file == asked.path:
+            return self._take_in_file(asked)
+        try:
+            return named_by_link(self._take_in_file(replace(asked, path=file)), asked.path)
+        except ClaimedElsewhere as claimed:  # its claimer sees the link, too
+            raise FileGone(f"{asked.path} is a link to what {claimed.claimer} accepts") from claimed
+
+    def _take_in_file(self, asked: FileRequest) -> Taken:
+        if asked.unheard:
+            with sentences(f"take over {asked.path}"):
+                Claims(self.depot.store, FileLayer()).release(asked.path, asked.stamp.size, asked.stamp.mtime_ns)
+        accepted = self.depot.accept_file(
+            asked.path, asked.stamp, take_over=asked.take_over, copy_max_bytes=asked.copy_max_bytes
+        )
+        if asked.versions is None:
+            return Taken(accepted)
+        kept = accepted.source.place.path if isinstance(accepted.source, PrivateCopy) else asked.path
+        judged = self.databases.judge(asked.path, self.root / kept, asked.versions)
+        if not has_log(str(self.root / asked.path)):  # the file is the whole of it only while there is none
+            return Taken(accepted, judged)
+        match accepted.source:
+            case PrivateCopy(place):
+                self.depot.unpin(place)
+            case Referenced(place) if is_held(place.path):  # else it is the user's own file
+                self.depot.let_go(place.path)
+        raise FileChanging(f"the database {asked.path} was opened while it was read; it is accepted as a snapshot")
+
+    def _not_accepted(self, found: Found, problem: Exception) -> None:
+        """Look at it again, soon or late; only what has vanished is forgotten. Nobody waits for it meanwhile."""
+        if self.watcher is not None:
+            self.watcher.liveness.held_up(found.path)
+        match problem:
+            case FileGone():
+                return
+            case FileChanging():
+                self.changing[found.path] = None
+                self._again(found)
+            case ClaimedElsewhere():
+                waited_seconds = min(problem.age_seconds, time.monotonic() - self.began_seconds)
+                if waited_seconds > UNHEARD_SECONDS and self._is_unheard_of(found, problem.claimer):
+                    self.unheard[found.path] = found.mtime_ns
+                self._again(found, max(RETRY_SECONDS, CLAIM_PATIENCE_SECONDS - problem.age_seconds))
+            case NameRefused() | StoreError():
+                self.say_once(found.path, Report("error", "not_accepted", f"{found.path} was not accepted: {problem}"))
+                self._again(found, 30 * RETRY_SECONDS)
+            case _:
+                why = f"{type(problem).__name__}: {problem}"
+                self.say_once(found.path, Report("error", "fault", f"{found.path} was not accepted: {why}"))
+                self._again(found, 30 * RETRY_SECONDS)
+
+    def say_once(self, path: str, trouble: Report) -> None:
+        if self.watcher is not None:
+            self.watcher.unprotected.held_up(path, trouble.message)
+        self.failures.file_read(path, trouble.message)
+        what = NUMBER.sub("", trouble.message)
+        if self.troubles.get(path) == what:
+            return
+        if path in self.troubles or len(self.troubles) < TROUBLES_MAX:
+            self.troubles[path] = what
+        self.report(trouble)
+
+    def is_new(self, name: str, found: Found, accepted: Accepted) -> bool:
+        """Of a file that nobody saw being written: whether it is a user's new one.
+
+        Yes if it replaces a file that the manifest knows, or if the first scan did not find it. No if a known version
+        has the same bytes: then we published it and died before the commit. At a path that
+        is not watched no scan tells of such a file before its version is dropped: there none is new.
+        """
+        if self.watcher is None or not self.watcher.watches(found.path, found.kind):
+            return False
+        before = self.manifest.place(found.path)
+        changed = before is not None and before.digest != accepted.digest
+        if not changed and self.latecomers.include(found.path, found.size_bytes, found.mtime_ns, time.time_ns()):
+            return False
+        return all(known.digest != accepted.digest for known in self.manifest.versions(name))
+
+    def _claim_is_orphaned(self, found: Found) -> bool:
+        """A file that its claimer never made a record of, although it had time: we accept it instead."""
+        if time.time() - found.mtime_ns / 1e9 < CLAIM_PATIENCE_SECONDS:
+            return False
+        kind = self.fleet().kind(found.kind)
+        if kind is None or kind.namespace == "node":
+            return True
+        return not self.manifest.versions(f"{kind.name}/{found.path}")
+
+    def _is_unheard_of(self, found: Found, claimer: NodeId) -> bool:
+        """Whether no version of a file is known here under the name that its claimer gives it."""
+        with contextlib.suppress(NameRefused):  # a garbled claim names nobody
+            return not self.manifest.versions(self.databases.name_of(found.kind, found.path, claimer))
+        return False
+
+    def put(self, name: str, taken: Taken, known: bool) -> None:
+        accepted, judged, self.put_at = taken.accepted, taken.judged, time.time()
+        if judged.sentence:
+            self.report(Report("warning", "begun_anew", judged.sentence))
+        meta = taken.meta + accepted.meta + judged.note + self.stand_in(name, accepted.digest, accepted.leaves)
+        if accepted.place is not None:
+            meta += save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)
+        number = 0
+        if isinstance(accepted.source, PrivateCopy) or self.depot.store.shared or self.failures.wanted:
+            number, answer = self.request()
+            answer.add_done_callback(lambda answered: self._answered(answered, name, accepted))
+        self.post(
+            Put(
+                number,
+                name,
+                accepted.digest,
+                accepted.blake3,
+                accepted.size,
+                accepted.mode,
+                accepted.source,
+                accepted.place,
+                known,
+                meta,
+                apart=judged.apart,
+                watched=True,
+            )
+        )
+
+    def _answered(self, answered: asyncio.Future[Answer], name: str, accepted: Accepted) -> None:
+        """A private copy stays pinned until the put was committed or refused; mates wait for the former."""
+        if isinstance(accepted.source, PrivateCopy):
+            self.depot.unpin(accepted.source.place)
+        if answered.cancelled():
+            return
+        self.failures.put_answered(name, answered.result().error)
+        if answered.result().error:
+            self.report(Report("error", "not_accepted", answered.result().error))
+        elif accepted.place is not None and self.depot.store.shared and not self.stopping:
+            self.spawn(self._record_claim(accepted.place))
+
+    async def _record_claim(self, place: Place) -> None:
+        with contextlib.suppress(StoreError):  # then only the claimer replaces this file
+            await asyncio.get_running_loop().run_in_executor(self.threads, self.depot.recorded, place)
+
+    async def wait_for_room(self) -> None:
+        """Back-pressure: while the WAL has no room, files wait on the disk where the user put them."""
+        while not self.room() and not self.stopping:  # noqa: ASYNC110 - the WAL's room is no event
+            await asyncio.sleep(WAL_WAIT_SECONDS)
+
+    def _again(self, found: Found, seconds: float = RETRY_SECONDS) -> None:
+        if not self.stopping:
+            asyncio.get_running_loop().call_later(seconds, self._look_again, found)
+
+    def _look_again(self, found: Found) -> None:
+        self.changing.pop(found.path, None)
+        if self.watcher is not None and not self.stopping and found.path not in self.queue:
+            self.watcher.look_again(found)

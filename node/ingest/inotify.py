@@ -1,0 +1,249 @@
+"""The kernel's notifications below one root: which folders are watched, and what happened in them.
+
+The one module that knows the inotify library. Folder paths are kept here rather than in the library, whose paths go
+stale when a folder is renamed. Used from the event loop's thread only.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from node.ingest.open_files import SIZE_BYTES_MIN
+
+if TYPE_CHECKING:
+    from asyncinotify import Event, Inotify, Mask, Watch
+
+log = logging.getLogger(__name__)
+
+PROMPT_PAUSE_SECONDS = 0.001  # lets create, write and close of one small file become one batch
+PROMPT_BATCHES, PROMPT_WITHIN_SECONDS = 4, 0.02  # so many have that pause: no more wake-ups than with the next
+EVENT_PAUSE_SECONDS = 0.005  # then: many files, or many writes of one database, become one batch
+BUSY_PAUSE_SECONDS = 0.03  # where databases are written without end: fewer wake-ups, and still a prompt look at others
+EVENTS_PER_BATCH_MAX = 4096  # about 40 ms of work; then the loop serves others
+REFUSED_MAX = 10_000  # folders that cannot be watched, each named once in the log
+SAVED_MAX = 64  # files whose next save is told, the latest: a run has a few, and watches are for folders first
+
+
+class Change(Enum):
+    """What happened to one name in one folder."""
+
+    WRITTEN = auto()  # closed after writing, or moved here
+    CREATED = auto()  # a new name or a new save: a link, or a file whose writer may still be at work
+    MODIFIED = auto()  # bytes written, the file still open
+    GONE = auto()  # deleted or moved away
+    FOLDER_NEW = auto()
+    FOLDER_MOVED = auto()  # away, with all that is in it; a deleted folder was emptied by notices of its own
+    UNWATCHED = auto()  # the folder itself was deleted, or its file system unmounted; told to nobody
+    OVERFLOW = auto()  # the kernel dropped events; only a scan can tell what
+
+
+@dataclass(frozen=True, slots=True)
+class FileEvent:
+    """One notification, made here and read by the watcher; `path` is relative to the root ("" for OVERFLOW)."""
+
+    change: Change
+    path: str
+
+
+class Watches:
+    """All inotify watches below one root. `available` is False where the kernel or platform gives none."""
+
+    def __init__(self, root: str, is_own_link: Callable[[str], bool] = lambda path: False) -> None:
+        """`is_own_link`: whether the agent itself has just made a name, which is no news."""
+        self._root = root
+        self._is_own_link = is_own_link
+        self._woken: deque[float] = deque([float("-inf")] * PROMPT_BATCHES, PROMPT_BATCHES)
+        self._inotify: Inotify | None = None
+        self._folders: dict[int, str] = {}  # watch descriptor -> relative folder; the kernel's limit bounds it
+        self._watches: dict[str, Watch] = {}
+        self._saved: dict[int, tuple[str, Watch]] = {}  # by watch descriptor, the oldest first
+        self._unfinished = False
+        self._pause_seconds = EVENT_PAUSE_SECONDS
+        self._refused: set[str] = set()  # folders of which this was said
+        self.limited = False  # the kernel's limit of watches was reached: only rescans see the rest
+
+    @property
+    def available(self) -> bool:
+        return self._inotify is not None
+
+    def __len__(self) -> int:
+        return len(self._folders)
+
+    def open(self) -> None:
+        self._inotify = _open_inotify()
+
+    def watch(self, folder: str, *, modifications: bool) -> None:
+        """Watch a folder, or renew its watch; adding it before its entries are read leaves no gap between."""
+        if self._inotify is None:
+            return
+        try:
+            watch = self._inotify.add_watch(os.path.join(self._root, folder), _mask(modifications))
+        except OSError as error:
+            self._refuse(folder, error)
+            return
+        earlier = self._watches.get(folder)
+        if earlier is not None and earlier.wd != watch.wd:
+            self._remove(earlier)  # another folder has taken the name
+        if self._folders.get(watch.wd, folder) != folder:
+            self._watches.pop(self._folders[watch.wd], None)  # the same folder has taken another name
+        self._folders[watch.wd], self._watches[folder] = folder, watch
+
+    def watch_next_save(self, path: str, size_bytes: int) -> None:
+        """Tell once when a large file is written again. One that is saved in place gets no new name, and its folder
+        tells nothing before its close (IN_ONESHOT of inotify(7))."""
+        if self._inotify is None or size_bytes < SIZE_BYTES_MIN:
+            return
+        from asyncinotify import Mask
+
+        mask = Mask.MODIFY | Mask.ONESHOT | Mask.DONT_FOLLOW | Mask.MASK_CREATE  # no other watch is changed
+        try:
+            watch = self._inotify.add_watch(os.path.join(self._root, path), mask)
+        except OSError:
+            return  # it is watched already, or its next save travels after its close
+        self._saved[watch.wd] = (path, watch)
+        if len(self._saved) > SAVED_MAX:
+            self._remove(self._saved.pop(next(iter(self._saved)))[1])
+
+    def forget(self, folder: str) -> None:
+        """Drop the watches of a folder that moved away and of all below it: their paths are no longer true."""
+        below = [path for path in self._watches if path == folder or path.startswith(folder + "/")]
+        for path in below:
+            self._remove(self._watches.pop(path))
+
+    async def notices(self) -> list[FileEvent]:
+        """Wait for notifications and return a batch of them in their order; waits for ever when there are none."""
+        while True:
+            if not self._unfinished:
+                await self._readable()
+                await asyncio.sleep(self._pause())
+            events = list(self._drain())
+            self._unfinished = (
+                len(events) == EVENTS_PER_BATCH_MAX
+            )  # the library may hold more than the descriptor shows
+            batch = [notice for event in events if (notice := self._translated(event)) is not None]
+            busy = bool(batch) and all(notice.change is Change.MODIFIED for notice in batch)
+            self._pause_seconds = BUSY_PAUSE_SECONDS if busy else EVENT_PAUSE_SECONDS
+            if batch:
+                return batch
+
+    def close(self) -> None:
+        if self._inotify is not None:
+            self._inotify.close()
+            self._inotify = None
+
+    def _pause(self) -> float:
+        now = time.monotonic()
+        calm = now - self._woken[0] > PROMPT_WITHIN_SECONDS and self._pause_seconds == EVENT_PAUSE_SECONDS
+        self._woken.append(now)
+        return PROMPT_PAUSE_SECONDS if calm else self._pause_seconds
+
+    async def _readable(self) -> None:
+        if self._inotify is None:
+            await asyncio.Event().wait()
+            return
+        loop, descriptor, ready = asyncio.get_running_loop(), self._inotify.fd, asyncio.Event()
+        loop.add_reader(descriptor, ready.set)
+        try:
+            await ready.wait()
+        finally:
+            loop.remove_reader(descriptor)
+
+    def _drain(self) -> Iterator[Event]:
+        for _ in range(EVENTS_PER_BATCH_MAX):
+            event = None if self._inotify is None else self._inotify.sync_get()
+            if event is None:
+                return
+            yield event
+
+    def _translated(self, event: Event) -> FileEvent | None:
+        change = _change(event.mask)
+        if change is Change.OVERFLOW:
+            return FileEvent(change, "")
+        watch = event.watch
+        if watch is not None and (saved := self._saved.pop(watch.wd, None)) and watch.wd not in self._folders:
+            return FileEvent(Change.CREATED, saved[0]) if change is Change.MODIFIED else None
+        folder = None if watch is None else self._folders.get(watch.wd)
+        if watch is None or folder is None:
+            return None
+        if change is Change.UNWATCHED:
+            self._folders.pop(watch.wd)
+            self._watches.pop(folder, None)
+            return None
+        if change is None or event.name is None:
+            return None
+        path = f"{folder}/{event.name}" if folder else str(event.name)
+        own = self._is_own_link(path)  # asked at every event: after any other, a new name is somebody else's
+        return None if own and change is Change.CREATED else FileEvent(change, path)
+
+    def _remove(self, watch: Watch) -> None:
+        self._folders.pop(watch.wd, None)
+        try:
+            if self._inotify is not None:
+                self._inotify.rm_watch(watch)
+        except OSError:
+            return  # the folder was deleted, and its watch with it
+
+    def _refuse(self, folder: str, error: OSError) -> None:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR):
+            return  # vanished since it was listed
+        if error.errno != errno.ENOSPC:
+            if folder not in self._refused and len(self._refused) < REFUSED_MAX:
+                self._refused.add(folder)
+                log.warning("folder %.80r cannot be watched (%s); the periodic scan covers it", folder, error.strerror)
+        elif not self.limited:
+            self.limited = True
+            log.warning(
+                "the limit of inotify watches is reached after %d folders; the others are seen by scans only, which now"
+                " run more often; raise fs.inotify.max_user_watches",
+                len(self._folders),
+            )
+
+
+def _open_inotify() -> Inotify | None:
+    try:
+        from asyncinotify import Inotify
+
+        return Inotify(cache_size=64, sync_timeout=0)
+    except (ImportError, RuntimeError) as error:
+        why = str(error)
+    except OSError as error:
+        why = str(error.strerror)
+    log.warning("files are found by scans only, because inotify cannot be used (%s)", why)
+    return None
+
+
+def _mask(modifications: bool) -> Mask:
+    from asyncinotify import Mask
+
+    wanted = Mask.CLOSE_WRITE | Mask.MOVE | Mask.CREATE | Mask.DELETE
+    if modifications:  # only where databases live: elsewhere every write of every file would wake us
+        wanted |= Mask.MODIFY
+    return wanted | Mask.ONLYDIR | Mask.DONT_FOLLOW | Mask.EXCL_UNLINK
+
+
+@lru_cache(maxsize=256)  # few masks come, each thousands of times, and flags are slow to take apart
+def _change(mask: Mask) -> Change | None:
+    from asyncinotify import Mask
+
+    if mask & (Mask.Q_OVERFLOW | Mask.IGNORED):
+        return Change.OVERFLOW if Mask.Q_OVERFLOW in mask else Change.UNWATCHED
+    arrived, left = mask & (Mask.CREATE | Mask.MOVED_TO), mask & (Mask.DELETE | Mask.MOVED_FROM)
+    if Mask.ISDIR in mask:
+        return Change.FOLDER_NEW if arrived else Change.FOLDER_MOVED if Mask.MOVED_FROM in mask else None
+    if mask & (Mask.CLOSE_WRITE | Mask.MOVED_TO):
+        return Change.WRITTEN
+    if left:
+        return Change.GONE
+    if arrived:
+        return Change.CREATED
+    return Change.MODIFIED if Mask.MODIFY in mask else None

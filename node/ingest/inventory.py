@@ -1,0 +1,113 @@
+"""Schedules scans of the store's inventory, and reports the copies that they find to the core.
+
+A node that lost its manifest receives the records from its peers after it has started. So a scan that left files
+unexplained is repeated when the manifest changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+
+from node.ingest.context import Surroundings
+from protocol.effects import Report
+from protocol.events import Published, Withdrawn
+from protocol.names import is_folder_path
+from protocol.transfers.publication import FOUND
+from protocol.values import Place
+from storage.blobstore.inventory import Copy, Inventory
+from storage.manifest.file import REBUILT
+
+POLL_SECONDS = 1.0  # between checks whether a scan is due
+REST_FACTOR = 20  # a scan that finds nothing is followed by a rest of this many times its duration
+INTERVAL_SECONDS = 3600.0  # between scans of a store whose files are all known
+RETRY_SECONDS = 60.0  # after the manifest could not be read
+BATCH_MAX = 500  # copies in one commit
+BATCH_SECONDS = 1.0  # a batch is reported after this time, even if it is not full
+
+
+class _Stopped(Exception):
+    """The agent is stopping."""
+
+
+class InventoryTask:
+    """Runs on the event loop for as long as the intake does."""
+
+    def __init__(self, intake: Surroundings) -> None:
+        self._intake = intake
+        depot = intake.depot
+        self._inventory = Inventory(
+            depot.trees, depot.recognition.links, intake.manifest.shelf, self._is_watched, self._check_stopping
+        )
+
+    async def run(self) -> None:
+        while True:
+            began, rows = time.monotonic(), self._intake.manifest.sketch().fold()
+            try:
+                found = await self._scan()
+            except Exception as problem:  # nothing else would notice that this task has ended
+                why = f"the inventory of the store failed and will be retried: {problem!r}"
+                self._intake.report(Report("warning", "tried_again", why))
+                await asyncio.sleep(RETRY_SECONDS)
+                continue
+            await self._wait(rows, 0.0 if found else REST_FACTOR * (time.monotonic() - began))
+
+    async def _wait(self, rows: tuple[int, int], rest_seconds: float) -> None:
+        """Wait until the next scan is due. `rows` is the count and checksum of the manifest before the last scan."""
+        began = time.monotonic()
+        if not self._inventory.unknown:
+            await asyncio.sleep(max(INTERVAL_SECONDS, rest_seconds))
+            return
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            now, waited_seconds = self._intake.manifest.sketch().fold(), time.monotonic() - began
+            rested = waited_seconds >= rest_seconds and (now != rows or waited_seconds >= INTERVAL_SECONDS)
+            if rested or now[0] > 2 * rows[0]:
+                return
+
+    async def _scan(self) -> int:
+        intake, manifest = self._intake, self._intake.manifest
+        kinds = {kind.name: kind.namespace == "node" for kind in intake.fleet().kinds}
+        copies = self._inventory.scan(kinds, keep_unrecorded=manifest.boot == 1 or bool(manifest.fact(REBUILT)))
+        count = 0
+        while batch := await asyncio.to_thread(_next_batch, copies):
+            intake.post(Published(FOUND, tuple(batch)))
+            intake.spawn(self._withdraw_if_removed([place for _, place in batch]))
+            count += len(batch)
+        if manifest.boot == 1 and self._inventory.unknown_private and not manifest.fact(REBUILT):
+            await manifest.set_fact(REBUILT, "1")  # the manifest was deleted: the next start must keep private files
+        if count:
+            intake.report(Report("info", "copies_found", f"found {count} copies that the manifest did not list"))
+        return count
+
+    async def _withdraw_if_removed(self, places: list[Place]) -> None:
+        """The core forgets a private file before it unlinks the file, and a scan can run in between."""
+        await asyncio.sleep(POLL_SECONDS)
+        for place in await asyncio.to_thread(self._intake.depot.missing, places):
+            self._intake.post(Withdrawn(place, f"{place.path} was removed"))
+
+    def _is_watched(self, path: str) -> bool:
+        watcher = self._intake.watcher
+        if watcher is None:
+            return False
+        if unit := watcher.units.around(path.removesuffix("/")):
+            return bool(watcher.units.found.get(unit))
+        return not is_folder_path(path) and any(watcher.watches(path, kind.name) for kind in self._intake.fleet().kinds)
+
+    def _check_stopping(self, _read_bytes: int) -> None:
+        if self._intake.stopping:
+            raise _Stopped
+
+
+def _next_batch(copies: Iterator[Copy]) -> list[Copy]:
+    batch: list[Copy] = []
+    deadline = time.monotonic() + BATCH_SECONDS
+    try:
+        for copy in copies:
+            batch.append(copy)
+            if len(batch) == BATCH_MAX or time.monotonic() > deadline:
+                break
+    except _Stopped:
+        return []
+    return batch

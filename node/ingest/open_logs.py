@@ -1,0 +1,138 @@
+"""Files that a program keeps open for as long as it runs: logs, metrics, what TensorBoard reads, and folders of these.
+
+Nobody closes them before the end, which may never come. So they are copied as they are now and then: of text the whole
+lines. The copy is an artifact like any other; its path is left alone, since the program goes on with the file.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from protocol.values import OPEN_MARK, Place
+from storage.archive.headers import ZEROS
+from storage.archive.layout import Layout
+from storage.archive.link_targets import LinkTarget
+from storage.archive.tree import Tree
+from storage.blobstore.access import umask_meta
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.claims import Claims
+from storage.blobstore.ingest import Accepted
+from storage.blobstore.safe_paths import open_below, place_of, stamp_of
+from storage.errors import FileChanging, FileGone, sentences
+from storage.files import FileLayer
+
+TEXT_ENDINGS = (".log", ".jsonl")
+LOG_ENDINGS = (*TEXT_ENDINGS, ".wandb")  # programs only ever append to these
+BYTES_PER_SECOND = 1_000_000  # of each, on average: a disk bears dozens of them, and only new chunks travel
+SOON_BYTES = 64 << 20  # up to this size it is copied whenever somebody asks whether all is safe: within a second
+PACED_MAX = 10_000  # files remembered; beyond, the oldest may be copied a little early
+BLOCK_BYTES = 1 << 20
+
+Meta = tuple[tuple[str, str], ...]
+META: Meta = (OPEN_MARK,)
+
+
+def stays_open(path: str) -> bool:
+    """Whether programs write such a file until they end, and what it has so far is of use."""
+    return path.endswith(TEXT_ENDINGS) or "tfevents" in path.rpartition("/")[2]
+
+
+@dataclass(slots=True)
+class Pace:
+    """When each file may be copied again."""
+
+    _due_seconds: dict[str, float] = field(default_factory=dict)
+
+    def is_due(self, path: str, size_bytes: int, interval_seconds: float) -> bool:
+        """Whether a file may be copied now; then the next copy waits, the longer the larger it is."""
+        now_seconds = time.monotonic()
+        if now_seconds < self._due_seconds.get(path, now_seconds):
+            return False
+        self._due_seconds.pop(path, None)
+        self._due_seconds[path] = now_seconds + max(interval_seconds, size_bytes / BYTES_PER_SECOND)
+        while len(self._due_seconds) > PACED_MAX:
+            del self._due_seconds[next(iter(self._due_seconds))]
+        return True
+
+
+def copied_so_far(depot: Depot, path: str, final: bool = False) -> Accepted:
+    """In a thread: what an open file has now. Its place says which state that was, and that no copy lies there.
+
+    A `final` copy of a plain log includes an unfinished last line, such as a progress bar. Half a JSON line is no use.
+    """
+    whole_lines = path.endswith(TEXT_ENDINGS) and not (final and path.endswith(".log"))
+    files = FileLayer()
+    fd, status = open_below(files, depot.store.root, path)
+    try:
+        with sentences(f"copy {path}"):
+            end = _end_of_lines(fd, status.st_size) if whole_lines else status.st_size
+            if not end:
+                raise FileGone(f"{path} has nothing yet")
+            accepted = depot.accept_stream(_blocks(fd, end), status.st_mode)
+    finally:
+        files.close(fd)
+    state = stamp_of(status)._replace(size=accepted.size)  # with half a line more it is another: that is still to come
+    meta = accepted.meta + umask_meta(depot.store.root, depot.store.root / path)
+    return replace(accepted, place=place_of(path, accepted.digest, state).left_alone(), meta=meta)
+
+
+def folder_so_far(depot: Depot, path: str, tree: Tree, take_over: bool = False) -> Accepted:
+    """In a thread: copy a folder as `tree` lists it, because its program still writes it or its files are links.
+
+    Raises FileChanging when a file in it that is no log was written meanwhile.
+    """
+    layout = Layout(tree.listing)
+    Claims(depot.store, FileLayer()).claim(path, layout.size, tree.mtime_ns, take_over)
+    with sentences(f"copy {path}"):
+        accepted = depot.accept_archive(_archive(depot.store.root, path, tree, layout))
+    place = Place(path, accepted.digest, tree.device, tree.mark, accepted.size, tree.mtime_ns)
+    meta = accepted.meta + umask_meta(depot.store.root, depot.store.root / path, tree.listing)
+    return replace(accepted, place=place.left_alone(), meta=meta)
+
+
+def _archive(root: Path, path: str, tree: Tree, layout: Layout) -> Iterator[bytes]:
+    for index, entry in enumerate(tree.listing.entries):
+        yield layout.before(index)
+        if entry.type == "file":
+            yield from _listed(root, f"{path}{entry.path}", tree.stamp(index), tree.linked.get(entry.path))
+            yield ZEROS[: -entry.size % len(ZEROS)]
+    yield layout.end
+
+
+def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarget | None) -> Iterator[bytes]:
+    """A file as it was listed: inode, size, time. Of a log, what it had then."""
+    files = FileLayer()
+    try:
+        fd = target.open() if target else open_below(files, root, path)[0]
+    except (FileGone, FileNotFoundError) as gone:
+        raise FileChanging(str(gone)) from gone
+    try:
+        yield from _blocks(fd, stamp[1])
+        now = os.fstat(fd)
+    finally:
+        files.close(fd)
+    is_log = (path.endswith(LOG_ENDINGS) or stays_open(path)) and now.st_size >= stamp[1]
+    if not is_log and stamp != (now.st_ino, now.st_size, now.st_mtime_ns):
+        raise FileChanging(f"{path[:80]} changed while it was read")
+
+
+def _end_of_lines(fd: int, size: int) -> int:
+    """Where the last whole line ends."""
+    while size:
+        start = max(0, size - BLOCK_BYTES)
+        found = os.pread(fd, size - start, start).rfind(b"\n")
+        if found >= 0:
+            return start + found + 1
+        size = start
+    return 0
+
+
+def _blocks(fd: int, end: int) -> Iterator[bytes]:
+    offset = 0
+    while offset < end and (block := os.pread(fd, min(BLOCK_BYTES, end - offset), offset)):
+        yield block
+        offset += len(block)

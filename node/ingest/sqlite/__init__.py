@@ -1,0 +1,1 @@
+"""Consistent snapshots of SQLite databases that other programs are writing. Start at `scheduler`."""

@@ -1,0 +1,232 @@
+"""Sixteen rows of a database, by which a later copy of it is known again.
+
+Neither the inode nor a counter in its header tells whether a database goes on or was begun anew under the same name, so
+its rows do. Those of the largest table are noted by their content; where each stood is only a hint, since VACUUM may
+number them anew. All that is read here are copies that nobody writes.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from hashlib import blake2b
+from itertools import chain
+from operator import itemgetter
+from pathlib import Path
+
+from node.ingest.sqlite.checks import load_schema
+from node.ingest.sqlite.snapshot import connect_at_rest
+
+OPENING = 5  # rows that only count together
+SAMPLED = 16
+BETWEEN = 6  # of them; the others are from both ends: old rows are deleted at one, new ones appended at the other
+COUNTED_MAX = 4096  # rows of a table that are counted to find the largest; the widest range of numbers decides beyond
+VALUE_BYTES_MAX = 64 << 10  # of a blob; its length counts as well
+HASH_BYTES = 8
+_NOTE = re.compile(r"([0-9a-f]{16})\.([1-9]\d{0,4})\.((?:-?[0-9a-f]{0,16}:[0-9a-f]{16},){1,16})")
+_ROWID_WORDS = ("rowid", "_rowid_", "oid")
+_TABLES = (
+    "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 AND name NOT LIKE 'sqlite@_%' ESCAPE '@' "
+    "ORDER BY name LIMIT 1000"
+)
+_COLUMNS = "SELECT name, pk, type FROM pragma_table_info(?) ORDER BY cid"
+
+Values = tuple[object, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """Made of one copy of a database, looked for in the next. `columns` is how many a row had: later ones are added
+    behind them."""
+
+    table: str  # a hash of its name, which may be long
+    columns: int
+    rows: tuple[tuple[int | None, str], ...]  # row number, where the table has such, and hash of the values
+
+    def text(self) -> str:
+        rows = "".join(f"{'' if rowid is None else format(rowid, 'x')}:{content}," for rowid, content in self.rows)
+        return f"{self.table}.{self.columns}.{rows}"
+
+    @classmethod
+    def read(cls, text: str) -> Sample | None:
+        """As `text` wrote it; None for anything else, as a node of another release may have written."""
+        found = _NOTE.fullmatch(text)
+        if found is None:
+            return None
+        rows = (row.split(":") for row in found[3].split(",")[:-1])
+        try:
+            return cls(found[1], int(found[2]), tuple((int(r, 16) if r else None, content) for r, content in rows))
+        except ValueError:
+            return None  # a minus without a number
+
+
+@dataclass(frozen=True, slots=True)
+class _Table:
+    """A table of an opened copy; names are quoted. `rowid`: what its row numbers go by, "" where it has none. `keyed`:
+    they are a column of their own, so that nothing numbers the rows anew."""
+
+    connection: sqlite3.Connection
+    name: str
+    columns: tuple[str, ...]
+    key: tuple[str, ...]
+    rowid: str
+    keyed: bool
+
+    def read(self, columns: int, condition: str = "", *parameters: int) -> Iterator[tuple[int | None, Values]]:
+        """Rows with their first columns; of a long blob only its length and its beginning."""
+        names = self.columns[:columns]
+        long = [f"typeof({name}) = 'blob' AND length({name}) > {VALUE_BYTES_MAX}" for name in names]
+        values = [f"CASE WHEN {is_long} THEN NULL ELSE {name} END" for name, is_long in zip(names, long, strict=True)]
+        lengths = [f"CASE WHEN {is_long} THEN length({name}) END" for name, is_long in zip(names, long, strict=True)]
+        selected = ", ".join([self.rowid or "NULL", *values, *lengths])
+        statement = f"SELECT {selected} FROM {self.name} {condition}"  # noqa: S608 - names are quoted
+        last, none = len(names) + 1, (None,) * len(names)
+        for row in self.connection.execute(statement, parameters):
+            yield row[0], row[1:last] if row[last:] == none else tuple(self._whole(names, row[0], row[1:]))
+
+    def _whole(self, names: Sequence[str], rowid: int | None, row: Values) -> Iterator[object]:
+        for name, value, length in zip(names, row[: len(names)], row[len(names) :], strict=True):
+            yield value
+            if length is not None:
+                yield length
+                yield self._beginning(name, rowid)
+
+    def _beginning(self, column: str, rowid: int | None) -> object:
+        if rowid is None:
+            return None
+        with self.connection.blobopen(_bare(self.name), _bare(column), rowid, readonly=True) as blob:
+            return blob.read(VALUE_BYTES_MAX)
+
+    def ends(self) -> tuple[int, int]:
+        """The lowest and the highest row number."""
+        lowest, highest = (
+            self.connection.execute(f"SELECT {end}({self.rowid}) FROM {self.name}").fetchone()[0]  # noqa: S608
+            for end in ("min", "max")
+        )
+        return int(lowest), int(highest)
+
+    def size(self) -> tuple[int, int]:
+        """Rows, as far as they are counted, and the range of their numbers."""
+        counted = f"SELECT count(*) FROM (SELECT 1 FROM {self.name} LIMIT {COUNTED_MAX})"  # noqa: S608
+        count = int(self.connection.execute(counted).fetchone()[0])
+        if count < COUNTED_MAX or not self.rowid:
+            return count, 0
+        lowest, highest = self.ends()
+        return count, highest - lowest
+
+    def spread(self) -> Iterator[tuple[int | None, Values]]:
+        """Rows from both ends and from between."""
+        columns, between = len(self.columns), BETWEEN if self.rowid else 0
+        if not self.key:  # all names of the row number are taken by columns
+            yield from self.read(columns, f"LIMIT {SAMPLED}")
+            return
+        ends = (SAMPLED - between) // 2
+        yield from self.read(columns, f"ORDER BY {', '.join(self.key)} LIMIT {ends}")
+        yield from self.read(columns, f"ORDER BY {', '.join(f'{part} DESC' for part in self.key)} LIMIT {ends}")
+        if between:
+            lowest, highest = self.ends()
+            for number in range(1, between + 1):
+                place = lowest + (highest - lowest) * number // (between + 1)
+                yield from self.read(columns, f"WHERE {self.rowid} >= ? ORDER BY {self.rowid} LIMIT 1", place)
+
+
+def sample(database: Path, stop: Callable[[], bool] = lambda: False) -> Sample | None:
+    """Rows spread over the largest table of a copy; None when it has no rows. Raises sqlite3.Error."""
+    with closing(_opened(database, stop)) as connection:
+        table = _largest(connection)
+        if table is None:
+            return None
+        found = dict.fromkeys((rowid, _hash(values)) for rowid, values in table.spread())
+        return Sample(_short(table.name), len(table.columns), tuple(found))
+
+
+def continues(database: Path, earlier: Sample, *, scan: bool = True, stop: Callable[[], bool] = lambda: False) -> bool:
+    """Whether a copy has any of these rows: where they stood or, with `scan`, anywhere in their table. Of the first
+    ones it has to have all, since two databases may begin alike. Raises sqlite3.Error."""
+    with closing(_opened(database, stop)) as connection:
+        named = (table for table in _tables(connection) if _short(table.name) == earlier.table)
+        table = next(named, None) or _largest(connection)
+        if table is None or len(table.columns) < earlier.columns:
+            return False
+        places = [rowid for rowid, _ in earlier.rows if rowid is not None] if table.rowid else []
+        there = (table.read(earlier.columns, f"WHERE {table.rowid} = ?", rowid) for rowid in places)
+        rows = chain(chain.from_iterable(there), table.read(earlier.columns) if scan and not table.keyed else ())
+        wanted = {content for _, content in earlier.rows}
+        opening = {content for _, content in earlier.rows[:OPENING]} if len(earlier.rows) == SAMPLED else set()
+        for _, values in rows:
+            content = _hash(values)
+            if content in wanted - opening or opening == {content}:
+                return True
+            opening.discard(content)
+        return False
+
+
+def _opened(database: Path, stop: Callable[[], bool]) -> sqlite3.Connection:
+    connection = connect_at_rest(database, stop)
+    connection.text_factory = bytes  # a text need not be one
+    try:
+        load_schema(connection)
+    except sqlite3.Error:
+        connection.close()
+        raise
+    return connection
+
+
+def _tables(connection: sqlite3.Connection) -> Iterator[_Table]:
+    """The ordinary tables that users made, with their stored columns."""
+    for (name,) in connection.execute(_TABLES).fetchall():
+        with suppress(UnicodeDecodeError):  # no statement could name it
+            described = connection.execute(_COLUMNS, (name.decode(),)).fetchall()
+            columns = tuple(quoted(column.decode()) for column, _, _ in described)
+            key = tuple(quoted(column.decode()) for column, place, _ in sorted(described, key=itemgetter(1)) if place)
+            rowid = _rowid_of(connection, quoted(name.decode()), columns)
+            keyed = bool(rowid) and [kind.upper() for _, place, kind in described if place] == [b"INTEGER"]
+            yield _Table(connection, quoted(name.decode()), columns, (rowid,) if rowid else key, rowid, keyed)
+
+
+def _rowid_of(connection: sqlite3.Connection, table: str, columns: Sequence[str]) -> str:
+    """The first name of the row number that is not a column's own; "" where there is none."""
+    taken = {column.lower() for column in columns}
+    word = next((word for word in _ROWID_WORDS if quoted(word) not in taken), "")
+    try:
+        connection.execute(f"SELECT {word or 'NULL'} FROM {table} LIMIT 0")  # noqa: S608 - names are quoted
+    except sqlite3.OperationalError:
+        return ""  # a table WITHOUT ROWID
+    return word
+
+
+def _largest(connection: sqlite3.Connection) -> _Table | None:
+    """The table with the most rows, as far as a quick look tells; None when all are empty."""
+    ranked = [(table.size(), table.name, table) for table in _tables(connection)]
+    (count, _), _, table = max(ranked, key=itemgetter(0, 1), default=((0, 0), "", None))
+    return table if count else None
+
+
+def _hash(values: Values) -> str:
+    """Of the values and their types; texts are bytes here, since a text need not be one."""
+    content = blake2b(digest_size=HASH_BYTES)
+    for value in values:
+        if isinstance(value, bytes):
+            content.update(b"b%d:" % len(value) + value)
+        elif isinstance(value, float):
+            content.update(b"f" + struct.pack("<d", value))
+        else:
+            content.update(b"i%d;" % value if isinstance(value, int) else b"n")
+    return content.hexdigest()
+
+
+def _short(name: str) -> str:
+    return blake2b(name.encode("utf-8", "surrogateescape"), digest_size=HASH_BYTES).hexdigest()
+
+
+def quoted(name: str) -> str:
+    """The name of a table or a column as it may stand in a statement."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _bare(name: str) -> str:
+    return name[1:-1].replace('""', '"')

@@ -1,0 +1,515 @@
+"""Find the user's files: everything below the root that matches a kind and that nobody is writing any more.
+
+Notifications make it fast and scans make it true: inotify sees no mmap writes, nothing another host writes to NFS, and
+has limits, so the whole root is read again at an interval whatever the notifications say. Both feed one queue of
+candidates; a candidate is reported when the kernel proves that it has no writer or, where it proves nothing, when two
+looks `settle_seconds` apart agree. SQLite databases, told by their first bytes, are reported on every change instead:
+whoever takes the snapshot gets a consistent state from SQLite.
+
+The watcher remembers little: what is already kept is known to the caller (`is_known`), who is asked before each report
+and on whom all repeated reports are lost. All other callbacks run on the event loop's thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+from node.ingest.candidates import Candidate, Candidates
+from node.ingest.checkpoints.matcher import Units
+from node.ingest.found import FolderFound, Found, WatcherFacts, found_at
+from node.ingest.inotify import Change, FileEvent, Watches
+from node.ingest.open_logs import stays_open
+from node.ingest.patterns import NO_GLOBS, KindPatterns, sidecar_base
+from node.ingest.provenance import Liveness
+from node.ingest.scan import (
+    BATCH_ENTRIES,
+    Entry,
+    FileSeen,
+    FolderSeen,
+    FolderUnread,
+    Gone,
+    InUnit,
+    Refused,
+    State,
+    StatsAt,
+    UnitSeen,
+    examine_all,
+    folder_seen,
+    next_batch,
+    read_folder,
+)
+from node.ingest.stability import FileIdentity
+from node.ingest.unprotected import Unprotected
+from protocol.names import NameRefused, check_path
+from storage.blobstore.leases import OpenState
+
+log = logging.getLogger(__name__)
+
+FOLDERS_MAX = 200_000  # folders waiting in one scan, about 40 MB of paths; what is beyond waits for a tree less wide
+REFUSALS_MAX = 10_000  # paths whose refusal was said once; beyond, refusals are only counted
+LOG_MARKS_MAX = 10_000  # databases open for writing at once; beyond, scans alone tell of their changes
+UNIT_FOLDERS_MAX = 1_000  # watched in one artifact; scans see the rest
+OPEN_MAX = 10_000  # files being written that are known as such; others are waited for
+LIMITED_RESCAN_SECONDS_MAX = 10.0  # between scans where the kernel has no watches left for us
+SCAN_SHARE_MAX = 0.2  # of the time goes into scans: a tree that takes long to read is read less often
+STOP_SECONDS_MAX = 2.0  # for a batch under way in a thread, which takes milliseconds on a disk that answers
+RETRY_SECONDS = 1.0  # after an unexpected failure, so that a failure that repeats does not spin
+
+Result = TypeVar("Result")
+Arguments = ParamSpec("Arguments")
+
+
+class Watcher:
+    """Watches the globs of each kind below `root`, from `start` to `stop`, both awaited on one event loop. `usual` ones
+    are for what no other matches.
+
+    `is_known(path, status)` is asked before each report and, from other threads, of files that no kind takes. It must
+    answer quickly: true for what is already kept, is being accepted, or was published by us. `on_gone(path)` names a
+    file below the root that was deleted or moved away, or a folder that was moved away with all that is in it.
+    `stats_at` spares scans most of those calls: a file that matches its recorded stat goes to `on_unchanged` instead.
+    `units` tells which folders are one artifact each; `on_folder` that one changed, `on_open` that a file has a writer.
+    `on_scanned()` follows each scan of the whole root; `liveness` then has what lay there before and is not known yet.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        patterns: Mapping[str, Sequence[str]],
+        usual: Mapping[str, Sequence[str]] = NO_GLOBS,
+        *,
+        rescan_seconds: float,
+        settle_seconds: float,
+        on_found: Callable[[Found], None],
+        on_gone: Callable[[Path], None],
+        is_known: Callable[[str, os.stat_result], bool],
+        on_scanned: Callable[[], None] = lambda: None,
+        stats_at: StatsAt = lambda paths: (),
+        on_unchanged: Callable[[str], None] = lambda path: None,
+        is_own_link: Callable[[str], bool] = lambda path: False,
+        snapshot_kinds: frozenset[str] = frozenset(),
+        units: Units | None = None,
+        on_folder: Callable[[FolderFound], None] = lambda found: None,
+        on_open: Callable[[], None] = lambda: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._root = os.path.realpath(root)
+        self._patterns = KindPatterns(patterns, usual)
+        self._databases = KindPatterns(
+            *({kind: globs for kind, globs in some.items() if kind in snapshot_kinds} for some in (patterns, usual))
+        )
+        self._rescan_seconds, self._settle_seconds = rescan_seconds, settle_seconds
+        self._on_found, self._on_gone, self._on_scanned = on_found, on_gone, on_scanned
+        self._stats_at, self._on_unchanged = stats_at, on_unchanged
+        self._is_known, self._snapshot_kinds, self._clock = is_known, snapshot_kinds, clock
+        self.units, self._on_folder, self._on_open = units or Units(self._root), on_folder, on_open
+        self._in_use: set[str] = set()  # databases, and their folders: each write there may be a commit
+        self._candidates = Candidates(settle_seconds, clock)
+        self.liveness = Liveness(time.time_ns())
+        self.unprotected = Unprotected(self._root, is_known, self.units.is_kept)
+        self._watches = Watches(self._root, is_own_link)
+        self._threads = ThreadPoolExecutor(2, "spore-watcher")  # a slow scan and the looks do not wait for each other
+        self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
+        self._log_marks: dict[str, FileIdentity] = {}
+        self._reported_seconds: dict[str, float] = {}  # databases, latest last; older than the settling time fall out
+        self._open: dict[str, None] = {}  # files that a program was seen writing, until a look finds otherwise
+        self._refused: set[str] = set()
+        self._scans, self._scan_seconds = 0, 0.0
+        self._scan_waiters: list[asyncio.Future[None]] = []
+        self._scan_wanted = asyncio.Event()
+
+    async def start(self) -> None:
+        """Begin to watch, and to read the root for the first time."""
+        self._watches.open()
+        for step in (self._follow, self._look, self._scan_and_wait, self.unprotected.survey):
+            self._tasks.append(asyncio.create_task(self._keep_on(step), name=f"watcher {step.__name__}"))
+
+    async def stop(self) -> None:
+        """End all work; nothing is called back afterwards. A thread held up by a dead network share is left behind."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._tasks.clear()
+        self._threads.shutdown(wait=False, cancel_futures=True)
+        if self._running:
+            await asyncio.wait([asyncio.wrap_future(work) for work in list(self._running)], timeout=STOP_SECONDS_MAX)
+        self._watches.close()
+        self.unprotected.close()
+        for waiter in self._scan_waiters:
+            waiter.cancel()
+
+    async def rescan(self) -> None:
+        """Read the whole root once more, beginning after this call; returns when that scan is done.
+
+        Files that are still being written, or wait for their second look, are reported when they are ready.
+        """
+        waiter = asyncio.get_running_loop().create_future()
+        self._scan_waiters.append(waiter)
+        self._scan_wanted.set()
+        await waiter
+
+    async def look_at(self, path: str) -> None:
+        """Find one file or folder as a scan does: the event that tells of it may still be on its way."""
+        seen = await self._in_thread(folder_seen, self._root, path, self.units)
+        if isinstance(seen, UnitSeen):
+            self._enter_unit(seen, live=False)
+            return
+        kind = self._patterns.kind_of(path)
+        with suppress(OSError):
+            status = await self._in_thread(os.stat, os.path.join(self._root, path))
+            if kind is not None:
+                self._consider(FileSeen(path, kind, status, logged=True), live=False)
+
+    def deciding(self) -> Iterator[str]:
+        """The files that were found and may still be reported soon: of open ones, those about to be looked at."""
+        return (path for path in self._candidates if path not in self._open or self._candidates.is_next(path))
+
+    @property
+    def being_written(self) -> tuple[str, ...]:
+        """The files that a program had open for writing when they were last looked at."""
+        return tuple(self._open)
+
+    def look_again(self, found: Found) -> None:
+        """It could not be taken in as it was: report it as it is once nobody writes it."""
+        self._queue(Candidate(found.path, found.kind, found.live), hurry=True)
+
+    def watches(self, path: str, kind: str) -> bool:
+        """Whether a scan finds a file at this path, or a folder, as one of this kind."""
+        return (self.units.found.get(path[:-1]) if path.endswith("/") else self._patterns.kind_of(path)) == kind
+
+    @property
+    def facts(self) -> WatcherFacts:
+        return WatcherFacts(
+            notified=self._watches.available,
+            limited=self._watches.limited,
+            folders_watched=len(self._watches),
+            candidates=len(self._candidates),
+            scans=self._scans,
+            scan_seconds=self._scan_seconds,
+            refused=len(self._refused),
+        )
+
+    # Events: what the kernel says becomes candidates.
+
+    async def _follow(self) -> None:
+        for notice in await self._watches.notices():
+            await self._heed(notice)
+
+    async def _heed(self, notice: FileEvent) -> None:
+        path = notice.path
+        if notice.change is not Change.OVERFLOW and (unit := self.units.around(path)) is not None:
+            self._heed_unit(notice, unit)
+            return
+        match notice.change:
+            case Change.OVERFLOW:
+                log.info("more happened below %s than the kernel could queue; reading all of it again", self._root)
+                self._scan_wanted.set()
+            case Change.FOLDER_NEW:
+                if self._may_hold(path) and self._nameable(path):
+                    await self._read_tree(path, live=True)
+            case Change.FOLDER_MOVED:
+                self._watches.forget(path)
+                if self._may_hold(path):
+                    self._tell(self._on_gone, Path(path))
+            case change:
+                self._heed_file(change, path)
+
+    def _heed_unit(self, notice: FileEvent, unit: str) -> None:
+        """Whatever happens in a folder that is one artifact concerns the whole of it."""
+        if notice.change is Change.FOLDER_NEW:
+            self._watches.watch(notice.path, modifications=False)
+        elif notice.change is Change.FOLDER_MOVED:
+            self._watches.forget(notice.path)
+        self._tell(self._on_folder, FolderFound(unit, self.units.found[unit], live=True))
+
+    def _may_hold(self, folder: str) -> bool:
+        return self._patterns.may_hold(folder) or self.units.may_hold(folder)
+
+    def _heed_file(self, change: Change, path: str) -> None:
+        base = sidecar_base(path)
+        if base is not None and not path.endswith("-wal"):
+            return  # of a database's own files only the write-ahead log tells of a commit
+        kind = self._patterns.kind_of(base or path)
+        if kind is None or not self._nameable(path):
+            return
+        database = base is not None or path in self._in_use or self._databases.kind_of(path) is not None
+        if change is Change.MODIFIED and not database:
+            return
+        created = change is Change.CREATED and not database
+        self._queue(Candidate(base or path, kind, live=True, created=created), hurry=change is not Change.MODIFIED)
+
+    # Scans: what lies on the disk becomes candidates.
+
+    async def _scan_and_wait(self) -> None:
+        waiters, self._scan_waiters = self._scan_waiters, []
+        self._scan_wanted.clear()
+        try:
+            await self._scan()
+        except BaseException:
+            self._scan_waiters[:0] = waiters  # the next scan answers them, or `stop` does
+            raise
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+        await self._until_next_scan()
+
+    async def _scan(self) -> None:
+        begun_seconds = self._clock()
+        try:
+            self.liveness.begin_scan(await self._in_thread(os.stat, self._root))
+        except OSError as error:
+            self._say_once("", f"the root {self._root!r} cannot be read ({error.strerror}); is it mounted?")
+            return
+        if await self._read_tree("", live=False):
+            self._refused.discard("")
+            self.liveness.end_scan()
+            self.unprotected.scanned()
+            self._scans += 1
+            self._scan_seconds = self._clock() - begun_seconds
+            self._tell(self._on_scanned)
+
+    async def _until_next_scan(self) -> None:
+        pause_seconds = self._scan_seconds * (1 / SCAN_SHARE_MAX - 1)
+        wait_seconds = min(self._rescan_seconds, LIMITED_RESCAN_SECONDS_MAX if self._watches.limited else float("inf"))
+        try:
+            async with asyncio.timeout(max(wait_seconds, pause_seconds)):
+                await self._scan_wanted.wait()
+        except TimeoutError:
+            return
+        if not self._scan_waiters:
+            await asyncio.sleep(pause_seconds)  # lost events, not a caller: they must not make us scan without end
+
+    async def _read_tree(self, top: str, *, live: bool) -> bool:
+        """Watch and read a folder and all below it; False when the folder itself cannot be read."""
+        first = await self._in_thread(folder_seen, self._root, top, self.units)
+        if isinstance(first, UnitSeen):
+            self._enter_unit(first, live)
+            return True
+        waiting = [top]
+        while waiting:
+            folder = waiting.pop()
+            self._watches.watch(folder, modifications=self._databases.may_hold(folder) or folder in self._in_use)
+            entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.units)
+            while True:
+                batch, unchanged = await self._in_thread(next_batch, entries, self._stats_at)
+                for entry in batch:
+                    if not (isinstance(entry, FileSeen) and entry.path in unchanged and self._skip(entry)):
+                        self._tell(self._enter, entry, waiting, live)
+                await self._candidates.room()
+                if len(batch) < BATCH_ENTRIES:
+                    break
+        return top not in self.liveness.unread
+
+    def _skip(self, unchanged: FileSeen) -> bool:
+        """Note that a file is still known. Returns False for a database, whose log may have changed."""
+        if unchanged.logged or unchanged.kind in self._snapshot_kinds:
+            return False
+        self.liveness.known(unchanged.path)
+        self.unprotected.known(unchanged.path)
+        self._on_unchanged(unchanged.path)
+        return True
+
+    def _enter(self, entry: Entry, waiting: list[str], live: bool) -> None:
+        match entry:
+            case FileSeen():
+                self._consider(entry, live)
+            case UnitSeen():
+                self._enter_unit(entry, live)
+            case FolderSeen(path) if len(waiting) < FOLDERS_MAX:
+                waiting.append(path)
+            case FolderSeen(path):
+                self.liveness.folder_unread(path)
+                self._say_once(path, f"folder {path[:80]!r} waits: too many folders in one tree; divide the tree")
+            case FolderUnread(path, sentence):
+                self.liveness.folder_unread(path)
+                self._say_once(path, sentence)
+            case Refused(path, sentence):
+                self._say_once(path, sentence)
+
+    def _enter_unit(self, seen: UnitSeen, live: bool) -> None:
+        """A folder that is one artifact: what lies in it is looked at together."""
+        path = f"{seen.path}/"
+        self._watches.watch(seen.path, modifications=False)
+        known = self._is_known(path, seen.status)
+        if known:
+            self.liveness.known(path)
+        live = live or self.liveness.scanned(path, seen.status, remember=not known)
+        self._tell(self._on_folder, FolderFound(seen.path, self.units.found.get(seen.path, ""), live))
+
+    def watch_below(self, unit: str, folders: Iterable[str]) -> None:
+        """Watch the folders in one that is one artifact."""
+        for folder in islice(folders, UNIT_FOLDERS_MAX):
+            self._watches.watch(f"{unit}/{folder}", modifications=False)
+
+    def _consider(self, seen: FileSeen, live: bool) -> None:
+        known = self._is_known(seen.path, seen.status)
+        if known:
+            self.liveness.known(seen.path)
+            self.unprotected.known(seen.path)
+        if not known or seen.logged or seen.kind in self._snapshot_kinds:
+            live = live or self.liveness.scanned(seen.path, seen.status, remember=not known)
+            self._queue(Candidate(seen.path, seen.kind, live), hurry=seen.path in self._open)  # it may be closed by now
+
+    # Looks: candidates become reports.
+
+    def _queue(self, candidate: Candidate, *, hurry: bool) -> None:
+        if not self._candidates.add(candidate, hurry=hurry):
+            self._scan_wanted.set()
+
+    async def _look(self) -> None:
+        batch = await self._candidates.due()
+        states = await self._in_thread(examine_all, self._root, [candidate.path for candidate in batch], self.units)
+        for candidate, state in zip(batch, states, strict=True):
+            self._tell(self._decide, candidate, state)
+
+    def _decide(self, candidate: Candidate, state: State | Gone | Refused | InUnit) -> None:
+        self._open.pop(candidate.path, None)
+        if isinstance(state, InUnit):
+            self.liveness.known(candidate.path)
+            self.unprotected.known(candidate.path)
+            self._enter_unit(UnitSeen(state.folder, state.status), candidate.live)
+            return
+        if isinstance(state, State) and state.writer is OpenState.PRESENT and not state.database:
+            self._note_open(candidate.path)
+        self.unprotected.looked_at(candidate.path, state)
+        match state:
+            case Gone():
+                self.liveness.known(candidate.path)
+                self._log_marks.pop(candidate.path, None)
+                self._in_use.discard(candidate.path)
+                self._tell(self._on_gone, Path(candidate.path))
+            case Refused(path, sentence):
+                self.liveness.held_up(path)
+                self._say_once(path, sentence)
+            case State(database=True):
+                self._decide_database(candidate, state)
+            case State(status) if candidate.kind in self._snapshot_kinds and not status.st_size:
+                self.liveness.held_up(candidate.path)  # not yet a database; its first write is seen
+            case State(status, OpenState.NONE):
+                self._report(candidate, status)
+            case State(_, writer) if candidate.created:  # a writer may be at work: until its close, nothing is gained
+                if writer is OpenState.PRESENT:  # but of a name that was linked to an open file, no close is told
+                    self._candidates.again(candidate)
+            case State(status, OpenState.PRESENT):
+                self._hold_up(candidate, status)
+                self._candidates.again(candidate)
+            case State(status):
+                self._compare_looks(candidate, status)
+
+    def _note_open(self, path: str) -> None:
+        if len(self._open) < OPEN_MAX:
+            self._open[path] = None
+            self._on_open()
+
+    def _hold_up(self, candidate: Candidate, status: os.stat_result) -> None:
+        """A program is writing it: it waits, unless what it has so far is of use."""
+        self._note_open(candidate.path)
+        self.liveness.held_up(candidate.path)
+        if stays_open(candidate.path) and not self._is_known(candidate.path, status):
+            found = found_at(candidate.path, candidate.kind, status, live=candidate.live, is_open=True)
+            self._tell(self._on_found, found)
+
+    def _compare_looks(self, candidate: Candidate, status: os.stat_result) -> None:
+        """Where the kernel says nothing about writers: ready when size and mtime stood still for the settling time."""
+        identity, now_seconds = FileIdentity.of(status), self._clock()
+        if candidate.identity != identity:
+            if candidate.identity is not None:
+                self._hold_up(candidate, status)
+            candidate = replace(candidate, identity=identity, looked_at_seconds=now_seconds)
+        elif now_seconds - candidate.looked_at_seconds >= self._settle_seconds:
+            self._report(candidate, status)
+            return
+        self._candidates.again(candidate)
+
+    def _decide_database(self, candidate: Candidate, state: State) -> None:
+        path, mark = candidate.path, state.log_identity
+        self.liveness.held_up(path)  # a file that has snapshots is never known itself
+        log_changed = mark is not None and self._log_marks.get(path) != mark
+        if not log_changed and self._is_known(path, state.status):
+            self.liveness.known(path)
+            return
+        now_seconds = self._clock()
+        if now_seconds - self._reported_seconds.get(path, float("-inf")) < self._settle_seconds:
+            self._candidates.again(candidate)  # one report for all changes within the settling time
+            return
+        self._remember_report(path, mark, now_seconds)
+        if not state.at_rest:
+            self._watch_commits(path)
+        live = candidate.live and (log_changed or not self.liveness.is_old(path, state.status))
+        found = found_at(path, candidate.kind, state.status, live=live)
+        self._tell(self._on_found, replace(found, snapshot=True, at_rest=state.at_rest))
+
+    def _watch_commits(self, path: str) -> None:
+        folder = path.rpartition("/")[0]
+        if path not in self._in_use and len(self._in_use) < LOG_MARKS_MAX:
+            self._in_use |= {path, folder}
+            self._watches.watch(folder, modifications=True)
+
+    def _remember_report(self, path: str, mark: FileIdentity | None, now_seconds: float) -> None:
+        self._reported_seconds.pop(path, None)
+        self._reported_seconds[path] = now_seconds
+        while now_seconds - next(iter(self._reported_seconds.values())) >= self._settle_seconds:
+            del self._reported_seconds[next(iter(self._reported_seconds))]
+        self._log_marks.pop(path, None)
+        if mark is not None and len(self._log_marks) < LOG_MARKS_MAX:
+            self._log_marks[path] = mark
+
+    def _report(self, candidate: Candidate, status: os.stat_result) -> None:
+        if self._is_known(candidate.path, status):
+            self.liveness.known(candidate.path)
+        else:
+            self._watches.watch_next_save(candidate.path, status.st_size)
+            live = candidate.live and not self.liveness.is_old(candidate.path, status)
+            self._tell(self._on_found, found_at(candidate.path, candidate.kind, status, live=live))
+
+    # What all of it stands on.
+
+    def _nameable(self, path: str) -> bool:
+        try:
+            check_path(path)
+        except NameRefused as refusal:
+            self._say_once(path, str(refusal))
+            return False
+        return True
+
+    def _say_once(self, path: str, sentence: str) -> None:
+        self.unprotected.held_up(path, sentence)
+        if path in self._refused or len(self._refused) >= REFUSALS_MAX:
+            return
+        self._refused.add(path)
+        log.warning("%s", sentence)
+        if len(self._refused) == REFUSALS_MAX:
+            log.warning("%d paths were refused; further ones are not named here", REFUSALS_MAX)
+
+    def _tell(self, callback: Callable[Arguments, None], *args: Arguments.args, **more: Arguments.kwargs) -> None:
+        """Call back; what one file makes fail must not keep the others from being reported."""
+        try:
+            callback(*args, **more)
+        except Exception:
+            log.exception("the watcher goes on although %r failed", callback)
+
+    async def _in_thread(
+        self, work: Callable[Arguments, Result], *args: Arguments.args, **more: Arguments.kwargs
+    ) -> Result:
+        future = self._threads.submit(work, *args, **more)
+        self._running.add(future)
+        future.add_done_callback(self._running.discard)
+        return await asyncio.wrap_future(future)
+
+    async def _keep_on(self, step: Callable[[], Coroutine[None, None, None]]) -> None:
+        """Repeat one of the works for ever; a failure is told and the work goes on."""
+        while True:
+            try:
+                await step()
+            except Exception:
+                log.exception("the watcher goes on although its step %s failed", step.__name__)
+                await asyncio.sleep(RETRY_SECONDS)

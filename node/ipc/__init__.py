@@ -1,0 +1,1 @@
+"""The parts of the local socket API that the agent and its callers share: address, requests, errors, client."""

@@ -1,0 +1,116 @@
+"""A channel to a far end: through the agent to a node, or over SSH, where the end's own code is sent ahead."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import socket
+import subprocess
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from node.ipc.address import user_name
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.mirror import endpoint
+from node.mirror.addresses import Address
+from node.mirror.endpoint.channel import Broken, Channel, Refused, reason
+
+Pace = Callable[[int], int]
+# Of an option that is given twice the first counts (ssh_config(5)), so the user's own command goes before these.
+SSH_OPTIONS = ("-T", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10", "-oClearAllForwardings=yes")
+END_SECONDS = 2.0  # for ssh to end after its input has
+NOT_FOUND = 127  # what a shell exits with when it has no such command
+# One line without quotes, so that any login shell passes it on.
+_BOOT = "import os,zlib;b=bytearray();[b.extend(os.read(0,{0}-len(b))) for i in range({0}) if len(b)<{0}];exec(zlib.decompress(b))"  # noqa: E501
+_LOADER = """import json, sys
+if sys.version_info < (3, 8):
+    sys.exit("Python 3.8 or later is needed there")
+for name, source in json.loads({!r}):
+    module = sys.modules[name] = type(sys)(name)
+    exec(compile(source, name, "exec"), module.__dict__)
+module.main()"""
+
+
+def this_login() -> str:
+    return f"{user_name(os.geteuid())}@{socket.gethostname().partition('.')[0]}"
+
+
+def paced(bytes_per_second: int | None) -> Pace:
+    """One limit for all connections that are given it."""
+    if not bytes_per_second:
+        return int
+    from node.bulk.throttle import Throttle
+
+    return Throttle(bytes_per_second).allow
+
+
+def connect(address: Address, directory: Path, pace: Pace = int) -> AbstractContextManager[Channel]:
+    """`directory` is the folder of this machine's node. Raises Broken and Refused."""
+    return _over_ssh(address, pace) if address.ssh else _through_agent(address.host, directory, pace)
+
+
+@contextmanager
+def _through_agent(node: str, directory: Path, pace: Pace) -> Iterator[Channel]:
+    try:
+        with Client(directory) as client:
+            client.ask("tunnel", node=node)
+            sock = client.sock.dup()
+    except CommandFailed as problem:
+        if problem.sentence.startswith("there is no command"):
+            raise Refused("the agent of this machine is a release without mirrors; upgrade it") from None
+        raise (Refused if problem.exit_code == EXIT_USAGE else Broken)(problem.sentence) from None
+    with sock:
+        yield Channel(sock.fileno(), sock.fileno(), pace)
+
+
+@cache
+def _program() -> bytes:
+    folder = Path(endpoint.__file__).parent
+    sources = [(f"{endpoint.__name__}.{name}", (folder / f"{name}.py").read_text("utf-8")) for name in endpoint.MODULES]
+    return zlib.compress(_LOADER.format(json.dumps(sources)).encode())
+
+
+@contextmanager
+def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
+    near, far = socket.socketpair()
+    with near, far, TemporaryDirectory(prefix="spore-ssh-") as scratch, open(f"{scratch}/said", "w+b") as said:
+        command = [*_login(address, Path(scratch)), f"python3 -I -S -c {shlex.quote(_BOOT.format(len(_program())))}"]
+        try:
+            where = scratch if address.pinned else None
+            process = subprocess.Popen(command, stdin=far.fileno(), stdout=far.fileno(), stderr=said, cwd=where)
+        except OSError as problem:
+            raise Refused(f"{command[0]} cannot be run: {reason(problem)}") from None
+        far.close()
+        try:
+            try:
+                channel = Channel(near.fileno(), near.fileno(), pace)
+                channel.write(_program())
+                yield channel
+            finally:
+                near.close()
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(END_SECONDS)
+                process.kill()
+                process.wait()
+        except Broken:
+            if process.returncode == NOT_FOUND:
+                raise Refused(f"{address.host} has no python3; install Python 3.8 or later there") from None
+            said.seek(0)
+            if process.returncode > 0 and (lines := said.read().decode(errors="replace").strip().splitlines()):
+                raise Broken(lines[-1][:400]) from None
+            raise
+
+
+def _login(address: Address, scratch: Path) -> list[str]:
+    if address.pinned is None:
+        return [*address.ssh, *SSH_OPTIONS, "--", address.host]
+    from node.transports.ssh import ALIAS, CONFIG, configure
+
+    configure(address.pinned, scratch)
+    return [*address.ssh, "-T", "-F", CONFIG, ALIAS]

@@ -1,0 +1,147 @@
+"""A kind's `send_to`: each of its artifacts goes to these targets once it is complete.
+
+The node that wrote an artifact sends it; while that one is away, one of its holders does. What a target has verified is
+a record, `spore/sent/…`, so that every node knows. The bytes are moved by a `courier`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+from node.bulk.stream import sentence_of
+from node.ingest.checkpoints.frameworks import SILENT_SECONDS
+from node.ipc.interface import Facts
+from protocol.clock import stamp_ms
+from protocol.effects import Report
+from protocol.events import Declare
+from protocol.fleet import RESERVED_KIND, Target
+from protocol.names import is_incomplete
+from protocol.values import OPEN_MARK, Record
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+LOOK_SECONDS = 2.0  # between looks for what is due
+REST_SECONDS = 0.01  # or so long for each artifact looked at: many times what that costs
+AGAIN_SECONDS_MAX = 60.0  # after failures, doubling up to this
+SETTLED_INTERVALS = 2  # of gossip after the start: by then it is known who is away, and what was sent
+BATCH = 200  # artifacts for one courier
+PAGE = 100  # records looked at in one turn of the event loop
+EGRESS_SHARE = 2  # over SSH a courier takes at most one part in two of this node's egress
+
+
+def receipt_name(target: Target, record: Record) -> str:
+    """A target that is moved gets everything again; one that is renamed, or gets another key, does not."""
+    place = target.ssh.host if target.ssh else target.node, target.path, sorted(target.paths.items())
+    return f"{RESERVED_KIND}/sent/{sha256(json.dumps([*place, record.name]).encode()).hexdigest()[:32]}"
+
+
+def is_complete(record: Record, now_ms: int) -> bool:
+    """A run is accepted while it goes on, too. One that was killed gets no last version: it only falls silent."""
+    goes_on = OPEN_MARK in record.meta and now_ms - stamp_ms(record.hlc) < SILENT_SECONDS * 1000
+    return not (goes_on or is_incomplete(record.name))
+
+
+class Deliveries:
+    """Of one agent: a task for each target, so that one that is away keeps no other waiting."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self.standing: dict[str, Facts] = {}  # by target
+
+    def follow_fleet(self) -> None:
+        for name in {name for kind in self._core.fleet.kinds for name in kind.send_to} - self.standing.keys():
+            self.standing[name] = {"target": name, "pending": 0, "pending_bytes": 0, "sent_at": None, "why": ""}
+            self._core.spawn(self._core.persist(self.deliver, name))
+
+    async def deliver(self, name: str) -> None:
+        core, facts, pause = self._core, self.standing[name], LOOK_SECONDS
+        while kinds := [kind.name for kind in core.fleet.kinds if name in kind.send_to]:
+            target = core.fleet.targets[name]
+            due, seen = await self._due(target, kinds)
+            facts.update(pending=len(due), pending_bytes=sum(record.size for record in due))
+            why = ""
+            for at in range(0, len(due), BATCH):
+                refusal, away = await self._send(name, target, due[at : at + BATCH])
+                why = refusal or why
+                if away:
+                    break
+            if why and why != facts["why"]:
+                core.report(Report("warning", "not_sent", f"{facts['pending']} waiting for the target {name}: {why}"))
+            facts["why"], pause = why, min(2 * pause, AGAIN_SECONDS_MAX) if why else LOOK_SECONDS
+            await asyncio.sleep(max(pause, seen * REST_SECONDS))
+        del self.standing[name]
+
+    async def _due(self, target: Target, kinds: list[str]) -> tuple[list[Record], int]:
+        """And among how many."""
+        due, seen = [], 0
+        for kind in kinds:
+            async for page in self._core.manifest.queries.all_artifacts(f"{kind}/*", PAGE):
+                seen += len(page)
+                for record in (listed.record for listed in page if self._is_ours(listed.record)):
+                    receipt = self._core.replica.ctx.current(receipt_name(target, record))
+                    sent = dict(receipt.meta).get("stamp", -1) if receipt else -1
+                    if is_complete(record, self._core.now_ms()) and not (isinstance(sent, int) and sent >= record.hlc):
+                        due.append(record)
+        return due, seen
+
+    def _is_ours(self, record: Record) -> bool:
+        core = self._core
+        members = core.replica.members
+        if record.origin == core.node or members.is_alive(record.origin):
+            return record.origin == core.node
+        if time.monotonic() - core.started < SETTLED_INTERVALS * core.fleet.routing.gossip_interval_seconds:
+            return False
+        holders = {holding.node for holding in core.manifest.holdings(record.digest)}
+        return core.node in holders and not any(node < core.node and members.is_alive(node) for node in holders)
+
+    async def _send(self, name: str, target: Target, records: list[Record]) -> tuple[str, bool]:
+        """Why some were not sent, and whether that concerns all."""
+        from node.mirror.registry import python_running
+
+        core, pipe = self._core, asyncio.subprocess.PIPE
+        egress = core.replica.ctx.egress_bytes_per_second
+        order = {
+            "directory": str(core.directory),
+            "cluster": core.fleet.cluster,
+            "name": name,
+            "target": asdict(target),
+            "artifacts": [(record.name, record.size) for record in records],
+            "free_bytes_min": 2 * core.fleet.routing_for(core.node).min_free_bytes,
+            "bytes_per_second": egress // EGRESS_SHARE if egress and target.ssh else None,
+        }
+        courier = await asyncio.create_subprocess_exec(
+            *python_running("node.workflows.delivery_worker"), stdin=pipe, stdout=pipe
+        )
+        assert courier.stdin and courier.stdout  # noqa: PT018 - for the type checker
+        why = ""
+        try:
+            courier.stdin.write(json.dumps(order).encode())
+            courier.stdin.close()
+            async for line in courier.stdout:
+                number, refusal, kept = json.loads(line)
+                if refusal:
+                    why = sentence_of(refusal)
+                else:
+                    await self._sent(name, target, records[number], kept)
+            failed = bool(await courier.wait())
+            return why or "the courier failed; the agent's log says how" * failed, failed
+        finally:
+            with suppress(ProcessLookupError):
+                courier.kill()
+            await courier.wait()
+
+    async def _sent(self, name: str, target: Target, record: Record, kept: int) -> None:
+        await self._core.ask(lambda number: Declare(number, receipt_name(target, record), (("stamp", record.hlc),)))
+        facts = self.standing[name]
+        facts.update(
+            pending=facts["pending"] - 1, pending_bytes=facts["pending_bytes"] - record.size, sent_at=time.time()
+        )
+        beside = f"; {kept} of its files had other versions there, which are kept beside them" * bool(kept)
+        self._core.report(Report("warning" if kept else "info", "sent", f"{record.name} is verified at {name}{beside}"))

@@ -1,0 +1,201 @@
+"""One source to one destination, in a thread of its own, so that a slow or absent machine keeps no other waiting."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from itertools import islice
+from typing import Any
+
+from node.mirror.addresses import Address
+from node.mirror.connection import this_login
+from node.mirror.endpoint.access import is_within
+from node.mirror.endpoint.channel import Broken, Channel, Refused, reason
+from node.mirror.endpoint.destination import owner_of
+from node.mirror.endpoint.sender import Manner, Outcome, Sender
+from node.mirror.endpoint.service import shape_of
+from node.mirror.endpoint.source_file import BEING_WRITTEN
+from node.mirror.endpoint.staging import DAMAGED
+from node.mirror.endpoint.tree import Tree
+
+AGAIN_SECONDS = 0.25  # after a failure; doubled with each further one
+AGAIN_SECONDS_MAX = 5.0  # to a node that is away
+AGAIN_SECONDS_RARE = 60.0  # over SSH, where many failed logins get a machine banned, and after a refusal
+CHECK_SECONDS = 1.0  # between looks whether an idle connection stands
+WRITTEN_TRIES = 3  # of `once`, for a file that is being written
+NAMED_MAX = 100  # paths in a status
+PENDING_MAX = 200_000  # paths remembered for a destination; beyond, it is offered everything
+
+Connect = Callable[[Address], AbstractContextManager[Channel]]
+Facts = dict[str, Any]
+
+
+class Lane:
+    """`once` or `keep` runs in the lane's thread; all else is for any thread. `typed` is how the source was named."""
+
+    def __init__(self, tree: Tree, typed: str, address: Address, manner: Manner, connect: Connect) -> None:
+        self.tree, self.address = tree, address
+        self._typed, self._manner, self._connect = typed, manner, connect
+        self.path = address.path  # as the far end has resolved it, once it has
+        self.state, self.why = "connecting", ""
+        self.outcome = Outcome({}, {}, {})  # of all bursts together; a live mirror keeps no `changes`
+        self.sender: Sender | None = None
+        self.looked = threading.Event()  # the tree has been; a lane may connect before that
+        self._changed = threading.Condition()
+        self._pending: set[str] = set()
+        self._everything = True
+        self._reconciling = self._paused = self._stopped = False
+        self._sending = self._past_bytes = 0
+        self._rate, self._changed_at = 0.0, 0.0
+        self._began = 0.0, 0
+
+    # --- what it is told ---
+
+    def offer(self, paths: Iterable[str], reconcile: bool = False, everything: bool = False) -> None:
+        with self._changed:
+            self._pending.update(paths)
+            if everything or len(self._pending) > PENDING_MAX:
+                self._everything, self._pending = True, set()
+            self._reconciling |= reconcile
+            self._changed.notify()
+
+    def pause(self, paused: bool) -> None:
+        """A burst under way ends first."""
+        with self._changed:
+            if paused != self._paused:
+                self._paused = paused
+                self._changed.notify()
+
+    def stop(self) -> None:
+        with self._changed:
+            self._stopped = True
+            self._changed.notify()
+
+    # --- what it does ---
+
+    def once(self) -> None:
+        def work(sender: Sender) -> None:
+            self.outcome.changes.update(self._burst(sender, None).changes)
+            for _ in range(0 if self._manner.dry else WRITTEN_TRIES):
+                if not {BEING_WRITTEN, DAMAGED}.isdisjoint(self.outcome.left.values()):
+                    time.sleep(AGAIN_SECONDS)
+                    self.outcome.changes.update(self._burst(sender, set(self.outcome.left)).changes)
+
+        self._connected(work)
+
+    def keep(self, tell: Callable[[Lane, Outcome | None], None]) -> None:
+        """Until `stop`. `tell` hears of each burst that is news, and with None of each new reason why it cannot."""
+        seconds, told = AGAIN_SECONDS, ""
+        while not self._stopped:
+            before = self.outcome
+            self._connected(lambda sender: self._follow(sender, tell))
+            if self.outcome is not before and self.state == "away":  # it has worked in between
+                seconds, told = AGAIN_SECONDS, ""
+            if self.why not in (told, ""):
+                told = self.why
+                tell(self, None)
+            time.sleep(seconds)
+            rare = self.address.ssh or self.state == "refused"
+            seconds = min(2 * seconds, AGAIN_SECONDS_RARE if rare else AGAIN_SECONDS_MAX)
+
+    def _connected(self, work: Callable[[Sender], None]) -> None:
+        try:
+            request = {
+                "do": "receive",
+                "path": self.address.path,
+                "who": this_login(),
+                **shape_of(self.tree, self._typed),
+            }
+            with self._connect(self.address) as channel:
+                opened = channel.open(request | self._manner._asdict())
+                self.path = opened["path"]
+                if is_within(self.path, self.tree.path) and owner_of(self.path) == opened["owner"]:
+                    raise Refused(f"{self.path} over there is the source itself, or lies in it")
+                self._manner = self._manner._replace(take_over=False)  # or two would take it from each other for ever
+                self.sender, self._everything, self.why = Sender(channel, self.tree, self._manner), True, ""
+                self.state = "connecting"
+                self.looked.wait()
+                work(self.sender)
+        except (Broken, Refused, OSError) as problem:
+            self.state, self.why = "refused" if isinstance(problem, Refused) else "away", reason(problem)
+        except Exception as problem:  # a fault of ours, or an answer without sense: it shows, and is tried again
+            self.state, self.why = "refused", f"this failed unexpectedly ({problem!r})"
+        self.sender, self._past_bytes = None, self._moved_bytes()
+
+    def _follow(self, sender: Sender, tell: Callable[[Lane, Outcome | None], None]) -> None:
+        idle = 0
+        while not self._stopped:
+            with self._changed:
+                due = self._changed.wait_for(self._is_due, CHECK_SECONDS)
+                paths, everything, reconciling = set[str](), due and self._everything, due and self._reconciling
+                if due:
+                    self.state = "sending" if self._pending or everything else self.state
+                    paths, self._pending, self._everything, self._reconciling = self._pending, set(), False, False
+            sender.channel.check()
+            idle, left = 0 if paths else idle + 1, self.outcome.left
+            if reconciling:
+                paths.update(sender.drifted())
+            if reconciling or (paths and self._manner.whole) or (idle in (1, 4, 16) and not self._paused):
+                paths.update(left)
+            if paths or everything:
+                outcome = self._burst(sender, None if everything else paths)
+                news = {path: why for path, why in outcome.left.items() if why not in (left.get(path), BEING_WRITTEN)}
+                if everything or outcome.changes or news:
+                    tell(self, outcome._replace(left={**self.tree.left, **outcome.left} if everything else news))
+
+    def _is_due(self) -> bool:
+        return not self._paused and bool(self._pending or self._everything or self._reconciling)
+
+    def _burst(self, sender: Sender, paths: set[str] | None) -> Outcome:
+        self.state, self._sending = "sending", len(self.tree.entries if paths is None else paths)
+        self._began = time.monotonic(), self._moved_bytes()
+        outcome = sender.burst(paths)
+        left = {path: why for path, why in self.outcome.left.items() if paths is not None and path not in paths}
+        self.outcome = Outcome(self.outcome.changes, self.outcome.kept | outcome.kept, left | outcome.left)
+        if outcome.changes and not self._manner.dry:
+            self._changed_at, self._rate = time.time(), self._rate_now()
+        self.state, self._sending = "equal", 0
+        return outcome
+
+    # --- how it stands ---
+
+    def _moved_bytes(self) -> int:
+        sender = self.sender
+        return self._past_bytes + (sender.channel.moved_bytes if sender else 0)
+
+    def _rate_now(self) -> float:
+        return (self._moved_bytes() - self._began[1]) / max(time.monotonic() - self._began[0], 0.001)
+
+    def facts(self, named_max: int | None = NAMED_MAX) -> Facts:
+        left, state, why = {**self.tree.left, **self.outcome.left}, self.state, self.why
+        if state == "equal" and (left or self._pending):
+            state, why = "behind", next((f"{path or '.'}: {said}" for path, said in left.items()), "")
+        elif state == "equal" and not self.tree.entries:
+            state, why = "behind", "the source is empty, or all in it is ignored"
+        return {
+            "source": self.tree.path,
+            "host": self.address.host,
+            "path": self.path,
+            "state": "paused" if self._paused and state != "sending" else state,
+            "why": why,
+            "files": len(self.tree.entries),
+            "ignored": len(self.tree.ignored),
+            "pending": len(self._pending) + self._sending + len(left),
+            "bytes": self._moved_bytes(),
+            "bytes_per_second": round(self._rate_now() if state == "sending" else self._rate),
+            "changed_at": self._changed_at or None,
+            **listed(self.outcome._replace(left=left), named_max),
+        }
+
+
+def listed(outcome: Outcome, named_max: int | None = None) -> Facts:
+    """As `--json` has it."""
+    return {
+        "changes": [
+            {"path": path, "change": how, "size": size} for path, (how, size) in sorted(outcome.changes.items())
+        ],
+        "conflicts": [{"path": path, "kept": kept} for path, kept in islice(outcome.kept.items(), named_max)],
+        "left_out": [{"path": path or ".", "why": why} for path, why in islice(outcome.left.items(), named_max)],
+    }

@@ -1,0 +1,198 @@
+"""The moment of a burst: folders, then new files, then changed ones, deletions last. Nobody's work is overwritten."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from bisect import bisect_left
+from contextlib import suppress
+from itertools import accumulate, count
+from typing import Callable
+
+from node.mirror.endpoint.channel import reason
+from node.mirror.endpoint.destination import A_FOLDER, Place, shortened
+from node.mirror.endpoint.disk import SQLITE_HEADER, SQLITE_LOGS, digest_of, has_writer
+from node.mirror.endpoint.folder import Folder, descend, is_gits, joined
+from node.mirror.endpoint.index import Row
+from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, NEW, Outcome
+from node.mirror.endpoint.staging import Staging, sync_folders
+from node.mirror.endpoint.tree import FILE, FOLDER, file_entry
+
+FOUND, PREVIOUS = "found-", "previous"  # in the receiver's own folder
+DATABASE_IN_USE = "the database of this name is in use at the destination"
+
+
+class Publication:
+    """Publishes in `folder`, and adds to `rows` what the ledger is to note afterwards."""
+
+    def __init__(self, place: Place, folder: Folder, staging: Staging, rows: dict[str, Row | None], outcome: Outcome):
+        self._place, self._folder, self._staging, self._rows, self._outcome = place, folder, staging, rows, outcome
+        self._gone: list[str] = []
+        self._found = f"{FOUND}{time.time_ns()}"
+        self._spellings = {path.lower(): path for path in (*rows, *staging.ready)}
+
+    def run(self, gone: list[str]) -> None:
+        ready, known = self._staging.ready, self._place.ledger.rows
+        self._gone = sorted(gone)
+        self._folder.forget()
+        for path in sorted(
+            ready, key=lambda path: (0 if ready[path].entry.kind == FOLDER else 1 + (path in known), path)
+        ):
+            self._try(self._put, path)
+        for path in reversed(self._gone):
+            self._try(self._delete, path)
+        sync_folders(self._folder.descriptor, {path.rpartition("/")[0] for path in self._outcome.changes})
+
+    def _try(self, step: Callable[[str], None], path: str) -> None:
+        try:
+            step(path)
+        except OSError as problem:
+            self._outcome.left[path] = f"it cannot be written: {reason(problem)}"
+
+    def _put(self, path: str) -> None:
+        entry, digest, staged = self._staging.ready[path]
+        status = self._folder.status(path)
+        if entry.kind == FILE and self._would_meet_log(path, staged):
+            raise OSError(DATABASE_IN_USE)
+        change = self._make_way(path, status, digest) if status else NEW
+        above, name = self._folder.at(path)
+        if entry.kind == FOLDER:
+            with suppress(FileExistsError):
+                os.mkdir(name, entry.mode & 0o777 | 0o700, dir_fd=above)
+        else:
+            os.rename(staged, name, src_dir_fd=self._staging.descriptor, dst_dir_fd=above)
+        status = os.lstat(name, dir_fd=above)
+        if entry.kind == FOLDER and status.st_mode & 0o077 != entry.mode & 0o077:
+            os.fchmod(self._folder.inner(path), entry.mode & 0o777 | 0o700)
+        untouched = entry.kind != FILE or (status.st_size, status.st_mtime_ns) == entry[2:4]
+        self._rows[path] = Row(self._place.writer, digest, *entry[2:], self._place.stamp(status) * untouched)
+        self._outcome.changes[path] = change, entry.size
+
+    def _would_meet_log(self, path: str, staged: str) -> bool:
+        """Return whether a staged file is a database to which SQLite would apply a log that is left at its path."""
+        above, name = self._folder.at(path)
+        for ending in SQLITE_LOGS:
+            with suppress(OSError):
+                if path + ending not in self._staging.ready and os.lstat(name + ending, dir_fd=above).st_size:
+                    with open(os.open(staged, os.O_RDONLY, dir_fd=self._staging.descriptor), "rb") as file:
+                        return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
+        return False
+
+    def _make_way(self, path: str, status: os.stat_result, coming: str) -> str:
+        """See to it that a rename to this path destroys nothing; what kind of change that is."""
+        there = self._place.digest(self._folder, path, status)
+        if self._folder.has_log(path):
+            raise OSError(DATABASE_IN_USE)
+        if there == coming:
+            return CHANGED
+        if there == A_FOLDER:
+            self._place.require_writable(path, with_all_below=True)
+            for below in reversed(
+                self._gone[bisect_left(self._gone, f"{path}/") : bisect_left(self._gone, f"{path}0")]
+            ):
+                self._try(self._delete, below)
+            if self._remove(path, status):
+                return CHANGED
+        elif self._is_expendable(path, status, there):
+            self._save(path, status)
+            if coming == A_FOLDER:
+                self._remove(path, status)
+            return CHANGED
+        self._keep_beside(path, linked=A_FOLDER not in (there, coming))
+        return CONFLICT
+
+    def _is_expendable(self, path: str, status: os.stat_result, digest: str) -> bool:
+        """Whether it is what was sent, still at this moment, and no program has it open to write more."""
+        ours = self._place.is_replaceable(path, digest)
+        if not (ours and stat.S_ISREG(status.st_mode)):
+            return ours
+        with open(self._folder.open(path), "rb", buffering=0) as file:
+            if self._place.whole and digest_of(file.fileno(), status.st_size) != digest:  # its stamp has no ctime
+                return False
+            return not has_writer(file.fileno()) and file_entry(os.fstat(file.fileno())) == file_entry(status)
+
+    def _save(self, path: str, status: os.stat_result) -> None:
+        """Before a file goes that may be the last of its bytes: one that we did not bring, or an earlier result."""
+        place, row = self._place, self._place.ledger.rows[path]
+        if not stat.S_ISREG(status.st_mode) or is_gits(path) or (place.manner.mirror and not row.found):
+            return
+        kept = f"{self._found if row.found else PREVIOUS}/{path}"
+        above, name = self._folder.at(path)
+        with Folder(descend(place.state, kept.partition("/")[0], make=True)) as top:
+            os.fchmod(top.descriptor, 0o700)  # the folders that it lay in may have been closed
+            _clear_way(top, os.path.join(os.path.dirname(path), name))
+        with Folder(descend(place.state, os.path.dirname(kept), make=True)) as into:
+            _name_again(above, name, into.descriptor, name, linked=True)
+            sync_folders(into.descriptor, {""})
+        if row.found:
+            self._outcome.kept[path] = os.path.relpath(f"{place.state_path}/{os.path.dirname(kept)}/{name}", place.root)
+
+    def _keep_beside(self, path: str, linked: bool) -> None:
+        above, name = self._folder.at(path)
+        label = f"{shortened(name)}.conflict-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        names = (f"{label}-{number}" if number > 1 else label for number in count(1))
+        beside = next(each for each in names if not os.access(each, os.F_OK, dir_fd=above, follow_symlinks=False))
+        _name_again(above, name, above, beside, linked)
+        self._outcome.kept[path] = os.path.join(os.path.dirname(path), beside)
+
+    def _delete(self, path: str) -> None:
+        if path in self._rows:
+            return
+        self._place.require_writable(path)
+        status = self._folder.status(path)
+        if status and not self._was_respelled(path, status):
+            there = self._place.digest(self._folder, path, status)
+            if not self._is_expendable(path, status, there) or self._folder.has_log(path):
+                self._outcome.changes[path], self._outcome.kept[path] = (CONFLICT, 0), path
+            else:
+                self._save(path, status)
+                if self._remove(path, status):
+                    self._outcome.changes[path] = DELETED, 0
+        self._rows[path] = None
+
+    def _was_respelled(self, path: str, status: os.stat_result) -> bool:
+        """Where a file system ignores case, the old name of `readme` → `README` is the new file."""
+        other = self._spellings.get(path.lower())
+        now = self._folder.status(other) if other else None
+        return now is not None and os.path.samestat(now, status)
+
+    def _remove(self, path: str, status: os.stat_result) -> bool:
+        """A folder stays while anything is in it."""
+        above, name = self._folder.at(path)
+        try:
+            (os.rmdir if stat.S_ISDIR(status.st_mode) else os.unlink)(name, dir_fd=above)
+        except FileNotFoundError:
+            pass  # it was saved by a rename
+        except OSError as problem:
+            if problem.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                raise
+            return False
+        return True
+
+
+def _clear_way(top: Folder, path: str) -> None:
+    """The file before goes. A folder of its name, or a file where a folder must be, gets another name."""
+    for each in accumulate(path.split("/"), joined):
+        status = top.status(each)
+        if status is None:
+            return
+        above, name = top.at(each)
+        if stat.S_ISDIR(status.st_mode) == (each == path):
+            os.rename(name, f"{shortened(name)}.{time.time_ns()}", src_dir_fd=above, dst_dir_fd=above)
+        elif each == path:
+            os.unlink(name, dir_fd=above)
+
+
+def _name_again(above: int, name: str, into: int, other: str, linked: bool) -> None:
+    """With `linked`, by a second name, so that the first is never missing."""
+    if linked:
+        try:
+            os.link(name, other, src_dir_fd=above, dst_dir_fd=into, follow_symlinks=False)
+            return
+        except FileExistsError:  # a mirror inside this one, or around it, has just kept a file there
+            raise
+        except OSError:
+            pass  # another user's file, or a file system without hard links
+    os.rename(name, other, src_dir_fd=above, dst_dir_fd=into)

@@ -1,0 +1,201 @@
+"""Where a receiver writes: the folder, its own folder in or beside it, whose place it is, and what lies there now."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+import stat
+from contextlib import ExitStack, suppress
+from hashlib import sha256
+
+from node.mirror.endpoint.access import STATE, WRITE, Access
+from node.mirror.endpoint.channel import Broken, Head, Refused
+from node.mirror.endpoint.disk import digest_of
+from node.mirror.endpoint.folder import READING, Folder, descend
+from node.mirror.endpoint.index import Ledger, Row
+from node.mirror.endpoint.sender import Manner
+
+A_FOLDER, A_LINK = "folder", "link:"  # in the place of a digest
+OWNER = "owner"
+_FORBIDDEN = re.compile(rf"\0|/(?:\.?\.?|\.spore)/|{re.escape(STATE)}/", re.IGNORECASE)
+
+
+def manner_of(request: Head) -> Manner:
+    return Manner(*(bool(request.get(name)) for name in Manner._fields))
+
+
+def shortened(name: str) -> str:
+    """Short enough to have 55 bytes added to it."""
+    encoded = os.fsencode(name)
+    return name if len(encoded) <= 200 else encoded[:180].decode(errors="ignore") + sha256(encoded).hexdigest()[:16]
+
+
+def beside(path: str) -> str:
+    above, name = os.path.split(path)
+    return os.path.join(above, f".{shortened(name)}{STATE}")
+
+
+def owner_of(path: str) -> str:
+    """Whose mirror lies at this path; empty where nobody's does."""
+    return _owner_in(f"{path}/{STATE}") or _owner_in(beside(path))
+
+
+def _owner_in(state: str) -> str:
+    with suppress(OSError), open(os.open(f"{state}/{OWNER}", READING), "rb") as file:
+        return os.fsdecode(file.read(8192))
+    return ""
+
+
+class Place:
+    """From a request to receive. `folder` and `state` stand from `enter` until its stack closes."""
+
+    folder: Folder
+    state: int
+
+    def __init__(self, request: Head, access: Access) -> None:
+        self.access, self.manner = access, manner_of(request)
+        path, single = access.spelled_out(request["path"]), request["file"]
+        if not single and os.path.isfile(access.resolve(path, WRITE)):
+            raise Refused(f"{path} is a file, and the source is a folder; name another place")
+        if not single or path.endswith("/") or os.path.isdir(path):
+            path = os.path.join(path, request["name"])
+        self.path = access.resolve(path, WRITE)
+        if os.path.lexists(self.path) and os.path.isdir(self.path) == single:
+            raise Refused(
+                f"{self.path} is a {'folder' if single else 'file'}, and the source is not; name another place"
+            )
+        self.root, self._only = os.path.split(self.path) if single else (self.path, "")
+        self.whole = self.manner.whole and not single
+        self._narrows = not single and access.narrows_below(self.path, WRITE)
+        if (self.whole or single) and (self._narrows or access.right(os.path.dirname(self.path)) < WRITE):
+            raise Refused(f"{self.path} cannot be replaced as a whole; name a place inside it")
+        apart = single or self.whole or os.path.isdir(beside(self.path))
+        self.state_path = beside(self.path) if apart else f"{self.path}/{STATE}"
+        self.who = access.who or str(request["who"])
+        self.owner = f"{self.who}:{request['source']}"
+        shared = request.get("shared") and not access.guest
+        self.writer = sha256(os.fsencode(request["source"] if shared else self.owner)).hexdigest()[:12]
+        self._mode = request["mode"] & 0o777 | 0o700
+        self._entered = False
+        self._free: set[str] = set()  # folders that belong to no mirror of somebody else
+        self.ledger = Ledger()
+        self.exists = True
+
+    def enter(self, stack: ExitStack) -> None:
+        """Take the place for one burst, waiting for whoever has it. A dry run makes and locks nothing."""
+        dry, first = self.manner.dry, not self._entered
+        self._entered = True
+        if first and self.access.guest:
+            self._require_free(self.root)
+        if first and not dry:
+            self._make()
+        try:
+            with suppress(*([FileNotFoundError] if dry else [])):
+                self.state = descend(None, self.state_path)
+                stack.callback(os.close, self.state)
+                if not dry:
+                    self._lock(stack)
+                self.ledger.catch_up(self.state)
+            self.folder = stack.enter_context(Folder(descend(None, self.root), self._only))
+        except FileNotFoundError:
+            if not dry:
+                raise Broken(f"{self.path} was removed over there, and is made anew") from None
+            self.exists = False
+        if self.manner.mirror:
+            self._claim(first)
+        if self.ledger.coming and not dry:
+            self._recover()
+
+    def _make(self) -> None:
+        above, name = os.path.split(self.path)
+        if not os.path.lexists(self.path):
+            with Folder(descend(None, above, make=True)) as parent, suppress(FileExistsError):
+                if not self._only:
+                    os.mkdir(name, self._mode, dir_fd=parent.descriptor)
+        if self.whole and not os.path.lexists(self.state_path):  # it may have been mirrored file by file so far
+            with Folder(descend(None, above)) as parent, suppress(FileNotFoundError):
+                apart = os.path.basename(self.state_path)
+                os.rename(STATE, apart, src_dir_fd=parent.inner(name), dst_dir_fd=parent.descriptor)
+        with Folder(descend(None, self.state_path, make=True)) as state:
+            if state.status(".gitignore") is None:
+                _write(state.descriptor, ".gitignore", b"*\n")
+
+    def _lock(self, stack: ExitStack) -> None:
+        lock = os.open("lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=self.state)
+        stack.callback(os.close, lock)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+
+    def _claim(self, first: bool) -> None:
+        owner = _owner_in(self.state_path)
+        if owner not in ("", self.owner) and not (first and self.manner.take_over):
+            raise Refused(f"{self.path} is the mirror of {owner}; name another place, or say --take-over")
+        if owner != self.owner and not self.manner.dry:
+            _write(self.state, OWNER, os.fsencode(self.owner))
+
+    def _recover(self) -> None:
+        """A receiver ended while it renamed: the bytes say how far it came."""
+        rows = {}
+        for path, (writer, digest) in self.ledger.coming.items():
+            with suppress(OSError):
+                status = self.folder.status(path)
+                if status and self.digest(self.folder, path, status) == digest:
+                    rows[path] = Row(writer, digest)
+        self.ledger.note(self.state, rows)
+
+    # --- single paths ---
+
+    def require_writable(self, path: str, with_all_below: bool = False) -> None:
+        """Raises OSError for a path that the other end has no business with."""
+        if _FORBIDDEN.search(f"/{path}/"):
+            raise OSError(errno.EPERM, "this name is not allowed")
+        full = f"{self.root}/{path}"
+        if self._narrows and (
+            self.access.right(full) < WRITE or (with_all_below and self.access.narrows_below(full, WRITE))
+        ):
+            raise OSError(errno.EPERM, "the hosts file does not let it be written")
+        if self.access.guest:
+            self._require_free(os.path.dirname(full))
+
+    def _require_free(self, folder: str) -> None:
+        if folder not in self._free:
+            for above in self.access.folders_to(folder):
+                owner = owner_of(above)
+                if owner and not owner.startswith(f"{self.who}:"):
+                    raise OSError(errno.EPERM, f"{above} is the mirror of {owner}")
+            self._free.add(folder)
+
+    def own_row(self, path: str) -> Row | None:
+        row = self.ledger.rows.get(path)
+        return row if row and row.writer == self.writer else None
+
+    def stamp(self, status: os.stat_result) -> str:
+        """While it stays, the content does. A switch of the whole folder changes the ctime of every file."""
+        if stat.S_ISDIR(status.st_mode):
+            return A_FOLDER
+        return f"{status.st_size:x}.{status.st_mtime_ns:x}.{status.st_ino if self.whole else status.st_ctime_ns:x}"
+
+    def digest(self, folder: Folder, path: str, status: os.stat_result) -> str:
+        """Of what lies there now; empty for what cannot be read, which equals nothing."""
+        row = self.ledger.rows.get(path)
+        if row and row.stamp == self.stamp(status):
+            return row.digest
+        if stat.S_ISDIR(status.st_mode):
+            return A_FOLDER
+        if stat.S_ISLNK(status.st_mode):
+            return A_LINK + folder.target(path)
+        if stat.S_ISREG(status.st_mode):
+            with suppress(PermissionError), open(folder.open(path), "rb", buffering=0) as file:
+                return digest_of(file.fileno(), status.st_size)
+        return ""
+
+    def is_replaceable(self, path: str, digest: str) -> bool:
+        """Whether this is what our source has sent. Git's index counts as that, since `git status` writes it anew."""
+        row = self.own_row(path)
+        return row is not None and (row.digest == digest or f"/{path}".endswith("/.git/index"))
+
+
+def _write(folder: int, name: str, content: bytes) -> None:
+    with open(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o644, dir_fd=folder), "wb") as file:
+        file.write(content)

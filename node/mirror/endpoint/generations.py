@@ -1,0 +1,120 @@
+"""`--whole`: a burst is published in a twin of the folder, made of hard links, which then takes the folder's place.
+
+A job that stands in the folder stays in the earlier one. Of that, only files are ever removed that the mirror has
+brought and nobody has changed, or that have another name; whatever else a job has written stays.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import time
+from contextlib import contextmanager, suppress
+from typing import Iterator
+
+from node.mirror.endpoint.channel import Refused, reason
+from node.mirror.endpoint.destination import Place
+from node.mirror.endpoint.disk import exchange
+from node.mirror.endpoint.folder import READING, Folder, descend, joined
+from node.mirror.endpoint.staging import Staging, sync_folders
+
+EARLIER = "earlier-"
+EARLIER_KEPT = 3  # besides those in which a process is seen to stand
+
+
+@contextmanager
+def twin(place: Place, staging: Staging) -> Iterator[Folder]:
+    """The folder that will be the place when the block has ended."""
+    name = f"{EARLIER}{time.time_ns()}"
+    found = list(_walk(place.folder))
+    staged = [os.lstat(each.name, dir_fd=staging.descriptor) for each in staging.ready.values() if each.name]
+    sent = [now for path, now in found if (row := place.own_row(path)) and (row.fits(now) or stat.S_ISLNK(now.st_mode))]
+    with open(os.open(f"{name}.json", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=place.state), "w") as file:
+        json.dump([identity(status) for status in (*staged, *sent)], file)
+    above, own = os.path.split(place.path)
+    try:
+        with Folder(descend(place.state, name, make=True)) as made, Folder(descend(None, above)) as parent:
+            _link_all(place.folder, found, made)
+            yield made
+            sync_folders(made.descriptor, {path.rpartition("/")[0] for path, _ in found})
+            exchange(place.state, name, parent.descriptor, own)
+            _carry_over(place.folder, dict(found), made)
+            sync_folders(parent.descriptor, {""})
+    except OSError as problem:
+        raise Refused(f"{place.path} cannot be switched in one step ({reason(problem)}); leave --whole out") from None
+    finally:
+        _prune(place.state)
+
+
+def _link_all(folder: Folder, found: list[tuple[str, os.stat_result]], made: Folder) -> None:
+    os.fchmod(made.descriptor, os.fstat(folder.descriptor).st_mode & 0o777)
+    for path, status in found:
+        into, name = made.at(path)
+        if stat.S_ISDIR(status.st_mode):
+            os.mkdir(name, 0o700, dir_fd=into)
+            os.fchmod(made.inner(path), status.st_mode & 0o777 | 0o700)
+        else:
+            with suppress(FileNotFoundError):
+                os.link(name, name, src_dir_fd=folder.at(path)[0], dst_dir_fd=into, follow_symlinks=False)
+
+
+def _carry_over(old: Folder, before: dict[str, os.stat_result], made: Folder) -> None:
+    """What a job has made or replaced while the twin was built. What cannot be carried stays in the earlier folder."""
+    for path, status in _walk(old):
+        known = before.get(path)
+        if known is None or known.st_ino != status.st_ino:
+            with suppress(OSError):
+                there, (into, name) = made.status(path), made.at(path)
+                if stat.S_ISDIR(status.st_mode):
+                    os.mkdir(name, status.st_mode & 0o777 | 0o700, dir_fd=into)
+                    continue
+                if there and known and there.st_ino == known.st_ino:
+                    os.unlink(name, dir_fd=into)
+                os.link(name, name, src_dir_fd=old.at(path)[0], dst_dir_fd=into, follow_symlinks=False)
+
+
+def _walk(folder: Folder) -> Iterator[tuple[str, os.stat_result]]:
+    """A folder comes before what is in it."""
+    waiting = [""]
+    while waiting:
+        above = waiting.pop()
+        for path in [joined(above, name) for name in os.listdir(folder.inner(above))]:
+            status = folder.status(path)
+            if status:
+                yield path, status
+                waiting += [path] * stat.S_ISDIR(status.st_mode)
+
+
+def identity(status: os.stat_result) -> str:
+    return f"{status.st_ino:x}.{status.st_size:x}.{status.st_mtime_ns:x}"
+
+
+def _prune(state: int) -> None:
+    names = sorted(name[:-5] for name in os.listdir(state) if name.startswith(EARLIER) and name.endswith(".json"))
+    in_use = _names_stood_in() if len(names) > EARLIER_KEPT else set()
+    for name in set(names[:-EARLIER_KEPT]) - in_use:
+        with suppress(OSError, ValueError), open(os.open(f"{name}.json", READING, dir_fd=state)) as file:
+            _remove_known(state, name, set(json.load(file)))
+        os.unlink(f"{name}.json", dir_fd=state)
+
+
+def _remove_known(state: int, name: str, known: set[str]) -> None:
+    """Names are counted just before each goes: the other name may have been in this folder too."""
+    with Folder(descend(state, name)) as folder:
+        for path, status in reversed(list(_walk(folder))):
+            with suppress(OSError):
+                above, last = folder.at(path)
+                if stat.S_ISDIR(status.st_mode):
+                    os.rmdir(last, dir_fd=above)
+                elif identity(now := os.lstat(last, dir_fd=above)) in known or now.st_nlink > 1:
+                    os.unlink(last, dir_fd=above)
+    os.rmdir(name, dir_fd=state)
+
+
+def _names_stood_in() -> set[str]:
+    names: set[str] = set()
+    for process in filter(str.isdigit, os.listdir("/proc") if os.path.isdir("/proc") else ()):
+        with suppress(OSError):
+            names.update(os.readlink(f"/proc/{process}/cwd").split("/"))
+    return names

@@ -1,0 +1,315 @@
+"""The end that gets the files: says what it wants of an offer, stages what comes, and publishes it at a commit."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import ExitStack, nullcontext, suppress
+from typing import Callable
+
+from node.mirror.endpoint.channel import Channel, Head, Refused, reason
+from node.mirror.endpoint.commit import DATABASE_IN_USE, Publication
+from node.mirror.endpoint.destination import A_FOLDER, A_LINK, Place
+from node.mirror.endpoint.disk import PIECE_BYTES, SMALL_BYTES, is_settled
+from node.mirror.endpoint.generations import twin
+from node.mirror.endpoint.index import Row
+from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, HELD_BACK, INLINE, NEW, SAME, Outcome, Want
+from node.mirror.endpoint.staging import DAMAGED, Assembly, Room, Staged, Staging, dress
+from node.mirror.endpoint.tree import ENTRIES_MAX, FILE, FOLDER, Entry
+
+SILENT_SECONDS_MAX = 120.0  # in the middle of a burst: a laptop that fell asleep must not keep the place locked
+CHANGED_THERE = "it was changed at the destination only; save it again at the source to replace it"
+MOVING = "it stays until it has arrived under its new name"
+
+
+class Receiver:
+    """Serves one sender. `published` hears of every commit."""
+
+    def __init__(self, channel: Channel, place: Place, published: Callable[[Outcome], None] = lambda _: None) -> None:
+        self._channel, self._place, self._published = channel, place, published
+        self.burst: Burst | None = None
+        try:
+            with ExitStack() as stack:
+                place.enter(stack)
+        except OSError as problem:
+            raise self._refusal(problem) from None
+
+    def _refusal(self, problem: OSError) -> Refused:
+        return Refused(f"{self._place.path} cannot be written: {reason(problem)}")
+
+    def serve(self) -> Head:
+        """Until the sender says `end`; that message. Raises Broken and Refused."""
+        while True:
+            self._channel.patience_seconds = None
+            head, body = self._channel.receive()
+            if head["do"] == "end":
+                return head
+            self._channel.patience_seconds = SILENT_SECONDS_MAX
+            try:
+                with ExitStack() as stack:
+                    self._place.enter(stack)
+                    self.burst = Burst(self._place, stack)
+                    while self._answer(self.burst, head, body):
+                        head, body = self._channel.receive()
+            except OSError as problem:
+                raise self._refusal(problem) from None
+            self.burst = None
+
+    def _answer(self, burst: Burst, head: Head, body: bytes) -> bool:
+        """Whether the burst goes on."""
+        do, send = head["do"], self._channel.send
+        if do == "offer":
+            send(burst.consider(head["entries"]))
+        elif do == "files":
+            burst.take_files(head["files"], body)
+        elif do == "hints":
+            send({}, burst.hints(head["path"], head["at"]))
+        elif do == "piece":
+            burst.take_piece(head, body)
+        elif do in ("unoffered", "drifted"):
+            send({"paths": burst.unoffered() if do == "unoffered" else burst.drifted()})
+        elif do == "commit":
+            if self._place.manner.mirror and not self._place.manner.dry:
+                self._place.ledger.follow_disks(self._place.state, head.get("disks", {}))
+            gone = burst.without_moving(head["gone"]) if head.get("last") else head["gone"]
+            outcome = burst.commit(gone, head["complete"])
+            self._published(outcome)
+            send(outcome._asdict())
+        else:
+            raise Refused(f"this end does not know {str(do)[:40]!r}; upgrade spore on its machine")
+        return do != "drifted" and not head.get("last")
+
+
+class Burst:
+    """From the first offer to the last commit, while the place is locked."""
+
+    def __init__(self, place: Place, stack: ExitStack) -> None:
+        self._place, self._dry = place, place.manner.dry
+        self._room = Room(place)
+        if not self._dry:
+            self._staging = Staging(place, stack)
+        self._offered: set[str] = set()
+        self._absent: set[str] = set() if place.exists else {""}  # folders: nothing in them need be looked for
+        self._wanted: dict[str, tuple[int, str, str]] = {}  # the room taken, the path of a basis, and its stamp
+        self._moves: dict[str, str] = {}  # the new names of files, by their old ones
+        self._rows: dict[str, Row | None] = {}
+        self._outcome = Outcome({}, {}, {})
+        self._complete = True
+        self._assembly: Assembly | None = None
+        stack.callback(self._end_assembly)
+        self.done_bytes = self.total_bytes = 0
+
+    # --- what is wanted ---
+
+    def consider(self, entries: dict[str, list[object]]) -> Head:
+        self._offered.update(entries)
+        if len(self._offered) > ENTRIES_MAX:
+            raise Refused(f"more than {ENTRIES_MAX:,} files were offered")
+        wants, left = {}, {}
+        for path, fields in entries.items():
+            try:
+                self._place.require_writable(path)
+                want = self._want(path, Entry._make(fields[:5]))
+                if want:
+                    wants[path] = want
+            except OSError as problem:
+                left[path] = reason(problem)
+                self._complete &= left[path] == CHANGED_THERE
+        return {"wants": wants, "left": left}
+
+    def _want(self, path: str, entry: Entry) -> Want | None:
+        place, row = self._place, self._place.own_row(path)
+        status = None if path.rpartition("/")[0] in self._absent else place.folder.status(path)
+        if status is None:
+            if entry.kind == FOLDER:
+                self._absent.add(path)
+            return self._want_new(path, entry)
+        if place.access.guest and not row and not (entry.kind == FOLDER and stat.S_ISDIR(status.st_mode)):
+            raise OSError("somebody else's file has this name; only root and the agent's user may replace it")
+        there = place.digest(place.folder, path, status)
+        ours = place.is_replaceable(path, there)
+        if row and row[2:4] == entry[2:4]:
+            if not ours and row.mark in (entry.mark, "") and entry.kind == FILE:
+                raise OSError(CHANGED_THERE)
+            dressed = status.st_mode & 0o777 == entry.mode or row.stamp == place.stamp(status)
+            if (
+                ours
+                and row.mark == entry.mark != ""
+                and (dressed if entry.kind == FILE else there == _stands_for(entry))
+            ):
+                if row.stamp != place.stamp(status) and is_settled(status):
+                    self._rows[path] = row._replace(digest=there, stamp=place.stamp(status))
+                return None
+        if entry.kind != FILE and there == _stands_for(entry) and not (row and entry.kind == FOLDER):
+            if not place.access.guest:
+                self._rows[path] = Row(place.writer, there, *entry[2:], place.stamp(status))
+            return None
+        if place.folder.has_log(path):
+            raise OSError(DATABASE_IN_USE)
+        return self._expect(path, entry, CHANGED if ours else CONFLICT, (path, status, there))
+
+    def _want_new(self, path: str, entry: Entry) -> Want:
+        place = self._place
+        before = place.ledger.by_stat.get((entry.size, entry.mtime_ns), "") if entry.size and place.exists else ""
+        status = place.folder.status(before) if place.own_row(before) else None
+        if status:
+            self._moves[before] = path
+        return self._expect(path, entry, NEW, status and (before, status, place.digest(place.folder, before, status)))
+
+    def _expect(self, path: str, entry: Entry, change: str, basis: tuple[str, os.stat_result, str] | None) -> Want:
+        if entry.kind != FILE:
+            if not self._dry and entry.kind == FOLDER:
+                self._staging.ready[path] = Staged(entry, A_FOLDER)
+            elif not self._dry:
+                self._staging.add_link(path, entry, _stands_for(entry))
+            return Want(change)
+        partial_bytes = self._staging.partial_bytes(path) if entry.size > SMALL_BYTES and not self._dry else 0
+        want, like, stamp = Want(change, "", partial_bytes), "", ""
+        if basis and basis[2] and stat.S_ISREG(basis[1].st_mode):
+            like, status, digest = basis
+            want = Want(change, digest * (status.st_size == entry.size), max(partial_bytes, status.st_size))
+            stamp = self._place.stamp(status)
+        taken = partial_bytes if like == path and want.digest else max(partial_bytes, entry.size)  # it may be equal
+        if taken > partial_bytes:
+            self._room.take(taken - partial_bytes)
+        self._wanted[path] = taken, like, stamp
+        self.total_bytes += entry.size
+        return want
+
+    def unoffered(self) -> list[str]:
+        return [path for path in self._place.ledger.rows if path not in self._offered and self._place.own_row(path)]
+
+    def drifted(self) -> list[str]:
+        place, found = self._place, []
+        for path, row in sorted(place.ledger.rows.items()):
+            with suppress(OSError):
+                status = place.folder.status(path)
+                if row.writer == place.writer and not (status and row.mark and row.stamp == place.stamp(status)):
+                    found.append(path)
+        return found
+
+    # --- what comes ---
+
+    def take_files(self, files: list[tuple[str, list[object], str, str]], body: bytes) -> None:
+        at = 0
+        for path, fields, digest, how in files:
+            entry = Entry._make((FILE, *fields[1:5]))
+            try:
+                if how == INLINE:
+                    at += entry.size
+                    self._make_room(path, entry.size)
+                    self._staging.add_small(path, entry, digest, body[at - entry.size : at])
+                elif how == SAME:
+                    self._take_own(path, entry, digest)
+                elif path not in self._outcome.left:
+                    self._assembly_of(path).finish(entry, digest)
+            except OSError as problem:
+                self._fail(path, problem)
+            self._end_assembly()
+            self.done_bytes += entry.size * (how in (INLINE, SAME))
+
+    def _make_room(self, path: str, size: int) -> None:
+        taken, like, stamp = self._wanted[path]
+        if size > taken:
+            self._room.take(size - taken)
+            self._wanted[path] = size, like, stamp
+
+    def _take_own(self, path: str, entry: Entry, digest: str) -> None:
+        """The bytes are here already: under this name, or under the one that the file had before it was moved."""
+        _, like, stamp = self._wanted[path]
+        if like != path:
+            self._make_room(path, entry.size)
+            assembly = self._assembly_of(path)
+            for at in range(0, entry.size, PIECE_BYTES):
+                assembly.add(min(PIECE_BYTES, entry.size - at), [], b"")
+            assembly.finish(entry, digest)
+            return
+        with open(self._place.folder.open(path), "rb", buffering=0) as file:
+            status = os.fstat(file.fileno())
+            if self._place.stamp(status) != stamp:
+                raise OSError(DAMAGED)
+            if (status.st_mode & 0o777, status.st_mtime_ns) != (entry.mode, entry.mtime_ns):
+                with suppress(PermissionError):  # another user's file with the same bytes
+                    dress(file.fileno(), entry)
+                stamp = self._place.stamp(os.fstat(file.fileno()))
+        row = self._place.own_row(path)
+        found = row is None or row.found or row.digest != digest
+        self._rows[path] = Row(self._place.writer, digest, *entry[2:], stamp, found)
+
+    def hints(self, path: str, at: int) -> bytes:
+        with suppress(OSError):
+            return b"" if path in self._outcome.left else self._assembly_of(path).hints(at)
+        return b""
+
+    def take_piece(self, head: Head, body: bytes) -> None:
+        path, size = head["path"], min(head["size"], PIECE_BYTES)
+        self.done_bytes += size
+        if path not in self._outcome.left:
+            try:
+                assembly = self._assembly_of(path)
+                self._make_room(path, assembly.size + size)
+                assembly.add(size, head["runs"], body)
+            except OSError as problem:
+                self._fail(path, problem)
+
+    def _assembly_of(self, path: str) -> Assembly:
+        if self._assembly is None or self._assembly.path != path:
+            self._end_assembly()
+            like = self._wanted[path][1]
+            self._assembly = Assembly(self._staging, path, self._place.folder.open(like) if like else None)
+        return self._assembly
+
+    def _end_assembly(self) -> None:
+        if self._assembly:
+            self._assembly.close()
+        self._assembly = None
+
+    def _fail(self, path: str, problem: OSError) -> None:
+        self._outcome.left[path], self._complete = reason(problem), False
+        self._staging.drop_partial(path)
+
+    # --- the commit ---
+
+    def without_moving(self, gone: list[str]) -> list[str]:
+        """The old name of a file goes only when the new one is there."""
+        if self._dry:
+            return gone
+        waiting = set(self._moves.values()).difference(self._staging.ready)
+        held = {old for old in gone if self._moves.get(old) in waiting and not self._place.own_row(self._moves[old])}
+        self._outcome.left.update(dict.fromkeys(held, MOVING))
+        return [path for path in gone if path not in held]
+
+    def commit(self, gone: list[str], complete: bool) -> Outcome:
+        place, outcome, rows = self._place, self._outcome, self._rows
+        self._outcome, self._rows = Outcome({}, {}, {}), {}
+        ours = [path for path in gone if place.own_row(path)]
+        if self._dry:
+            self._foresee(ours, outcome)
+            return outcome
+        staging = self._staging
+        if place.whole and not (complete and self._complete):
+            outcome.left.update(dict.fromkeys((*staging.ready, *ours), HELD_BACK))
+        elif staging.ready or ours:
+            coming = {path: [place.writer, staged.digest] for path, staged in staging.ready.items()}
+            place.ledger.announce(place.state, coming)
+            staging.sync()
+            with twin(place, staging) if place.whole else nullcontext(place.folder) as folder:
+                Publication(place, folder, staging, rows, outcome).run(ours)
+        staging.ready.clear()
+        for path in gone:
+            staging.drop_partial(path)
+        place.ledger.note(place.state, rows)
+        return outcome
+
+    def _foresee(self, gone: list[str], outcome: Outcome) -> None:
+        place = self._place
+        for path in gone if place.exists else ():
+            status = place.folder.status(path)
+            if status:
+                ours = place.is_replaceable(path, place.digest(place.folder, path, status))
+                outcome.changes[path] = DELETED if ours else CONFLICT, 0
+
+
+def _stands_for(entry: Entry) -> str:
+    """What a folder or a link has in the place of a digest."""
+    return A_FOLDER if entry.kind == FOLDER else A_LINK + entry.mark

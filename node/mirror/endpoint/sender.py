@@ -1,0 +1,244 @@
+"""The end that has the files: offers them, sends what is wanted, and says what is gone."""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any, Iterable, Iterator, NamedTuple
+
+from node.mirror.endpoint.channel import Channel, reason
+from node.mirror.endpoint.disk import BLOCK_BYTES, HINT_BYTES, HINTED_BYTES, PIECE_BYTES, SMALL_BYTES, hints_of, pieces
+from node.mirror.endpoint.folder import ABSENT, Folder, is_gits
+from node.mirror.endpoint.source_file import BEING_WRITTEN, Original
+from node.mirror.endpoint.tree import FILE, FOLDER, Entry, Tree
+
+OFFER_ENTRIES = 10_000  # in one message: about 1 MB before it is compressed
+PARCEL_FILES = 256  # in one message, so that the receiver writes while we read
+STAGED_BYTES_MAX = 256 << 20  # a larger burst appears in parts: it bounds what a cut costs, and the room for two
+SIGN_SECONDS = 10.0  # between signs of life while files are only read
+NEW, CHANGED, CONFLICT, DELETED = "new", "changed", "conflict", "deleted"
+INLINE, SAME, PIECES = "inline", "same", "pieces"  # where the receiver finds the bytes of a file
+HELD_BACK = "the folder is switched as a whole, and another file cannot be sent; close or --exclude that one"
+
+
+class Want(NamedTuple):
+    """The receiver's answer to an entry that it does not know to have."""
+
+    change: str  # NEW, CHANGED or CONFLICT, if the bytes differ
+    digest: str = ""  # of a file of this size that it has, under this name or the one before a move
+    basis_bytes: int = 0  # up to here it has blocks to compare with
+
+
+class Outcome(NamedTuple):
+    """What a burst did, or would do; all by path."""
+
+    changes: dict[str, tuple[str, int]]  # what happened, and the size
+    kept: dict[str, str]  # the name under which the far version of a conflict stays
+    left: dict[str, str]  # why it is not equal
+
+
+class Manner(NamedTuple):
+    """How a source is sent; both ends know it."""
+
+    mirror: bool = False  # the place is this source's alone, and files that are being written wait
+    delete: bool = False
+    whole: bool = False
+    dry: bool = False
+    take_over: bool = False
+
+
+class Sender:
+    """Over one opened channel. Raises Broken and Refused, after which it is of no more use."""
+
+    def __init__(self, channel: Channel, tree: Tree, manner: Manner) -> None:
+        self.channel, self._tree, self._manner = channel, tree, manner
+        self.done_bytes = self.total_bytes = 0  # of the burst under way
+        self._files: list[Any] = []
+        self._contents = bytearray()
+        self._signed = time.monotonic()
+
+    def drifted(self) -> list[str]:
+        """What was changed or removed over there."""
+        return list(self.channel.ask({"do": "drifted"})["paths"])
+
+    def burst(self, paths: Iterable[str] | None = None) -> Outcome:
+        """Make these paths equal over there; without any, all."""
+        known = self._tree.entries
+        found = known.copy() if paths is None else {path: known.get(path) for path in _with_folders(paths)}
+        entries = {path: entry for path, entry in sorted(found.items()) if entry}
+        outcome = Outcome({}, {}, {})
+        wants = self._offer(entries, outcome)
+        missing = [path for path in found if path not in entries]
+        if paths is None and self._manner.mirror:
+            missing = self.channel.ask({"do": "unoffered"})["paths"]
+        if not self._manner.delete:  # a reference that `git gc` has packed would hide the newer one
+            missing = [path for path in missing if self._manner.mirror and _is_state_of_git(path, known)]
+        self.done_bytes, self.total_bytes = 0, sum(entries[path].size for path in wants)
+        with self._tree.open() as folder:
+            *earlier, last = _parts(entries, wants, math.inf if self._manner.whole else STAGED_BYTES_MAX)
+            for part in earlier:
+                self._send_all(folder, entries, part, outcome)
+                files = {path for path in part if entries[path].kind != FOLDER}
+                in_the_way = [path for path in missing if not files.isdisjoint(_with_folders([path]))]
+                self._commit(
+                    {"gone": self._gone(folder, in_the_way, outcome), "last": False, "complete": True}, outcome
+                )
+            complete = self._send_all(folder, entries, last, outcome)
+            self._commit({"gone": self._gone(folder, missing, outcome), "last": True, "complete": complete}, outcome)
+        return outcome
+
+    def _offer(self, entries: dict[str, Entry], outcome: Outcome) -> dict[str, Want]:
+        wants, rows = {}, list(entries.items())
+        for at in range(0, len(rows), OFFER_ENTRIES):
+            answer = self.channel.ask({"do": "offer", "entries": dict(rows[at : at + OFFER_ENTRIES])})
+            wants.update({path: Want(*want[:3]) for path, want in answer["wants"].items() if path in entries})
+            outcome.left.update(answer["left"])
+        return wants
+
+    def _gone(self, folder: Folder, missing: list[str], outcome: Outcome) -> list[str]:
+        """Only what is not there at this moment: not what is ignored by now, or cannot be looked at."""
+        if not self._tree.entries:
+            why = "the source is empty, as if its disk were away, so nothing is deleted"
+            outcome.left.update(dict.fromkeys(missing, why))
+            return []
+        folder.forget()
+        gone = []
+        for path in missing:
+            with suppress(OSError):
+                if ".." not in path.split("/") and folder.status(path) is None:
+                    gone.append(path)
+        return gone
+
+    def _commit(self, facts: dict[str, Any], outcome: Outcome) -> None:
+        self._flush()
+        answer = self.channel.ask({"do": "commit", "disks": self._tree.disks.copy(), **facts})
+        outcome.changes.update({path: (change, size) for path, (change, size) in answer["changes"].items()})
+        outcome.kept.update(answer["kept"])
+        outcome.left.update(answer["left"])
+
+    def _send_all(self, folder: Folder, entries: dict[str, Entry], wants: dict[str, Want], outcome: Outcome) -> bool:
+        """Whether all could be read."""
+        complete, recent = True, self._tree.recent
+        for path, want in wants.items():
+            entry, before = entries[path], self.done_bytes
+            try:
+                if self._manner.dry:
+                    self._foresee(folder, path, entry, want, outcome)
+                elif recent and not want.digest and (found := recent.find(folder, path, entry)):
+                    self._add(path, entry, INLINE, *found)
+                elif entry.kind == FILE:
+                    with Original(folder, path, not self._manner.mirror) as original:
+                        self._send(path, original, want)
+            except OSError as problem:
+                if problem.errno not in ABSENT:  # else it is gone since the look, as temporary files are
+                    outcome.left[path], complete = reason(problem), False
+            self.done_bytes = before + entry.size
+        return complete
+
+    def _foresee(self, folder: Folder, path: str, entry: Entry, want: Want, outcome: Outcome) -> None:
+        if entry.kind == FILE:
+            with Original(folder, path, not self._manner.mirror) as original:
+                if want.change != NEW and want.digest and self._digest(original) == want.digest:
+                    return
+        outcome.changes[path] = want.change, entry.size
+
+    def _send(self, path: str, original: Original, want: Want) -> None:
+        content = b""
+        if want.digest and self._digest(original) == want.digest:
+            how, digest = SAME, want.digest
+        elif original.entry.size <= SMALL_BYTES:
+            content = b"".join(pieces(original.descriptor, 0, original.entry.size))
+            how, digest = INLINE, sha256(content).hexdigest()
+            if len(content) != original.entry.size:
+                raise OSError(BEING_WRITTEN)
+        else:
+            how, digest = PIECES, self._send_pieces(path, original, want.basis_bytes)
+        original.confirm(digest)
+        if how == INLINE and (recent := self._tree.recent):
+            recent.keep(original.entry, digest, content)
+        self._add(path, original.entry, how, digest, content)
+
+    def _add(self, path: str, entry: Entry, how: str, digest: str, content: bytes) -> None:
+        self._files.append((path, entry, digest, how))
+        self._contents += content
+        if how == PIECES or len(self._contents) >= PIECE_BYTES or len(self._files) >= PARCEL_FILES:
+            self._flush()
+        if how == SAME and entry.size > HINTED_BYTES:  # copying it takes a while, in which nothing is read
+            self._flush()
+            self.channel.ask({"do": "offer", "entries": {}})
+
+    def _flush(self) -> None:
+        if self._files:
+            self.channel.send({"do": "files", "files": self._files}, bytes(self._contents))
+        self._files, self._contents = [], bytearray()
+
+    def _digest(self, original: Original) -> str:
+        digest = sha256()
+        for piece in pieces(original.descriptor, 0, original.entry.size):
+            digest.update(piece)
+            if time.monotonic() - self._signed > SIGN_SECONDS:
+                self.channel.send({"do": "files", "files": []})
+                self._signed = time.monotonic()
+        return digest.hexdigest()
+
+    def _send_pieces(self, path: str, original: Original, basis_bytes: int) -> str:
+        self._flush()
+        digest, theirs, at = sha256(), b"", 0
+        for piece in pieces(original.descriptor, 0, original.entry.size):
+            if at % HINTED_BYTES == 0 and at < basis_bytes:
+                self.channel.send({"do": "hints", "path": path, "at": at})
+                theirs = self.channel.receive()[1]
+            runs = list(_differing(piece, theirs)) if theirs else [(0, len(piece))]
+            head = {"do": "piece", "path": path, "at": at, "size": len(piece), "runs": runs}
+            self.channel.send(head, b"".join(piece[start:end] for start, end in runs))
+            digest.update(piece)
+            theirs = theirs[PIECE_BYTES // BLOCK_BYTES * HINT_BYTES :]
+            at += len(piece)
+            self.done_bytes += len(piece)
+        return digest.hexdigest()
+
+
+def _is_state_of_git(path: str, known: dict[str, Entry]) -> bool:
+    """Of a repository that is still there."""
+    top = f"/{path}".partition("/.git/")[0]
+    return is_gits(path) and f"{top}/.git/HEAD"[1:] in known
+
+
+def _parts(entries: dict[str, Entry], wants: dict[str, Want], bytes_max: float) -> Iterator[dict[str, Want]]:
+    """What is published together, the small files first. At least one part, be it empty."""
+    part: dict[str, Want] = {}
+    size = 0
+    for path in sorted(wants, key=lambda path: max(entries[path].size, SMALL_BYTES)):
+        if size and size + entries[path].size > bytes_max:
+            yield part
+            part, size = {}, 0
+        part[path] = wants[path]
+        size += entries[path].size
+    yield part
+
+
+def _with_folders(paths: Iterable[str]) -> set[str]:
+    """The folders above may have been removed over there."""
+    found = set()
+    for path in paths:
+        at = path
+        while at and at not in found:
+            found.add(at)
+            at = at.rpartition("/")[0]
+    return found
+
+
+def _differing(piece: bytes, theirs: bytes) -> Iterator[tuple[int, int]]:
+    """Start and end of each run of blocks whose hints are not theirs."""
+    ours, start = hints_of(piece), None
+    for at in range(0, len(ours), HINT_BYTES):
+        same, offset = ours[at : at + HINT_BYTES] == theirs[at : at + HINT_BYTES], at // HINT_BYTES * BLOCK_BYTES
+        if same and start is not None:
+            yield start, offset
+            start = None
+        elif not same and start is None:
+            start = offset
+    if start is not None:
+        yield start, len(piece)

@@ -1,0 +1,111 @@
+"""The far end as a program: it reads one request from its standard input, and then receives or sends.
+
+Started by an agent it gets its `Access` as an argument, and says on its standard error what the agent is to report.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import sys
+from contextlib import suppress
+from functools import partial
+
+from node.mirror.endpoint.access import CLOSED, READ, Access, of_this_login
+from node.mirror.endpoint.channel import GREETING, VERSION, Broken, Channel, Head, Refused, reason
+from node.mirror.endpoint.destination import Place, manner_of
+from node.mirror.endpoint.receiver import SILENT_SECONDS_MAX, Receiver
+from node.mirror.endpoint.sender import Outcome, Sender
+from node.mirror.endpoint.tree import Tree
+
+NAMED_MAX = 3  # paths in one event
+PRIVATE = "it is private; only root and the agent's user may fetch it"
+
+
+def main() -> None:
+    gc.set_threshold(100_000)  # a burst makes many values and no cycles
+    os.set_blocking(0, True)
+    with suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
+        score.write("1000")  # where memory runs out, this ends before an agent or a job does (proc(5))
+    serve(Channel(0, 1), Access(**json.loads(sys.argv[1])) if sys.argv[1:] else of_this_login())
+
+
+def serve(channel: Channel, access: Access) -> None:
+    try:
+        channel.patience_seconds = SILENT_SECONDS_MAX
+        request = channel.receive()[0]
+        channel.patience_seconds = None
+        channel.write(GREETING)
+        if request["version"] != VERSION:
+            raise Refused(f"this end speaks version {VERSION} of mirrors; upgrade spore on both machines")
+        (_send if request["do"] == "send" else _receive)(channel, request, access)
+    except (Broken, Refused) as problem:
+        if isinstance(problem, Refused):
+            _tell(access, "warning", "mirror_refused", f"was refused: {problem}")
+        with suppress(Broken):
+            channel.send({"error": str(problem), "passing": isinstance(problem, Broken)})
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as problem:
+        with suppress(Broken):
+            channel.send({"error": f"a message was not understood ({problem!r})"})
+
+
+def shape_of(tree: Tree, typed: str) -> Head:
+    """What a receiver must know of a source. As with rsync, a folder keeps its name unless a slash ends it."""
+    name = os.path.basename(typed)
+    try:
+        mode = os.stat(tree.path).st_mode & 0o777
+    except OSError as problem:
+        raise Refused(f"{tree.path} cannot be read: {reason(problem)}") from None
+    return {
+        "source": tree.path,
+        "name": "" if name in (".", "..", "~") else name,
+        "file": bool(tree.only),
+        "mode": mode,
+    }
+
+
+def _receive(channel: Channel, request: Head, access: Access) -> None:
+    place = Place(request, access)
+    receiver = Receiver(channel, place, partial(_tell_written, place))
+    channel.send({"path": place.path, "owner": place.owner})
+    receiver.serve()
+
+
+def _send(channel: Channel, request: Head, access: Access) -> None:
+    path = access.resolve(request["path"], READ)
+    narrows = access.narrows_below(path, READ)
+
+    def skips(below: str, status: os.stat_result) -> bool:
+        if access.guest and not status.st_mode & CLOSED:
+            raise OSError(PRIVATE)
+        return narrows and access.right(os.path.join(path, below)) < READ
+
+    tree = Tree(path, skips)
+    shape = shape_of(tree, request["path"])
+    if access.guest and not all(os.stat(each).st_mode & CLOSED for each in access.folders_to(path)):
+        raise Refused(f"{path}: {PRIVATE}")
+    channel.send(shape)
+    tree.look()
+    _tell(access, "info", "mirror_read", f"fetches {path}")
+    outcome = Sender(channel, tree, manner_of({"dry": request.get("dry")})).burst()
+    outcome.left.update(tree.left)
+    channel.send({"do": "end", "files": len(tree.entries), "ignored": len(tree.ignored), **outcome._asdict()})
+
+
+def _tell_written(place: Place, outcome: Outcome) -> None:
+    if outcome.changes and not place.manner.dry:
+        _tell(place.access, "info", "mirror_written", f"wrote in {place.root}: {_some(list(outcome.changes))}")
+    if outcome.kept:
+        kept = _some(list(outcome.kept.values()))
+        _tell(place.access, "warning", "mirror_conflict", f"met changes made in {place.root}; they are kept as {kept}")
+
+
+def _some(paths: list[str]) -> str:
+    return ", ".join(paths[:NAMED_MAX]) + f" and {len(paths) - NAMED_MAX:,} more" * (len(paths) > NAMED_MAX)
+
+
+def _tell(access: Access, level: str, event: str, sentence: str) -> None:
+    if access.who:
+        with suppress(OSError):
+            os.write(2, json.dumps([level, event, f"{access.who} {sentence}"]).encode() + b"\n")

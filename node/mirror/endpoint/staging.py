@@ -1,0 +1,184 @@
+"""Files on their way in: written in the receiver's own folder, and verified there before they get a name."""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from contextlib import ExitStack, suppress
+from hashlib import sha256
+from typing import NamedTuple
+
+from node.mirror.endpoint.destination import Place
+from node.mirror.endpoint.disk import BLOCK_BYTES, HINTED_BYTES, PIECE_BYTES, SMALL_BYTES, hints_of, sync_all, write_at
+from node.mirror.endpoint.folder import LISTING, READING, descend
+from node.mirror.endpoint.tree import Entry
+
+PARTIAL = "partial-"
+PARTIAL_SECONDS_MAX = 7 * 86_400  # after which nobody will come back for the rest
+SYNCED_SINGLY_MAX = 32  # syncing a whole disk also waits for what a trainer has written, so few files do without
+DAMAGED = "it changed while it was put together"
+_MAKING = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW
+
+
+class Staged(NamedTuple):
+    """What is ready for its name."""
+
+    entry: Entry
+    digest: str
+    name: str = ""  # in staging; a folder has none
+
+
+class Room:
+    """What a burst may still take of a disk."""
+
+    def __init__(self, place: Place) -> None:
+        there, access = place.root, place.access
+        while not os.path.exists(there):
+            there = os.path.dirname(there)
+        disk = os.statvfs(there)
+        self._free, used = disk.f_bavail * disk.f_frsize, (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+        share = 1 - access.cap_percent / 100 if os.stat(there).st_dev == access.capped_device else 0
+        self._floor = access.free_bytes_min
+        self._floor_of_large = max(self._floor, int((self._free + used) * share))
+
+    def take(self, size: int) -> None:
+        floor = self._floor_of_large if size > SMALL_BYTES else self._floor
+        if self._free - size < floor:
+            raise OSError(errno.ENOSPC, f"there is no room for it: {floor >> 20:,} MiB of that disk must stay free")
+        self._free -= size + -size % BLOCK_BYTES
+
+
+class Staging:
+    """For one burst. Only partial files of large ones outlast it."""
+
+    def __init__(self, place: Place, stack: ExitStack) -> None:
+        with suppress(FileExistsError):
+            os.mkdir("staging", 0o700, dir_fd=place.state)
+        self.descriptor = os.open("staging", LISTING, dir_fd=place.state)
+        stack.callback(os.close, self.descriptor)
+        stack.callback(self._sweep)
+        self._sweep()
+        self.ready: dict[str, Staged] = {}
+        self._count = 0
+
+    def _sweep(self) -> None:
+        with suppress(FileNotFoundError):
+            for name in os.listdir(self.descriptor):
+                age = time.time() - os.lstat(name, dir_fd=self.descriptor).st_ctime
+                if not name.startswith(PARTIAL) or age > PARTIAL_SECONDS_MAX:
+                    os.unlink(name, dir_fd=self.descriptor)
+
+    def _next_name(self) -> str:
+        self._count += 1
+        return str(self._count)
+
+    def partial_bytes(self, path: str) -> int:
+        with suppress(FileNotFoundError):
+            return os.lstat(partial_name(path), dir_fd=self.descriptor).st_size
+        return 0
+
+    def drop_partial(self, path: str) -> None:
+        with suppress(FileNotFoundError):
+            os.unlink(partial_name(path), dir_fd=self.descriptor)
+
+    def add_link(self, path: str, entry: Entry, digest: str) -> None:
+        name = self._next_name()
+        os.symlink(entry.mark, name, dir_fd=self.descriptor)
+        self.ready[path] = Staged(entry, digest, name)
+
+    def add_small(self, path: str, entry: Entry, digest: str, content: bytes) -> None:
+        if sha256(content).hexdigest() != digest:
+            raise OSError(DAMAGED)
+        name = self._next_name()
+        descriptor = os.open(name, _MAKING | os.O_EXCL, 0o600, dir_fd=self.descriptor)
+        try:
+            write_at(descriptor, content, 0)
+            dress(descriptor, entry)
+        finally:
+            os.close(descriptor)
+        self.ready[path] = Staged(entry, digest, name)
+
+    def sync(self) -> None:
+        names = [staged.name for staged in self.ready.values() if staged.entry.size]
+        if len(names) <= SYNCED_SINGLY_MAX or not sync_all(self.descriptor):
+            for name in names:
+                _sync(os.open(name, READING, dir_fd=self.descriptor))
+
+
+class Assembly:
+    """One large file, put together from its start. What is not sent comes from an earlier try, else from `basis`."""
+
+    def __init__(self, staging: Staging, path: str, basis: int | None) -> None:
+        self.path, self._staging, self._basis = path, staging, basis
+        try:
+            self._descriptor = os.open(partial_name(path), _MAKING, 0o600, dir_fd=staging.descriptor)
+        except OSError:
+            if basis is not None:
+                os.close(basis)
+            raise
+        self._earlier_bytes = os.fstat(self._descriptor).st_size
+        self._digest = sha256()
+        self.size = 0
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+        if self._basis is not None:
+            os.close(self._basis)
+
+    def _known(self, at: int) -> bytes:
+        descriptor = self._descriptor if at < self._earlier_bytes else self._basis
+        return b"" if descriptor is None else os.pread(descriptor, PIECE_BYTES, at)
+
+    def hints(self, start: int) -> bytes:
+        width = len(hints_of(b"x")) * PIECE_BYTES // BLOCK_BYTES
+        each = [hints_of(self._known(at)) for at in range(start, start + HINTED_BYTES, PIECE_BYTES)]
+        while each and not each[-1]:
+            each.pop()
+        return b"".join(hints.ljust(width, b"\0") for hints in each)
+
+    def add(self, size: int, runs: list[list[int]], sent: bytes) -> None:
+        piece: bytes | bytearray = sent
+        if len(sent) != size:
+            piece, taken = bytearray(self._known(self.size)[:size].ljust(size, b"\0")), 0
+            for start, end in runs:
+                piece[start:end] = sent[taken : taken + end - start]
+                taken += end - start
+        if sent or self.size >= self._earlier_bytes:
+            write_at(self._descriptor, piece, self.size)
+        self._digest.update(piece)
+        self.size += size
+
+    def finish(self, entry: Entry, digest: str) -> None:
+        if self._digest.hexdigest() != digest or self.size != entry.size:
+            raise OSError(DAMAGED)
+        os.ftruncate(self._descriptor, entry.size)
+        dress(self._descriptor, entry)
+        self._staging.ready[self.path] = Staged(entry, digest, partial_name(self.path))
+
+
+def partial_name(path: str) -> str:
+    return PARTIAL + sha256(os.fsencode(path)).hexdigest()[:32]
+
+
+def dress(descriptor: int, entry: Entry) -> None:
+    """Give a file the mode and the time of its original."""
+    os.fchmod(descriptor, entry.mode & 0o777 | 0o400)
+    os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
+
+
+def sync_folders(root: int, folders: set[str]) -> None:
+    if len(folders) <= SYNCED_SINGLY_MAX or not sync_all(root):
+        for folder in folders:
+            with suppress(FileNotFoundError, NotADirectoryError):
+                _sync(descend(root, folder))
+
+
+def _sync(descriptor: int) -> None:
+    try:
+        os.fsync(descriptor)
+    except OSError as problem:
+        if problem.errno != errno.EINVAL:  # some file systems sync no folders
+            raise
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,161 @@
+"""What a source holds, as its last look found it: the stat of everything that travels, and what is left out."""
+
+from __future__ import annotations
+
+import os
+import stat
+from typing import Callable, Iterable, NamedTuple
+
+from node.mirror.endpoint.access import is_ours
+from node.mirror.endpoint.channel import Refused, reason
+from node.mirror.endpoint.disk import SQLITE_LOGS
+from node.mirror.endpoint.folder import ABSENT, Folder, descend, joined
+
+FILE, FOLDER, LINK = "f", "d", "l"
+ENTRIES_MAX = 1_000_000  # a receiver needs 1.5 KiB for each
+RECENT_BYTES_MAX = 64 << 20  # a working tree; senders that are further apart than this read for themselves
+SIDECARS = (*SQLITE_LOGS, "-shm")
+_NODE_FOLDER = ("identity", "distributed_hosts.yaml")  # a folder with both is a node's, whatever it is called
+
+Skips = Callable[[str, os.stat_result], bool]  # may raise OSError, which leaves the path out with that reason
+
+
+class Entry(NamedTuple):
+    """One name in a source. While size, time and `mark` stay the same, so does it; an empty mark promises nothing."""
+
+    kind: str
+    mode: int
+    size: int
+    mtime_ns: int
+    mark: str  # of a link: where it points
+
+
+def file_entry(status: os.stat_result) -> Entry:
+    mark = f"{status.st_ctime_ns:x}.{status.st_ino:x}"
+    return Entry(FILE, status.st_mode & 0o777, status.st_size, status.st_mtime_ns, mark)
+
+
+class Recent:
+    """Small files that one sender has just read, with their digests, so that the others need not."""
+
+    def __init__(self) -> None:
+        self._files: dict[Entry, tuple[str, bytes]] = {}
+        self._bytes = 0
+
+    def keep(self, entry: Entry, digest: str, content: bytes) -> None:
+        self._bytes += len(content) + 400  # and what Python needs to keep it
+        if self._bytes > RECENT_BYTES_MAX:
+            self._files, self._bytes = {}, 0
+        if entry.mark:
+            self._files[entry] = digest, content
+
+    def find(self, folder: Folder, path: str, entry: Entry) -> tuple[str, bytes] | None:
+        found = self._files.get(entry)
+        status = folder.status(path) if found else None
+        return found if status and file_entry(status) == entry else None
+
+
+class Tree:
+    """Of a folder or of one file, at a real path. One thread looks; others may read `entries` and `left`."""
+
+    def __init__(self, path: str, skips: Skips = lambda path, status: False, names: Iterable[str] = ()) -> None:
+        self.path = path
+        self.root, self.only = os.path.split(path) if os.path.isfile(path) else (path, "")
+        self._chosen = {self.only} if self.only else set(names)  # of the root; none: all
+        self.entries: dict[str, Entry] = {}
+        self.left: dict[str, str] = {}  # what should travel and cannot, and why
+        self.ignored: set[str] = set()  # a folder counts once
+        self.disks: dict[str, int] = {}  # the inodes of the source itself, and of mount points in it
+        self.entering: Callable[[str], None] = lambda folder: None  # called before a folder is listed
+        self.recent: Recent | None = None  # where there are several senders
+        self._skips = skips
+        self._names: dict[str, set[str]] = {}  # of each folder
+
+    def open(self) -> Folder:
+        try:
+            return Folder(descend(None, self.root), self.only)
+        except OSError as problem:
+            raise Refused(f"{self.root} cannot be read: {reason(problem)}") from None
+
+    def look(self, paths: Iterable[str] = ("",)) -> set[str]:
+        """Look at these paths and all below them; those that have changed, come or gone. Raises Refused."""
+        changed: set[str] = set()
+        self.recent = self.recent and Recent()
+        with self.open() as folder:
+            seen = set()
+            waiting = sorted(paths, reverse=True)
+            while waiting:
+                path = waiting.pop()
+                if path in seen or (path and path.rpartition("/")[0] not in self._names):
+                    continue
+                seen.add(path)
+                try:
+                    self.left.pop(path, None)
+                    if not path or self._note(folder, path, changed):
+                        waiting += self._list(folder, path)
+                except OSError as problem:
+                    self._drop(path, changed)
+                    if problem.errno not in ABSENT:
+                        self.left[path] = f"it cannot be read: {reason(problem)}"
+                if len(self.entries) > ENTRIES_MAX:
+                    raise Refused(f"{self.path} has more than {ENTRIES_MAX:,} files; exclude some, or take it in parts")
+        return changed
+
+    def _list(self, folder: Folder, path: str) -> list[str]:
+        self.entering(path)
+        own = os.fstat(folder.inner(path))
+        if not path or own.st_dev != os.stat("..", dir_fd=folder.inner(path)).st_dev:
+            self.disks[path] = own.st_ino
+        else:
+            self.disks.pop(path, None)
+        names = set(self._chosen if self._chosen and not path else os.listdir(folder.inner(path)))
+        if names.issuperset(_NODE_FOLDER):
+            raise OSError("it is the folder of a node, which holds its key")
+        names |= self._names.setdefault(path, set())
+        return [joined(path, name) for name in sorted(names, reverse=True)]
+
+    def _note(self, folder: Folder, path: str, changed: set[str]) -> bool:
+        """Whether it is a folder to go into."""
+        above, _, name = path.rpartition("/")
+        self._names[above].add(name)
+        status = None if is_ours(name) else folder.status(path)
+        entry = self._entry(folder, path, status, changed) if status else None
+        if entry is None or (entry.kind != FOLDER and path in self._names):
+            self._drop(path, changed)
+        if status is None:
+            self._names[above].discard(name)
+        elif entry is None:
+            self.ignored.add(path)
+        elif entry != self.entries.get(path):
+            self.ignored.discard(path)
+            self.entries[path] = entry
+            changed.add(path)
+        return entry is not None and entry.kind == FOLDER
+
+    def _entry(self, folder: Folder, path: str, status: os.stat_result, changed: set[str]) -> Entry | None:
+        database = path if self.only else path.rpartition("-")[0] if path.endswith(SIDECARS) else ""
+        if database and folder.has_log(database):  # its own stat says nothing of what it holds
+            changed.add(database)
+            if self.only:
+                return file_entry(status)._replace(mark="")
+            if database in self.entries:
+                self.entries[database] = self.entries[database]._replace(mark="")
+            return None
+        if self._skips(path, status):
+            return None
+        if stat.S_ISREG(status.st_mode):
+            return file_entry(status)
+        if stat.S_ISDIR(status.st_mode):
+            return Entry(FOLDER, status.st_mode & 0o777, 0, 0, f"{status.st_mode & 0o777:o}")
+        return Entry(LINK, 0, 0, 0, folder.target(path)) if stat.S_ISLNK(status.st_mode) else None
+
+    def _drop(self, top: str, changed: set[str]) -> None:
+        waiting = [top]
+        while waiting:
+            path = waiting.pop()
+            waiting += [joined(path, name) for name in self._names.pop(path, ())]
+            self.left.pop(path, None)
+            self.ignored.discard(path)
+            self.disks.pop(path, None)
+            if self.entries.pop(path, None):
+                changed.add(path)

@@ -1,0 +1,161 @@
+"""Which files of a working directory stay at home: those that git ignores, or a `.skyignore` instead, and `--exclude`.
+
+The files are read by `patterns`, with git or without, since starting git at every save would cost more than sending
+it. Git is asked for what it alone knows: its configuration, and which files it tracks in spite of a rule.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+from collections.abc import Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
+from node.mirror.endpoint.folder import joined
+from node.mirror.gitignore import Patterns, lines_of
+
+EDITORS = (".*.sw[a-px]", ".#*")  # Vim's and Emacs's signs that a file is open here
+GIT_SECONDS_MAX = 60
+FILE_BYTES_MAX = 1 << 20  # of an ignore file: 20,000 lines, each of which is tried on every name
+
+
+class Scope(NamedTuple):
+    """What holds in one folder. Paths are absolute."""
+
+    files: tuple[tuple[int, Patterns], ...] = ()  # the one that counts most first, with the length of its folder
+    tracked: frozenset[str] = frozenset()  # in spite of a rule, and the folders above those
+    any_case: bool = False
+    shut: bool = False  # the folder is ignored itself, and was entered for what is tracked in it
+    in_git: bool = False
+
+    def ignores(self, path: str, is_folder: bool) -> bool:
+        for cut, patterns in () if self.shut else self.files:
+            verdict = patterns.ignores(path[cut:], is_folder)
+            if verdict is not None:
+                return verdict
+        return self.shut
+
+    def adding(self, folder: str, file: str) -> Scope:
+        patterns = _compiled(_lines(file), self.any_case)
+        return self._replace(files=((len(folder.rstrip("/")) + 1, patterns), *self.files)) if patterns else self
+
+
+class Rules:
+    """Of the folder at a real path. `enter` each folder before asking about what is in it."""
+
+    def __init__(self, root: str, excludes: Sequence[str] = ()) -> None:
+        self._root, self._excludes = root.rstrip("/"), tuple(excludes)
+        self._scopes: dict[str, Scope] = {}
+
+    def enter(self, folder: str) -> None:
+        """Raises OSError for an ignore file that cannot be read: what it names may be secret."""
+        full = f"{self._root}/{folder}".rstrip("/") or "/"
+        if not folder:
+            self._sky = os.path.isfile(f"{full}/.skyignore")
+            stated = (*EDITORS, *_lines(f"{full}/.skyignore"), *self._excludes)
+            self._stated = _compiled(stated, False)
+            self._in_git = _compiled(("*.lock", *(line for line in stated if ".git" in line)), False)
+            self._scopes = {"": Scope() if self._sky else _from_above(full)}
+            return
+        above, _, name = folder.rpartition("/")
+        scope = self._scopes[above]
+        if name == ".git" or scope.in_git:
+            self._scopes[folder] = Scope(in_git=True)
+        else:
+            self._scopes[folder] = scope if self._sky else _inside(scope, full)
+
+    def skips(self, path: str, status: os.stat_result) -> bool:
+        return self.ignores(path, stat.S_ISDIR(status.st_mode))
+
+    def ignores(self, path: str, is_folder: bool) -> bool:
+        above, _, name = path.rpartition("/")
+        scope = self._scopes.get(above)
+        if scope is None:
+            return True
+        stated = (self._in_git if scope.in_git else self._stated).ignores(path, is_folder)
+        if stated is not None:
+            return stated
+        full = f"{self._root}/{path}"
+        return name != ".git" and scope.ignores(full, is_folder) and full not in scope.tracked
+
+    def concerns(self, path: str) -> str:
+        """What to look at when this path has changed: itself, or the folder whose rules it changes."""
+        above, _, name = path.rpartition("/")
+        if is_rule(name):
+            return above
+        top, inside, rest = f"/{path}".rpartition("/.git/")
+        scope = self._scopes.get(top[1:]) if inside and not self._sky else None
+        if scope and (rest == "info/exclude" or (rest == "index" and _tracked(self._root + top) != scope.tracked)):
+            return top[1:]
+        return path
+
+
+def is_rule(name: str) -> bool:
+    return name in (".gitignore", ".skyignore", ".git")
+
+
+def _from_above(folder: str) -> Scope:
+    """A source may lie inside a repository. If that ignores the source itself, its user wants it all the same."""
+    chain = [folder, *map(str, Path(folder).parents)]
+    top = next((at for at, each in enumerate(chain) if os.path.lexists(f"{each}/.git")), 0)
+    scope = Scope()
+    for each in chain[top::-1]:
+        scope = _inside(scope, each)
+    return _inside(Scope(), folder) if scope.shut else scope
+
+
+def _inside(scope: Scope, folder: str) -> Scope:
+    if os.path.lexists(f"{folder}/.git"):
+        scope = _repository(folder)
+    elif scope.ignores(folder, True):
+        return scope._replace(shut=True)
+    file = f"{folder}/.gitignore"
+    return scope if os.path.islink(file) else scope.adding(folder, file)  # gitignore(5), "Notes"
+
+
+def _repository(top: str) -> Scope:
+    said = _git(top, "config", "-z", "--get-regexp", r"^core\.(excludesfile|ignorecase)$").split("\0")
+    settings = dict(line.partition("\n")[::2] for line in said)
+    usual = f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/git/ignore"
+    own = ".git" if os.path.isdir(f"{top}/.git") else _git(top, "rev-parse", "--git-common-dir").rstrip("\n") or ".git"
+    scope = Scope((), _tracked(top), settings.get("core.ignorecase", "no").lower() in ("", "true", "yes", "on", "1"))
+    for file in (os.path.expanduser(settings.get("core.excludesfile", usual)), joined(own, "info/exclude")):
+        scope = scope.adding(top, os.path.join(top, file))
+    return scope
+
+
+def _tracked(top: str) -> frozenset[str]:
+    found = set()
+    for listed in _git(top, "ls-files", "-z", "--cached", "--ignored", "--exclude-standard").split("\0"):
+        path = listed
+        while path and f"{top}/{path}" not in found:
+            found.add(f"{top}/{path}")
+            path = path.rpartition("/")[0]
+    return frozenset(found)
+
+
+def _git(top: str, *arguments: str) -> str:
+    """Nothing where git is missing or fails."""
+    command = ["git", "-C", top, "-c", "core.fsmonitor=", *arguments]  # that setting names a program to run
+    env = {
+        name: value for name, value in os.environ.items() if name not in ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
+    }
+    try:
+        done = subprocess.run(command, input=b"", capture_output=True, env=env, check=True, timeout=GIT_SECONDS_MAX)
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return os.fsdecode(done.stdout)
+
+
+def _lines(file: str) -> tuple[str, ...]:
+    if not os.path.isfile(file):
+        return ()
+    if os.path.getsize(file) > FILE_BYTES_MAX:
+        raise OSError(f"{file} has more than {FILE_BYTES_MAX:,} bytes")
+    return tuple(lines_of(Path(file).read_bytes()))
+
+
+_compiled = lru_cache(maxsize=1024)(Patterns)  # every full look reads all ignore files again

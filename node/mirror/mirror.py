@@ -1,0 +1,193 @@
+"""A mirror at work: for each source a thread that hears of changes and decides when a burst is over, and its lanes."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+
+from node.ipc.client import Client
+from node.ipc.errors import CommandFailed
+from node.mirror.addresses import Address, read_address
+from node.mirror.connection import connect, paced
+from node.mirror.destination import PENDING_MAX, Facts, Lane
+from node.mirror.endpoint.access import is_ours
+from node.mirror.endpoint.channel import Refused
+from node.mirror.endpoint.sender import Manner, Outcome
+from node.mirror.endpoint.tree import SIDECARS, Recent, Tree
+from node.mirror.ignore_rules import Rules, is_rule
+from node.mirror.inotify import Notifications
+from node.mirror.plans import Plan
+
+RECONCILE_SECONDS = 60.0
+RECONCILE_SHARE = 400  # times what a look costs passes until the next, so that an idle mirror of any size is cheap
+POLL_SECONDS, POLL_SHARE = 1.0, 20  # the same where the kernel does not tell of changes
+LANES_MAX = 200  # each is a thread and four descriptors, of the usual 1,024
+
+
+class Debounce:
+    """When the changes that were heard of are due: after a quiet moment, at the latest some time after the first."""
+
+    def __init__(self, quiet_seconds: float, seconds_max: float) -> None:
+        self._quiet_seconds, self._seconds_max = quiet_seconds, max(seconds_max, quiet_seconds)
+        self._paths: set[str] = set()
+        self._latest = self.due = math.inf
+
+    def on_change(self, path: str, now: float) -> None:
+        self._paths.add(path if len(self._paths) < PENDING_MAX else "")
+        self._latest = min(self._latest, now + self._seconds_max)
+        self.due = min(self._latest, now + self._quiet_seconds)
+
+    def take(self) -> set[str]:
+        paths, self._paths, self._latest, self.due = self._paths, set(), math.inf, math.inf
+        return paths
+
+
+class Source:
+    """One folder or file of a plan, and the lanes that leave it."""
+
+    def __init__(self, typed: str, plan: Plan) -> None:
+        self.typed, self._plan = typed, plan
+        self.addresses = [read_address(text, tuple(plan.ssh)) for text in plan.pairs[typed]]
+        real = os.path.realpath(typed)
+        self._rules = Rules(real, plan.excludes)
+        self.tree = Tree(real) if os.path.isfile(real) else Tree(real, self._rules.skips)
+        self.tree.entering = self._enter
+        self.lanes: dict[Address, Lane] = {}
+        self.looked = threading.Event()
+        self.trouble = ""
+        self.notifications: Notifications | None = None
+
+    def _enter(self, folder: str) -> None:
+        if self.notifications:
+            self.notifications.watch(folder)
+        if not self.tree.only:
+            self._rules.enter(folder)
+
+    def watch(self) -> None:
+        """For as long as the process lives."""
+        notifications = self.notifications = Notifications(self.tree.root)
+        debounce = Debounce(self._plan.debounce_seconds, self._plan.debounce_seconds_max)
+        look_at = reconcile_at = 0.0
+        while True:
+            now = time.monotonic()
+            if now >= debounce.due:
+                paths = debounce.take()
+                self._look({""} if self.tree.only else set(map(self._rules.concerns, paths)), paths)
+                look_at = now if self.trouble or "" in paths else look_at
+            if now >= look_at and debounce.due == math.inf:
+                spent = time.thread_time()
+                self._look({""}, set(), 0 < reconcile_at <= now)
+                spent, now = time.thread_time() - spent, time.monotonic()
+                if now >= reconcile_at:
+                    reconcile_at = now + (
+                        self._plan.reconcile_seconds or max(RECONCILE_SECONDS, spent * RECONCILE_SHARE)
+                    )
+                deaf = notifications.gap or self.trouble or not self.tree.entries
+                look_at = min(reconcile_at, now + max(POLL_SECONDS, spent * POLL_SHARE) if deaf else math.inf)
+            until = look_at if debounce.due == math.inf else debounce.due
+            for path, is_folder in notifications.wait(min(until - time.monotonic(), RECONCILE_SECONDS)):
+                if self._matters(path, is_folder):
+                    debounce.on_change(path, time.monotonic())
+
+    def _matters(self, path: str, is_folder: bool) -> bool:
+        if self.tree.only or not path:
+            return path in ("", self.tree.only)
+        if path.endswith(SIDECARS) and path in self.tree.ignored:
+            return False  # taking a snapshot touches them, which must not ask for the next one
+        name = path.rpartition("/")[2]
+        return is_rule(name) or not (is_ours(name) or self._rules.ignores(path, is_folder))
+
+    def _look(self, paths: set[str], heard: set[str], reconcile: bool = False) -> None:
+        """What was `heard` of is offered even with the same stat: it may have been closed, or written in one tick."""
+        try:
+            if "" in paths and (now := os.path.realpath(self.typed)) != self.tree.path:
+                raise Refused(f"{self.typed} leads to {now} now; stop the mirror, and begin it anew with --take-over")
+            changed = self.tree.look(paths) | {path for path in heard if path in self.tree.entries}
+        except Refused as problem:
+            self.trouble = str(problem)
+            return
+        for lane in list(self.lanes.values()):
+            lane.offer(changed, reconcile, everything=bool(self.trouble))
+        self.trouble = ""
+        self.looked.set()
+
+
+class Mirror:
+    """All sources of a plan. Raises Refused for a plan that cannot work."""
+
+    def __init__(self, plan: Plan, dry: bool = False, take_over: bool = False) -> None:
+        self.sources = [Source(typed, plan) for typed in plan.pairs]
+        self.addresses = [address for source in self.sources for address in source.addresses]
+        self._directory = Path(plan.directory)
+        self._manner = Manner(True, plan.delete, plan.whole, dry, take_over)
+        self._connect = partial(connect, directory=self._directory, pace=paced(plan.bytes_per_second))
+        self._nodes: list[str] = []
+        self._trouble = ""
+
+    @property
+    def lanes(self) -> list[Lane]:
+        return [lane for source in self.sources for lane in source.lanes.values()]
+
+    def new_lanes(self) -> list[Lane]:
+        """For the nodes that match by now. Those to nodes that are gone for good are stopped."""
+        if any(address.is_glob for address in self.addresses):
+            with suppress(CommandFailed), Client(self._directory) as client:
+                self._nodes = [peer["node"] for peer in client.ask("peers") if _is_expected(peer)]
+        wanted = [
+            dict.fromkeys(one for each in source.addresses for one in self._matching(each)) for source in self.sources
+        ]
+        if sum(map(len, wanted)) > LANES_MAX:
+            raise Refused(f"a mirror has {LANES_MAX} destinations at most; `spore broadcast` reaches any number")
+        made = []
+        for source, addresses in zip(self.sources, wanted, strict=True):
+            source.tree.recent = (source.tree.recent or Recent()) if len(addresses) > 1 else None
+            for address in source.lanes.keys() - addresses:
+                source.lanes.pop(address).stop()
+            for address in addresses:
+                if address not in source.lanes:
+                    made.append(Lane(source.tree, source.typed, address, self._manner, self._connect))
+                    made[-1].looked, source.lanes[address] = source.looked, made[-1]
+        return made
+
+    def _matching(self, address: Address) -> list[Address]:
+        if not address.is_glob:
+            return [address]
+        return [address._replace(host=node) for node in self._nodes if fnmatchcase(node, address.host)]
+
+    def unmatched(self) -> list[str]:
+        return sorted({address.host for address in self.addresses if not self._matching(address)})
+
+    def follow_nodes(self, tell: Callable[[Lane, Outcome | None], None], paused: bool) -> None:
+        try:
+            made, self._trouble = self.new_lanes(), ""
+        except Refused as problem:
+            made, self._trouble = [], str(problem)
+        for lane in made:
+            lane.pause(paused)
+            threading.Thread(target=lane.keep, args=(tell,), daemon=True).start()
+
+    def facts(self) -> list[Facts]:
+        return [
+            lane.facts() | ({"state": "refused", "why": source.trouble} if source.trouble else {})
+            for source in self.sources
+            for lane in source.lanes.values()
+        ]
+
+    def notes(self) -> Iterator[str]:
+        """What concerns no single destination."""
+        yield from (f"no node matches {glob} yet" for glob in self.unmatched())
+        yield from filter(None, (self._trouble, *(source.trouble for source in self.sources)))
+        for source in self.sources:
+            if source.notifications and source.notifications.gap:
+                yield f"{source.tree.path} is looked through again and again, since {source.notifications.gap}"
+
+
+def _is_expected(peer: Facts) -> bool:
+    return peer["state"] in ("alive", "suspect") or not (peer["ephemeral"] or peer["state"] == "removed")

@@ -1,0 +1,85 @@
+"""What lies in a node's workspace and was not sent there: jobs' outputs, which `spore safe` must not pass over."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+
+from node.ingest.unprotected import Group
+from node.mirror.endpoint.access import STATE
+from node.mirror.endpoint.commit import FOUND
+from node.mirror.endpoint.destination import beside
+from node.mirror.endpoint.folder import Folder, descend
+from node.mirror.endpoint.generations import EARLIER, identity
+from node.mirror.endpoint.index import Ledger
+
+WHY = "no mirror brought it; move it below the root, or fetch it and say --ignore 'workspace/*'"
+MADE_AGAIN = ("/__pycache__", "/.git/index")
+
+WasSent = Callable[[str, os.stat_result], bool]
+
+
+def outputs(workspace: str, but: Collection[str], until_seconds: float) -> list[Group]:
+    """A group for each name at the top. `but`: folders that are not looked into. Raises TimeoutError."""
+    groups: dict[str, Group] = {}
+    for path, size in _unsent(workspace, but, until_seconds):
+        below = path[len(workspace) + 1 :]
+        folder = "workspace" + f"/{below.partition('/')[0]}" * ("/" in below)
+        group = groups.setdefault(folder, Group(folder, "no kind", WHY, f"workspace/{below}"))
+        group.files, group.size_bytes = group.files + 1, group.size_bytes + size
+    return list(groups.values())
+
+
+def _unsent(workspace: str, but: Collection[str], until_seconds: float) -> Iterator[tuple[str, int]]:
+    waiting: list[tuple[str, list[WasSent]]] = [(workspace, [])]
+    named: set[str] = set()  # after a switch by `--whole` a file has several names
+    while waiting:
+        if time.monotonic() > until_seconds:
+            raise TimeoutError
+        path, witnesses = waiting.pop()
+        if path in but or path.endswith(MADE_AGAIN):
+            continue
+        try:
+            status = os.lstat(path)
+            if os.path.islink(path):
+                continue
+            if os.path.isdir(path):
+                waiting += _inside(path, witnesses)
+            elif os.path.isfile(path) and not any(sent(path, status) for sent in witnesses):
+                single = _ledger(beside(path)).rows.values()
+                if identity(status) not in named and not any(row.fits(status) for row in single):
+                    named.add(identity(status))
+                    yield path, status.st_size
+        except FileNotFoundError:
+            continue
+        except OSError:
+            yield path, 0
+
+
+def _inside(folder: str, witnesses: list[WasSent]) -> list[tuple[str, list[WasSent]]]:
+    names = sorted(os.listdir(folder), key=lambda name: not name.endswith(STATE))  # the last is looked at first
+    if folder.endswith(STATE):  # where jobs went on writing after a switch by `--whole`, and what was saved
+        kept = (f"{folder}/{name}" for name in names if name.startswith((EARLIER, FOUND)) and "." not in name)
+        return [(each, [_of_earlier(each)]) for each in kept]
+    if rows := _ledger(f"{folder}/{STATE}" if STATE in names else beside(folder)).rows:
+        cut = len(folder) + 1
+        witnesses = [*witnesses, lambda path, status: path[cut:] in rows and rows[path[cut:]].fits(status)]
+    return [(f"{folder}/{name}", witnesses) for name in names]
+
+
+def _ledger(state: str) -> Ledger:
+    ledger = Ledger()
+    if os.path.isdir(state):
+        with Folder(descend(None, state)) as folder:
+            ledger.catch_up(folder.descriptor)
+    return ledger
+
+
+def _of_earlier(folder: str) -> WasSent:
+    known = set()
+    with suppress(OSError, ValueError), open(f"{folder}.json") as file:
+        known = set(json.load(file))
+    return lambda _, status: identity(status) in known

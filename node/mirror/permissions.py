@@ -1,0 +1,44 @@
+"""What other nodes may read and write on this one: its workspace and its `allowed_paths`, less what is spore's own."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from node.mirror.endpoint.access import NONE, READ, WRITE, Access, is_within
+from protocol.fleet import Routing
+from protocol.names import OWN_FOLDER
+
+FLOOR_SHARE = 1.25  # of `min_free_bytes`: mirrors stop well before the node's own artifacts are refused
+
+
+def workspace_of(routing: Routing, directory: Path) -> str:
+    return os.path.realpath(directory / os.path.expanduser(routing.workspace))
+
+
+def access_of(routing: Routing, directory: Path, root: Path, holds_copies: bool) -> Access:
+    """Whatever the hosts file says, nobody writes below the root or sees the rest of the node's folder."""
+    own, store = os.path.realpath(directory), os.path.realpath(root)
+    home = workspace_of(routing, directory)
+    stated = {
+        os.path.realpath(directory / os.path.expanduser(path)): WRITE if writable else READ
+        for path, writable in sorted(routing.allowed_paths, reverse=True)  # of two for one path the stricter
+    }
+    stated[home] = WRITE
+    stated[store] = Access(home, stated).right(store)
+    open_in_own = (store, f"{own}/{Routing().workspace}")
+    closed = (os.path.realpath(directory / "identity"), f"{store}/{OWN_FOLDER}")
+    rights = {}
+    for path, right in (stated | dict.fromkeys((own, *closed), NONE)).items():
+        hidden = is_within(path, own) and not any(is_within(path, each) for each in open_in_own if is_within(each, own))
+        if hidden or any(is_within(path, each) for each in closed):
+            rights[path] = NONE
+        else:
+            rights[path] = min(right, READ) if is_within(path, store) else right
+    return Access(
+        home,
+        rights,
+        free_bytes_min=int(routing.min_free_bytes * FLOOR_SHARE),
+        capped_device=os.stat(store).st_dev if holds_copies else -1,
+        cap_percent=routing.disk_cap_percent,
+    )

@@ -1,0 +1,134 @@
+"""A user's live mirrors, as files: the plan, a lock that its process holds, how it stands, and whether it is paused.
+
+They lie in the node's folder if that is the user's own, so that the agent can start them again after a reboot. The
+process looks at them twice a second; no signal is sent, so it also works from another machine with the same home.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import IO, Any
+
+from node.mirror.endpoint.channel import Refused
+from node.mirror.plans import Plan
+
+FOLDER = "mirrors"
+LOCK_TRIES, LOCK_SECONDS = 4, 0.05  # whoever only asks whether a mirror runs holds its lock for a moment
+_PACKAGES = str(Path(__file__).parents[2])
+
+
+def python_running(module: str, *options: str) -> list[str]:
+    """The command that runs `main` of a module of this very release, in whatever folder it is started."""
+    code = f"import sys; sys.path.insert(0, {_PACKAGES!r}); from {module} import main; main()"
+    return [sys.executable, "-P", *options, "-c", code]
+
+
+def folders_of(directory: Path) -> list[Path]:
+    """Where this user's mirrors are; a new one goes into the first."""
+    state = Path(os.path.expanduser(os.environ.get("XDG_STATE_HOME") or "~/.local/state")) / "spore" / FOLDER
+    own = os.path.isdir(directory) and directory.stat().st_uid == os.geteuid()
+    return [directory.absolute() / FOLDER, state] if own else [state]
+
+
+class Registered:
+    """One mirror, by the file of its plan."""
+
+    def __init__(self, file: Path) -> None:
+        self.file, self.name = file, file.stem
+        self.log, self.paused = file.with_suffix(".log"), file.with_suffix(".paused")
+
+    def plan(self) -> Plan:
+        try:
+            return Plan(
+                **{key: value for key, value in json.loads(self.file.read_bytes()).items() if key in Plan._fields}
+            )
+        except (OSError, ValueError, TypeError, AttributeError):
+            raise Refused(f"{self.file} cannot be read; `spore mirrors stop {self.name}`, and begin it anew") from None
+
+    def lock(self, tries: int = LOCK_TRIES) -> IO[bytes] | None:
+        """Held for as long as any process has it open; None if one does."""
+        lock = self.file.with_suffix(".lock").open("ab")
+        for tried in range(tries):
+            time.sleep(LOCK_SECONDS * tried)
+            with suppress(BlockingIOError):
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return lock
+        lock.close()
+        return None
+
+    def is_running(self) -> bool:
+        lock = self.lock(tries=1)
+        if lock:
+            lock.close()
+        return lock is None
+
+    def status(self) -> dict[str, Any]:
+        with suppress(OSError, ValueError):
+            return dict(json.loads(self.file.with_suffix(".status").read_bytes()))
+        return {}
+
+    def write_status(self, status: dict[str, Any]) -> None:
+        with suppress(OSError):  # a full disk here is no reason to stop
+            _replace(self.file.with_suffix(".status"), status, durable=False)
+
+    def start(self, lock: IO[bytes], take_over: bool = False) -> None:
+        """In the background, as nobody's child. The lock goes along."""
+        self.write_status({})
+        with lock, self.log.open("ab") as log:
+            command = [*python_running("node.workflows.live_mirror"), str(self.file), *["take-over"] * take_over]
+            subprocess.run(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=[lock.fileno()], check=False
+            )
+
+    def remove(self) -> None:
+        for suffix in (".json", ".status", ".paused", ".log"):
+            self.file.with_suffix(suffix).unlink(missing_ok=True)
+
+
+def registered(*folders: Path) -> list[Registered]:
+    return [Registered(file) for folder in folders for file in sorted(folder.glob("*.json"))]
+
+
+def register(plan: Plan) -> tuple[Registered, IO[bytes]]:
+    """Under the name of its first source, with its lock. Raises Refused if the same mirror runs already."""
+    folders = folders_of(Path(plan.directory))
+    folders[0].mkdir(mode=0o700, parents=True, exist_ok=True)
+    for other in registered(*folders):
+        if other.plan().pairs == plan.pairs:
+            if other.is_running():
+                raise Refused(f"this mirror runs already; `spore mirrors stop {other.name}` ends it")
+            other.remove()
+    word = re.sub(r"[^\w-]+", "-", Path(next(iter(plan.pairs))).name)[:40].strip("-") or "mirror"
+    taken, numbers = {other.name for other in registered(*folders)}, count(2)
+    made = Registered(folders[0] / f"{word}.json")
+    while made.name in taken or (lock := made.lock()) is None:
+        made = Registered(folders[0] / f"{word}-{next(numbers)}.json")
+    made.remove()
+    _replace(made.file, plan._asdict(), durable=True)
+    return made, lock
+
+
+def resume_all(directory: Path) -> None:
+    """The background mirrors in a node's folder that no process runs."""
+    for mirror in registered(directory.absolute() / FOLDER):
+        with suppress(Refused, OSError):  # `spore mirrors` shows it as not running
+            if mirror.file.stat().st_uid == os.geteuid() and mirror.plan().background and (lock := mirror.lock()):
+                mirror.start(lock)
+
+
+def _replace(file: Path, content: dict[str, Any], durable: bool) -> None:
+    with file.with_suffix(".new").open("w") as draft:
+        json.dump(content, draft)
+        draft.flush()
+        if durable:
+            os.fsync(draft.fileno())
+    os.replace(draft.name, file)

@@ -1,0 +1,177 @@
+"""What `spore send` takes along: a folder by its path, or a sweep's own files and its wandb runs by its name.
+
+The folders and files that are searched are those of HPC Sweep Manager (sync/sweep_sync.py, sync/wandb_sync.py).
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import stat
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from node.ingest.checkpoints.formats import log_records
+from node.mirror.endpoint.channel import Refused
+from node.mirror.endpoint.folder import joined
+from node.mirror.endpoint.tree import Tree
+from node.mirror.plans import local_path
+
+SWEEPS, WANDB = "sweeps/outputs", "wandb"
+RUN = re.compile(r"(?:offline-)?run-\d{8}_\d{6}-.+")
+DESCRIPTIONS = ("wandb-metadata.json", "config.yaml", "wandb-config.yaml", "wandb-summary.json")
+DESCRIPTION_BYTES = 1 << 20  # read of each; a run's own record is the second of its log
+LOG_HEAD_BYTES = 7
+RUN_FIELD, GROUP_FIELDS, CONFIG_FIELD = 17, (6, 12), 4  # wandb_internal.proto: Record.run; run_group, sweep_id; config
+_KEYS = r"(?:group|run_group|sweep|sweep_id|sweepId|sweep_name)"
+VERSIONS = re.compile(r"(?:(?<=[:_.])v|(?<=_)version)(\d+)(?=\.\D|$)|(?<=:)latest(?=\.\D|$)")
+SERIES = re.compile(rf"{VERSIONS.pattern}|(?<![a-z])(checkpoint|ckpt|step|epoch|iter)[-_=]?(\d+)(?=\.\D|$)")
+
+
+class Load(NamedTuple):
+    """Some names of one local folder, for one folder of the project over there."""
+
+    folder: Path
+    there: str
+    is_metadata: bool
+
+
+def loads_of(words: Sequence[str], project: Path) -> dict[Load, set[str]]:
+    """Raises Refused for a word that is neither a sweep nor a path."""
+    loads: dict[Load, set[str]] = {}
+    taken: dict[tuple[str, str], Path] = {}
+    for word in words:
+        found = [] if "/" in word or word in ("", ".", "..") else list(_sweep(word, project))
+        path = Path(local_path(word))
+        if found and path.exists() and path.resolve() != found[0][0].resolve():
+            raise Refused(
+                f"{word!r} is a sweep and a path here; write ./{word} for the path, or move it to send the sweep"
+            )
+        if not found and word and path.exists():
+            inside = path.parent.is_relative_to(project) and path.parent != project
+            there = path.parent.relative_to(project).as_posix() if inside else ""
+            found = [(path, WANDB if RUN.fullmatch(path.resolve().name) else there, False)]
+        if not found:
+            raise Refused(
+                f"{word!r} is no path, no sweep in {project / SWEEPS}, and the group of no run in {project / WANDB}"
+            )
+        for path, there, is_metadata in found:
+            if (other := taken.setdefault((there, path.resolve().name), path.resolve())) != path.resolve():
+                raise Refused(f"{other} and {path} would be one folder over there; send them to different places")
+            loads.setdefault(Load(path.resolve().parent, there, is_metadata), set()).add(path.resolve().name)
+    return loads
+
+
+def _sweep(name: str, project: Path) -> Iterator[tuple[Path, str, bool]]:
+    own = [folder for folder in (project / SWEEPS / name, project / "outputs" / name) if folder.is_dir()][:1]
+    yield from ((folder, SWEEPS, True) for folder in own)
+    shared = (project / WANDB, project / "outputs" / WANDB)
+    sorted_in = [
+        *(folder / name / WANDB for folder in shared),
+        *(each for folder in own for each in folder.rglob(WANDB)),
+    ]
+    yield from ((run, WANDB, False) for run in _runs_in(sorted_in))
+    yield from ((run, WANDB, False) for run in _runs_in(shared) if belongs(run, name))
+
+
+def _runs_in(folders: Iterable[Path]) -> list[Path]:
+    return [run for folder in folders for run in sorted(folder.glob("*run-*")) if RUN.fullmatch(run.name)]
+
+
+def belongs(run: Path, sweep: str) -> bool:
+    """Whether a run's group or sweep has this name as a word of its own: `sweep_1` is not in `sweep_10`."""
+    word = rf"[\w./-]{{0,200}}?(?<![^\W_]){re.escape(sweep)}(?![^\W_])"
+    stated = re.compile(rf"(?<![^\W_]){_KEYS}[\"']?\s*[:=]\s*(?:desc: null\s+)?(?:value:\s*)?[\"']?{word}")
+    return any(stated.search(text.decode(errors="replace")) for text in _descriptions(run))
+
+
+def _descriptions(run: Path) -> Iterator[bytes]:
+    """A run that was made offline has its group and its configuration in its log alone."""
+    yield from (_beginning(folder / name) for folder in (run / "files", run) for name in DESCRIPTIONS)
+    for log in run.glob("run-*.wandb"):
+        records = (
+            found for record in log_records(_beginning(log), LOG_HEAD_BYTES) for found in fields(record, RUN_FIELD)
+        )
+        record = next(records, b"")
+        yield from (b"group=" + name for name in fields(record, *GROUP_FIELDS))
+        for config in fields(record, CONFIG_FIELD):  # ConfigRecord.update; ConfigItem.key, nested_key, value_json
+            yield from (b"=".join(fields(item, 1, 2, 16)) for item in fields(config, 1))
+
+
+def _beginning(file: Path) -> bytes:
+    with suppress(OSError), file.open("rb") as opened:
+        return opened.read(DESCRIPTION_BYTES)
+    return b""
+
+
+def fields(message: bytes, *numbers: int) -> Iterator[bytes]:
+    """The strings and messages of these numbers in a protocol buffer (Protocol Buffers, "Encoding")."""
+    at = 0
+
+    def varint() -> int:
+        nonlocal at
+        value = 0
+        for place, byte in enumerate(message[at : at + 10]):
+            value, at = value | (byte & 0x7F) << 7 * place, at + 1
+            if byte < 0x80:
+                break
+        return value
+
+    while at < len(message):
+        number, kind = divmod(varint(), 8)
+        length = 8 if kind == 1 else 4 if kind == 5 else varint() * (kind == 2)
+        if kind == 2 and number in numbers:
+            yield message[at : at + length]
+        at += length
+
+
+def outgrown(names: Iterable[str], series: re.Pattern[str], size_of: Callable[[str], int] = lambda name: 0) -> set[str]:
+    """The names of one folder that have a newer one of their series. A name without a number is in none.
+    One with less than half of the size was cut off, and succeeds nothing."""
+    members: dict[tuple[str, ...], list[tuple[float, str]]] = {}
+    for name in names:
+        if found := series.search(name):
+            key = name[: found.start()], found[2] if found.lastindex == 3 else "", name[found.end() :]
+            members.setdefault(key, []).append((int(found[found.lastindex]) if found.lastindex else math.inf, name))
+    older = set()
+    for each in members.values():
+        largest = -1
+        for _, name in sorted(each, reverse=True):
+            size = size_of(name)
+            if 2 * largest >= size:
+                older.add(name)
+            else:
+                largest = size
+    return older
+
+
+def _size_of(path: Path) -> int:
+    return sum(each.stat().st_size for each in (path, *path.rglob("*")) if each.is_file())
+
+
+class Selection(Tree):
+    """The tree of a load. `series`: only the newest of each."""
+
+    def __init__(self, load: Load, names: set[str], series: re.Pattern[str] | None, depth_max: int) -> None:
+        super().__init__(str(load.folder), self._leaves_out, names)
+        self._load, self._series, self._depth_max = load, series, depth_max or math.inf
+        self._outgrown: set[str] = set()
+        self.entering = self._enter
+
+    def _enter(self, folder: str) -> None:
+        if self._series and folder:
+            here = self._load.folder / folder
+            older = outgrown(os.listdir(here), self._series, lambda name: _size_of(here / name))
+            linked = (
+                {Path(os.path.realpath(each)).name for each in here.iterdir() if each.is_symlink()} if older else set()
+            )
+            self._outgrown |= {joined(folder, name) for name in older - linked}
+
+    def _leaves_out(self, path: str, status: os.stat_result) -> bool:
+        deep = path.count("/") + stat.S_ISDIR(status.st_mode) > self._depth_max
+        return path in self._outgrown or (
+            self._load.is_metadata and (deep or path.endswith((f"/{WANDB}", ".ckpt", ".pth")))
+        )

@@ -1,0 +1,115 @@
+"""Other tools' files as plans: a SkyPilot task, and the rsync settings of OSMO.
+
+SkyPilot: docs/source/examples/syncing-code-artifacts.rst, and "Task YAML" and "Environment Variables" of its manual.
+OSMO: its manual's page "Rsync Configuration".
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from node.config import foreign_documents
+from node.mirror.endpoint.channel import Refused, reason
+from node.mirror.plans import Plan, source_path
+from node.workflows.bucket_mounts import BucketMount, LeftOut, read_mount
+
+SKY_WORKDIR = "~/sky_workdir"
+OSMO_WORKSPACE = re.compile(r"(?<=:)/osmo/run/workspace(?=/|$)")
+OSMO_LIMITS = ("client_upload_rate_limit", "write_bandwidth_limit")
+OSMO_TIMES = {"daemon_debounce_delay": "debounce_seconds", "daemon_reconcile_interval": "reconcile_seconds"}
+
+
+def documents(file: Path) -> list[dict[str, Any]]:
+    """The sections of a YAML or JSON file. Raises Refused."""
+    try:
+        return [section(each, str(file)) for each in foreign_documents(file)]
+    except (OSError, ValueError) as problem:
+        raise Refused(f"{file} cannot be read: {reason(problem)}") from None
+
+
+def section(content: object, where: str, lower: bool = True) -> dict[str, Any]:
+    if not isinstance(content, dict | None):
+        raise Refused(f"{where}: `key: value` lines belong here")
+    return {str(key).strip().lower() if lower else str(key): value for key, value in (content or {}).items()}
+
+
+def number(settings: dict[str, Any], key: str, file: Path, default: float = 0) -> float:
+    text = str(default if settings.get(key) is None else settings[key]).strip()
+    if not re.fullmatch(r"\d{1,12}(\.\d+)?", text):
+        raise Refused(f"{file}: {key} must be a plain number, and is {text[:40]!r}")
+    return float(text)
+
+
+def flag(settings: dict[str, Any], key: str, file: Path) -> bool:
+    """True unless stated."""
+    text = str(settings.get(key, True)).strip().lower()
+    if text not in ("true", "yes", "on", "1", "false", "no", "off", "0"):
+        raise Refused(f"{file}: {key} must be true or false, and is {text[:40]!r}")
+    return text in ("true", "yes", "on", "1")
+
+
+def sky_pairs(
+    file: Path, hosts: Sequence[str], from_bucket: Callable[[BucketMount, str], str | None]
+) -> tuple[dict[str, list[str]], list[str]]:
+    """The pairs of a plan, and a sentence for each mount that is left out. `from_bucket`: `BucketMounts.source`."""
+    mounts = _mounts(file)
+    if not mounts:
+        raise Refused(f"{file} has no `workdir` and no `file_mounts`")
+    pairs: dict[str, list[str]] = {}
+    left = []
+    for there, here in mounts.items():
+        place = there if there.startswith(("/", "~")) else f"{SKY_WORKDIR}/{there}"
+        try:
+            if here is None:
+                raise LeftOut("its source is no path on this machine, and no bucket at S3, GCS or Azure")
+            path = here if isinstance(here, str) else from_bucket(here, place)
+        except LeftOut as problem:
+            left.append(f"{there} is left out: {problem}")
+            continue
+        if path is not None:
+            source = source_path(path).rstrip("/")
+            pairs.setdefault(source + "/" * os.path.isdir(source), []).extend(f"{host}:{place}" for host in hosts)
+    if left and len(left) == len(mounts):
+        raise Refused(f"nothing of {file} can be mirrored; {left[0]}")
+    return pairs, left
+
+
+def _mounts(file: Path) -> dict[str, str | BucketMount | None]:
+    mounts: dict[str, str | BucketMount | None] = {}
+    for task in documents(file):
+        workdir = task.get("workdir")
+        stated = {SKY_WORKDIR: workdir if isinstance(workdir, str) else None} if workdir else {}
+        for there, here in (stated | section(task.get("file_mounts"), f"{file}, file_mounts", lower=False)).items():
+            source = read_mount(here, partial(_filled, task=task), f"{file}, {there}")
+            if mounts.setdefault(_filled(there, task), source) != source:
+                raise Refused(f"{file} has tasks with different sources for {there}; put one into a file of its own")
+    return mounts
+
+
+def _filled(text: str, task: dict[str, Any]) -> str:
+    """With the task's `envs` in the place of `$NAME` and `${NAME}`."""
+    envs = {name: value for name, value in section(task.get("envs"), "envs", False).items() if value is not None}
+    return re.sub(r"\$(?:(\w+)|\{(\w+)\})", lambda found: str(envs.get(found[1] or found[2], found[0])), text.strip())
+
+
+def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:
+    """The plan with these settings, and sentences on what differs."""
+    settings = next(iter(documents(file)), {})
+    for key in ("plugins_config", "rsync"):
+        settings = section(settings.get(key, settings), f"{file}, {key}")
+    if not settings.keys() & {"enabled", "allowed_paths", *OSMO_LIMITS, *OSMO_TIMES}:
+        raise Refused(f"{file} has none of OSMO's rsync settings, such as daemon_debounce_delay")
+    if not flag(settings, "enabled", file):
+        raise Refused(f"{file} says `enabled: false`; change that, or leave --osmo out")
+    stated: dict[str, Any] = {ours: number(settings, key, file) for key, ours in OSMO_TIMES.items() if key in settings}
+    limit = min(filter(None, (int(number(settings, key, file)) for key in OSMO_LIMITS)), default=None)
+    pairs = {source: [OSMO_WORKSPACE.sub("~", text, 1) for text in texts] for source, texts in plan.pairs.items()}
+    notes = ["unlike with OSMO, deletions are carried, git's ignore rules hold, and constant edits postpone nothing"]
+    if settings.get("allowed_paths"):
+        notes.append("`allowed_paths` is for the receiving nodes to say: copy it as it is into the hosts file")
+    return plan._replace(pairs=pairs, bytes_per_second=limit, **stated), notes

@@ -1,0 +1,238 @@
+"""The agents' part in a mirror: they carry its bytes over a bulk connection, and the far one starts the far end.
+
+That end is a process of its own, so that no mirror takes the agent's memory, its interpreter or its locks on databases.
+A node that cannot be dialled is called by a record, `spore/calls/NODE/CALLER`, and dials the caller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import os
+import select
+import socket
+import subprocess
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+from urllib.parse import quote, unquote
+
+from node.bulk.client import Job
+from node.bulk.http1 import MIRROR_PATH, Head, answer_head
+from node.bulk.stream import PIECE_BYTES, Stream, StreamBroken, sentence_of
+from node.ipc.address import peer_user, user_name
+from node.ipc.interface import EXIT_USAGE, DoorError
+from protocol.effects import Report
+from protocol.events import Declare
+from protocol.fleet import RESERVED_KIND
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+SERVED_MAX = 24  # of the listener's 64 bulk connections, and below its 32 for one address: the rest is for artifacts
+OPENED_MAX = 256  # by users of this machine: a thread each, of the 512 that the systemd unit allows
+CALLS = f"{RESERVED_KIND}/calls"
+CALLS_MAX = 10_000  # one for each node that has ever called
+CALL_SECONDS, CALL_LOOK_SECONDS = 20.0, 0.5  # until a called node has dialled; between its looks for calls
+CHECK_SECONDS = 2.0  # between looks whether an idle tunnel may still stand
+SILENT_SECONDS = 45  # without an acknowledgement from the peer's kernel
+WRITTEN_SECONDS = 60.0  # between reports that one mirror has written: saves must not push all else out of `events`
+PRIORITY = "low"  # artifacts go first
+USER, GUEST, CALL = "spore-user", "spore-guest", "spore-call"
+
+
+class Tunnels:
+    """Of one agent. `open` and `answer_calls` run on the event loop, all else in threads."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._served, self._opened = threading.Semaphore(SERVED_MAX), threading.Semaphore(OPENED_MAX)
+        self._calls: dict[tuple[str, str], tuple[socket.socket, Future[None]]] = {}
+        self._calling: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by node: one record, so one call
+
+    # --- for a user of this machine ---
+
+    async def open(self, node: str, guest: bool, sock: socket.socket) -> None:
+        """From now on a duplicate of `sock` leads to a far end on this node. Raises DoorError."""
+        core, members = self._core, self._core.replica.members
+        asker = {USER: quote(user_name(peer_user(sock))), GUEST: str(int(guest))}
+        if node not in (core.node, *core.fleet.hosts, *members.peers):
+            raise DoorError(f"no node {node} is known here (see `spore peers`); over SSH it is USER@{node}", EXIT_USAGE)
+        if guest and node in (core.node, *core.fleet.nfs_members(core.node), *members.mates()):
+            raise DoorError(f"the files of {node} are on this machine; copy them with your own rights", EXIT_USAGE)
+        if node != core.node and not core.address_of(node):
+            async with self._calling[node]:
+                await self._call(node, asker, sock)
+            return
+        if not self._opened.acquire(blocking=False):
+            raise DoorError(f"this node carries {OPENED_MAX} mirrors already")
+        standing: Future[None] = Future()
+        standing.set_running_or_notify_cancel()
+        _in_thread(self._lead, node, asker, sock.dup(), standing)
+        await asyncio.wrap_future(standing)
+
+    def _lead(self, node: str, asker: dict[str, str], sock: socket.socket, standing: Future[None]) -> None:
+        try:
+            with sock:
+                if node == self._core.node:
+                    self._start_end(node, asker, sock)
+                    standing.set_result(None)
+                    return
+                with closing(self._dial(node, asker)) as stream:
+                    standing.set_result(None)
+                    self._carry(stream, sock)
+        except (DoorError, StreamBroken, OSError) as problem:
+            standing.set_exception(problem if isinstance(problem, DoorError) else DoorError(sentence_of(problem)))
+        finally:
+            self._opened.release()
+
+    def _dial(self, node: str, headers: dict[str, str]) -> Stream:
+        connection = self._core.transfers.connections.take(node, Job(), fresh=True)
+        try:
+            connection.send_request("POST", MIRROR_PATH, headers)
+            head = connection.read_answer(connection.stream.patience.stall_seconds)
+            if head.status == 404:
+                raise DoorError(f"{node} runs a release of spore without mirrors; upgrade it", EXIT_USAGE)
+            if head.status != 200:
+                raise DoorError(connection.read_sentence(head))
+        except BaseException:
+            connection.stream.close()
+            raise
+        return connection.stream
+
+    async def _call(self, node: str, asker: dict[str, str], sock: socket.socket) -> None:
+        core = self._core
+        if not core.replica.members.is_alive(node):
+            raise DoorError(f"{node} is away")
+        if not core.replica.members.own.address:
+            raise DoorError(f"neither {core.node} nor {node} has an address that the other could dial", EXIT_USAGE)
+        word, answered = os.urandom(8).hex(), Future[None]()
+        answered.set_running_or_notify_cancel()
+        self._calls[node, word] = sock.dup(), answered
+        core.post(Declare(0, f"{CALLS}/{node}/{core.node}", (*asker.items(), (CALL, word))))
+        try:
+            await asyncio.wait_for(asyncio.wrap_future(answered), CALL_SECONDS)
+        except TimeoutError:
+            raise DoorError(f"{node} did not call back: it is away, or runs a release without mirrors") from None
+        finally:
+            if unanswered := self._calls.pop((node, word), None):
+                unanswered[0].close()
+
+    # --- for another node ---
+
+    def serve(self, stream: Stream, head: Head) -> str:
+        """Until the tunnel ends; or at once, the reason why there is none."""
+        if not self._served.acquire(blocking=False):
+            return f"it serves {SERVED_MAX} mirrors already"
+        try:
+            if CALL not in head.headers:
+                self._carry_to_end(stream, head.headers, answer_head(200, {}))
+            elif call := self._calls.pop((stream.peer, head.headers[CALL]), None):
+                with call[0] as sock:
+                    stream.send(answer_head(200, {}))
+                    call[1].set_result(None)
+                    self._carry(stream, sock)
+            else:
+                return "nobody waits for this call any more"
+        except OSError as problem:
+            return f"its end of a mirror cannot be started: {sentence_of(problem)}"
+        finally:
+            self._served.release()
+        return ""
+
+    async def answer_calls(self) -> None:
+        core, heard = self._core, dict[str, int]()
+        while True:
+            dialled = core.replica.members.own.address
+            await asyncio.sleep(CALL_SECONDS if dialled else CALL_LOOK_SECONDS)
+            for call in () if dialled else core.manifest.below(f"{CALLS}/{core.node}", CALLS_MAX):
+                if call.hlc > heard.get(call.name, 0) and core.replica.members.is_alive(call.origin):
+                    heard[call.name] = call.hlc
+                    _in_thread(
+                        self._call_back, call.origin, {key: quote(unquote(str(said))) for key, said in call.meta}
+                    )
+
+    def _call_back(self, node: str, asker: dict[str, str]) -> None:
+        if self._served.acquire(timeout=CALL_SECONDS):
+            with (
+                suppress(DoorError, StreamBroken, OSError),
+                closing(self._dial(node, {CALL: asker.get(CALL, "")})) as stream,
+            ):
+                self._carry_to_end(stream, asker)
+            self._served.release()
+
+    def _carry_to_end(self, stream: Stream, asker: dict[str, str], answer: bytes = b"") -> None:
+        near, far = socket.socketpair()
+        with near, far:
+            self._start_end(stream.peer, asker, far)
+            far.close()
+            stream.send(answer)
+            self._carry(stream, near)
+
+    def _start_end(self, node: str, asker: dict[str, str], sock: socket.socket) -> None:
+        from node.mirror.permissions import access_of
+        from node.mirror.registry import python_running
+
+        core = self._core
+        holds_copies = not core.fleet.host(core.node).excluded
+        access = access_of(core.fleet.routing_for(core.node), core.directory, core.store.root, holds_copies)
+        access = access._replace(who=f"{unquote(asker.get(USER, ''))[:64]}@{node}", guest=asker.get(GUEST) != "0")
+        command = [*python_running("node.mirror.endpoint.service", "-S"), json.dumps(access._asdict())]
+        _in_thread(
+            self._report, subprocess.Popen(command, stdin=sock.fileno(), stdout=sock.fileno(), stderr=subprocess.PIPE)
+        )
+
+    def _report(self, end: subprocess.Popen[bytes]) -> None:
+        written_at = -math.inf
+        with end:
+            for line in end.stderr or ():
+                try:
+                    level, event, sentence = json.loads(line)
+                except (ValueError, TypeError):
+                    level, event, sentence = "error", "mirror_fault", line.decode(errors="replace").rstrip()
+                if event == "mirror_written":
+                    if time.monotonic() - written_at < WRITTEN_SECONDS:
+                        continue
+                    written_at = time.monotonic()
+                self._core.report_from_thread(Report(level, event, sentence_of(sentence)))
+
+    # --- both ---
+
+    def _carry(self, stream: Stream, sock: socket.socket) -> None:
+        """Until either side ends, the peer dies or is shut out, or the hosts file changes what it may do.
+
+        One thread does for both directions, since the two ends never say much at the same time.
+        """
+        core, poll = self._core, select.poll()
+        pace, routing = core.throttle.pace(stream.peer, id(stream), PRIORITY), core.fleet.routing_for(core.node)
+        was_alive, checked = False, 0.0
+        with suppress(StreamBroken, OSError):
+            stream.keep_alive(SILENT_SECONDS)
+            sock.settimeout(SILENT_SECONDS)
+            for each in (stream, sock):
+                poll.register(each, select.POLLIN)
+            ready: dict[int, int] = {}
+            while True:
+                for arrived in stream.arrived(stream.fileno() in ready):
+                    with suppress(BrokenPipeError):  # its last words say why, and are read next
+                        sock.sendall(arrived)
+                ready = dict(poll.poll(CHECK_SECONDS * 1000))
+                if time.monotonic() - checked >= CHECK_SECONDS:
+                    core.contexts.check(stream.certificate)
+                    alive, checked = stream.peer in core.replica.members.alive, time.monotonic()
+                    if (was_alive and not alive) or core.fleet.routing_for(core.node) != routing:
+                        return
+                    was_alive = alive
+                if sock.fileno() in ready:
+                    if not (piece := sock.recv(PIECE_BYTES)):
+                        return
+                    stream.send(piece, pace)
+
+
+def _in_thread(work: Callable[..., None], *arguments: object) -> None:
+    threading.Thread(target=work, args=arguments, name="mirror", daemon=True).start()

@@ -1,0 +1,122 @@
+"""Azure Blob Storage: block blobs.
+
+https://learn.microsoft.com/rest/api/storageservices/put-block and …/put-block-list: blocks wait at their blob until a
+list commits some and drops the rest, and all ids of a blob have one length. There is no upload to begin: a block's id
+is the label, its number and its MD5.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import hashlib
+from collections.abc import Mapping
+from email.utils import formatdate
+from urllib.parse import quote, unquote
+from xml.etree.ElementTree import Element
+
+from node.objectstore.bucket import LABEL_BYTES, MD5, Bucket, Part, document_of, hex_of, vouched
+from node.objectstore.session import Body, Request, seconds_of
+from node.objectstore.signatures import sign_shared_key
+from node.objectstore.values import BucketError, Denied, Info, Missing, Replaces
+
+VERSION = "2021-08-06"  # the first years' versions cannot list names with control characters
+NUMBER_BYTES = 2
+COPY_LOOK_SECONDS = 1.0
+
+
+class Azure(Bucket):
+    META = "x-ms-meta-"
+
+    def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
+        who = self._credentials.current()
+        headers["x-ms-version"], headers["x-ms-date"] = VERSION, formatdate(now, usegmt=True)
+        if who.key:
+            sign_shared_key(request.method, path, request.query, headers, who)
+        elif who.token:
+            headers["authorization"] = f"Bearer {who.token}"
+        return "&".join(filter(None, (request.query_text, who.query)))
+
+    def _md5(self, headers: Mapping[str, str]) -> str:
+        return hex_of(headers.get("content-md5"))
+
+    def _writing(self) -> dict[str, str]:
+        return super()._writing() | {"x-ms-blob-type": "BlockBlob"}
+
+    def _page(self, prefix: str, marker: str) -> tuple[list[Info], str]:
+        query = {"restype": "container", "comp": "list", "prefix": prefix, "marker": marker}
+        answer = self._ask("GET", "", {name: value for name, value in query.items() if value})
+        page = self._document(answer, "EnumerationResults")
+        return [self._listed(row) for row in page.iterfind("Blobs/Blob")], page.findtext("NextMarker", "")
+
+    def _listed(self, row: Element) -> Info:
+        name, said = row.find("Name"), row.find("Properties")
+        if name is None or said is None:
+            raise self._garbled()
+        key = unquote(name.text or "") if name.get("Encoded") == "true" else name.text or ""
+        return Info(
+            key + "/" * (said.findtext("ResourceType") == "directory"),  # of a hierarchical namespace
+            self._count(said.findtext("Content-Length")),
+            said.findtext("Etag", "").strip('"'),
+            seconds_of(said.findtext("Last-Modified", "")),
+            hex_of(said.findtext("Content-MD5")),
+        )
+
+    def copy(self, info: Info, key: str, replaces: Replaces) -> None:
+        """The store may go on with it after it has answered."""
+        signature = self._credentials.current().query
+        source = f"{self._base.geturl()}/{quote(info.key)}{'?' if signature else ''}{signature}"
+        headers = {"x-ms-copy-source": source, "x-ms-source-if-match": f'"{info.etag}"'}
+        answer = self._ask("PUT", key, headers=headers | self._condition(replaces))
+        while (status := answer.headers.get("x-ms-copy-status")) == "pending":
+            self.control.stopped.wait(COPY_LOOK_SECONDS)
+            answer = self._ask("HEAD", key)
+        if status != "success":
+            raise BucketError(f"{self.named(info.key)} was not copied: the store gave up")
+
+    # --- uploads in parts ---
+
+    def find_upload(self, key: str, label: bytes) -> str | None:
+        return label.hex()
+
+    def begin_upload(self, key: str, label: bytes, metadata: Mapping[str, str]) -> str:
+        return label.hex()
+
+    def parts(self, key: str, upload: str) -> dict[int, Part]:
+        try:
+            answer = self._ask("GET", key, {"comp": "blocklist", "blocklisttype": "uncommitted"})
+        except (Missing, Denied):
+            return {}
+        found = {}
+        for row in self._document(answer, "BlockList").iterfind("UncommittedBlocks/Block"):
+            tag = row.findtext("Name", "")
+            if (block := _decoded(tag)).startswith(bytes.fromhex(upload)):
+                number = int.from_bytes(block[LABEL_BYTES : LABEL_BYTES + NUMBER_BYTES])
+                found[number] = Part(self._count(row.findtext("Size")), tag)
+        return found
+
+    def put_part(self, key: str, upload: str, number: int, body: Body) -> Part:
+        md5 = body.md5()
+        tag = base64.b64encode(bytes.fromhex(upload) + number.to_bytes(NUMBER_BYTES) + md5).decode()
+        self._ask("PUT", key, {"comp": "block", "blockid": tag}, vouched(md5), body)
+        return Part(body.size, tag)
+
+    def complete(
+        self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
+    ) -> None:
+        md5s = b"".join(_decoded(part.tag)[LABEL_BYTES + NUMBER_BYTES :] for part in parts)
+        summed = f"{hashlib.md5(md5s, usedforsecurity=False).hexdigest()}-{len(parts)}"
+        rows = "".join(f"<Latest>{part.tag}</Latest>" for part in parts)
+        body = document_of(f'<?xml version="1.0" encoding="utf-8"?><BlockList>{rows}</BlockList>')
+        headers = self._metadata({**metadata, MD5: summed}) | self._condition(replaces)
+        self._ask("PUT", key, {"comp": "blocklist"}, headers | {"content-type": "application/xml"}, body)
+
+    def drop_uploads(self, key: str) -> None:
+        """Committing has dropped all other blocks."""
+
+
+def _decoded(tag: str) -> bytes:
+    try:
+        return base64.b64decode(tag, validate=True)
+    except (binascii.Error, ValueError):
+        return b""

@@ -1,0 +1,297 @@
+"""What every store does: describe, list, read, write on a condition, and build an object of parts."""
+
+from __future__ import annotations
+
+import base64
+import re
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from http.client import HTTPException
+from typing import Self
+from urllib.parse import quote, unquote, urlsplit
+from xml.etree.ElementTree import Element, ParseError, fromstring
+
+from node.objectstore.credentials.renewal import Credentials
+from node.objectstore.locations import KEY_BYTES_MAX, Location
+from node.objectstore.responses import Response
+from node.objectstore.session import EXPIRY_CODES, PIECE_BYTES, Answer, Body, Request, Session, callers, seconds_of
+from node.objectstore.values import ANYTHING, BucketError, Conflict, Control, Info, InMemory, Missing, Replaces
+
+MD5 = "sporemd5"  # in metadata, for stores and encryptions whose ETag says nothing of the bytes
+LABEL_BYTES = 12  # of an upload in parts
+SMALL_BYTES_MAX = 256 << 20  # of what `get` holds in memory
+_NAME = re.compile(r"[a-z][a-z0-9]*")  # of metadata: Azure takes no dash, and proxies drop headers with an underscore
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """Of an unfinished upload, as the store has it."""
+
+    size: int
+    tag: str  # by which the store knows it
+
+
+class Bucket(ABC):
+    """One bucket; keys are whole keys, whatever the prefix of `location`. Everything raises BucketError."""
+
+    META: str  # how the headers of metadata begin
+
+    def __init__(
+        self, location: Location, base: str, credentials: Credentials, control: Control, env: Mapping[str, str]
+    ) -> None:
+        self.location = location
+        self.control = control
+        self._base = urlsplit(base)  # the URL of the bucket
+        self._credentials = credentials
+        self._session = Session(self, control, env)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._session.connections.close()
+
+    def named(self, key: str) -> str:
+        return self.location.url(key).removesuffix("" if key else "/")
+
+    # --- objects ---
+
+    def stat(self, key: str) -> Info | None:
+        """None where there is no such object, and at S3 where there is no such bucket."""
+        try:
+            return self._described(key, self._ask("HEAD", key, headers=self._raw()).headers)
+        except Missing:
+            return None
+
+    def objects(self, prefix: str) -> Iterator[Info]:
+        """All whose keys begin so, in the store's order, one page in memory. A page may be empty and not the last."""
+        marker = ""
+        while True:
+            page, following = self._page(prefix, marker)
+            yield from page
+            if not following:
+                return
+            if following == marker:
+                raise BucketError(f"{self.named(prefix)} cannot be listed: the store gives the same page for ever")
+            marker = following
+
+    def read(self, info: Info, write: Callable[[memoryview], object], first: int = 0, end: int | None = None) -> None:
+        """Hand these bytes of this very object to `write`, in order and once each. Conflict: it was replaced."""
+        at, last = first, (info.size if end is None else min(end, info.size)) - 1
+        buffer = memoryview(bytearray(max(0, min(PIECE_BYTES, last + 1 - first))))
+
+        def headers() -> dict[str, str]:
+            return {"range": f"bytes={at}-{last}", "if-match": f'"{info.etag}"', **self._raw()}
+
+        def receive(response: Response) -> None:
+            nonlocal at
+            if response.headers.get("etag", info.etag).strip('"') != info.etag:
+                raise Conflict(f"{self.named(info.key)} was written by somebody else meanwhile")
+            whole = response.status == 200 and (at, last + 1) == (0, info.size)
+            if not whole and not response.headers.get("content-range", "").startswith(f"bytes {at}-{last}/"):
+                raise BucketError(f"{self.named(info.key)} cannot be read: the store sends other bytes than asked for")
+            while at <= last:
+                if not (count := response.read_into(buffer[: last + 1 - at])):
+                    raise HTTPException("its answer is shorter than it should be")
+                callers(write, buffer[:count])
+                self.control.count(received_bytes=count)
+                at += count
+                request.headers = headers()
+
+        request = Request("GET", info.key, headers=headers(), receive=receive)
+        if at <= last:
+            self._session.ask(request)
+
+    def get(self, key: str) -> tuple[Info, bytes] | None:
+        """A small object, whole; None where there is none."""
+        while (info := self.stat(key)) is not None:
+            if info.size > SMALL_BYTES_MAX:
+                raise BucketError(f"{self.named(key)} has {info.size} bytes, more than is read at once")
+            content = bytearray()
+            with suppress(Conflict, Missing):
+                self.read(info, content.extend)
+                return info, bytes(content)
+            if self.stat(key) == info:
+                raise BucketError(f"{self.named(key)} cannot be read: the store does not give what it describes")
+        return None
+
+    def put(
+        self, key: str, content: bytes | Body, replaces: Replaces = None, metadata: Mapping[str, str] | None = None
+    ) -> Info:
+        """One request, which the store verifies. Raises Conflict when something else than `replaces` lies there."""
+        body = content if isinstance(content, Body) else Body(InMemory(content), 0, len(content))
+        md5 = body.md5()
+        metadata = {**(metadata or {}), MD5: md5.hex()}
+        headers = {**self._writing(), **self._metadata(metadata), **self._condition(replaces), **vouched(md5)}
+        try:
+            answer = self._ask("PUT", key, headers=headers, body=body)
+        except (Conflict, Missing) as problem:
+            there = self.stat(key)
+            if there is not None and there.metadata == metadata:  # our own, whose answer was lost
+                return there
+            if isinstance(problem, Missing) and isinstance(replaces, Info):
+                raise Conflict(f"{self.named(key)} was deleted by somebody else meanwhile") from None
+            raise
+        etag, generation = answer.headers.get("etag", "").strip('"'), answer.headers.get("x-goog-generation", "")
+        return Info(key, body.size, etag, int(time.time()), md5.hex(), generation, metadata)
+
+    def delete(self, key: str) -> None:
+        with suppress(Missing):
+            self._ask("DELETE", key)
+
+    @abstractmethod
+    def copy(self, info: Info, key: str, replaces: Replaces) -> None:
+        """This very object, of any size and with its metadata, to another key; see `copies`.
+
+        The bytes stay in the store. `info` is from `stat`. Raises Conflict or Missing when it is no longer that object.
+        """
+
+    # --- uploads in parts: `label` stands for all that makes the object what it is ---
+
+    @abstractmethod
+    def find_upload(self, key: str, label: bytes) -> str | None:
+        """The id of an unfinished upload with this label; of several the one that everybody else finds too."""
+
+    @abstractmethod
+    def begin_upload(self, key: str, label: bytes, metadata: Mapping[str, str]) -> str: ...
+
+    @abstractmethod
+    def parts(self, key: str, upload: str) -> dict[int, Part]:
+        """By their numbers, from 1. Raises Missing when the upload has ended."""
+
+    @abstractmethod
+    def put_part(self, key: str, upload: str, number: int, body: Body) -> Part:
+        """The store verifies it."""
+
+    @abstractmethod
+    def complete(
+        self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
+    ) -> None:
+        """The object appears, whole."""
+
+    @abstractmethod
+    def drop_uploads(self, key: str) -> None:
+        """Of spore's unfinished uploads to this key, whose parts cost money."""
+
+    # --- how a store says it ---
+
+    @abstractmethod
+    def _page(self, prefix: str, marker: str) -> tuple[list[Info], str]:
+        """Objects, and the marker of the next page; none after the last."""
+
+    @abstractmethod
+    def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
+        """Adds to the headers; returns the query as it is sent."""
+
+    @abstractmethod
+    def _md5(self, headers: Mapping[str, str]) -> str: ...
+
+    def _condition(self, replaces: Replaces) -> dict[str, str]:
+        if isinstance(replaces, Info):
+            return {"if-match": f'"{replaces.etag}"'}
+        return {} if replaces == ANYTHING else {"if-none-match": "*"}
+
+    def _writing(self) -> dict[str, str]:
+        return {"content-type": "application/octet-stream"}
+
+    def _raw(self) -> dict[str, str]:
+        """Headers that ask for the bytes as they are stored."""
+        return {}
+
+    def signed(self, request: Request, now: float) -> tuple[str, str, dict[str, str]]:
+        base = self._base
+        path = f"{base.path}/{quote(request.key)}" if request.key else base.path or "/"
+        headers = {"host": base.netloc, "user-agent": "spore", **request.headers}
+        if request.method in ("PUT", "POST"):
+            headers["content-length"] = str(request.body.size if request.body else 0)
+        query = self._sign(request, path, headers, now)
+        return f"{base.scheme}://{base.netloc}", f"{path}?{query}" if query else path, headers
+
+    def mend(self, answer: Answer) -> bool:
+        """An answer to HEAD has no code, so every refusal that may be one of expiry is taken for one."""
+        expired = (
+            answer.code in EXPIRY_CODES or answer.status in (401, 403) or (answer.status, answer.code) == (400, "")
+        )
+        return expired and self._credentials.renew()
+
+    def _ask(
+        self,
+        method: str,
+        key: str,
+        query: Mapping[str, str] | None = None,
+        headers: Mapping[str, str] | None = None,
+        body: Body | None = None,
+    ) -> Answer:
+        if not key.isascii() or len(key) > KEY_BYTES_MAX:
+            check_key(key)
+        return self._session.ask(Request(method, key, query or {}, headers or {}, body))
+
+    def _metadata(self, metadata: Mapping[str, str]) -> dict[str, str]:
+        assert all(map(_NAME.fullmatch, metadata)), "names of metadata are lower-case letters and digits"
+        return {self.META + name: quote(value, safe="/:,=@") for name, value in metadata.items()}
+
+    def _described(self, key: str, headers: Mapping[str, str]) -> Info:
+        metadata = {
+            name.removeprefix(self.META): unquote(value)
+            for name, value in headers.items()
+            if name.startswith(self.META)
+        }
+        return Info(
+            key,
+            self._count(headers.get("x-goog-stored-content-length") or headers.get("content-length", "0")),
+            headers.get("etag", "").strip('"'),
+            seconds_of(headers.get("last-modified", "")),
+            self._md5(headers) or metadata.get(MD5, ""),
+            headers.get("x-goog-generation", ""),
+            metadata,
+        )
+
+    def _document(self, answer: Answer, root: str) -> Element:
+        """With tags that have no namespace."""
+        try:
+            if b"<!DOCTYPE" in answer.content:  # no store has entities of its own, which could grow without bound
+                raise ParseError
+            document = fromstring(answer.content.lstrip())  # noqa: S314
+            for element in document.iter():
+                element.tag = element.tag.rpartition("}")[2]
+            if document.tag.startswith(root):
+                return document
+        except (ParseError, LookupError, ValueError):
+            pass
+        raise self._garbled()
+
+    def _count(self, text: str | None) -> int:
+        if not re.fullmatch(r"[0-9]{1,18}", text or ""):
+            raise self._garbled()
+        return int(text or "")
+
+    def _garbled(self) -> BucketError:
+        return BucketError(f"{self.named('')}: {self._base.netloc} does not answer as such a store does")
+
+
+def check_key(key: str) -> None:
+    try:
+        size = len(key.encode())
+    except UnicodeEncodeError:
+        raise BucketError(f"{key!a} cannot be the name of an object: it is not UTF-8") from None
+    if size > KEY_BYTES_MAX:
+        raise BucketError(f"{key[:60]!r}… cannot be the name of an object: it has more than {KEY_BYTES_MAX} bytes")
+
+
+def vouched(md5: bytes) -> dict[str, str]:
+    return {"content-md5": base64.b64encode(md5).decode()}
+
+
+def document_of(text: str) -> Body:
+    return Body(InMemory(text.encode()), 0, len(text.encode()), paced=False)
+
+
+def hex_of(encoded: str | None) -> str:
+    """An MD5 in base64; "" of anything else."""
+    return base64.b64decode(encoded or "").hex() if re.fullmatch(r"[A-Za-z0-9+/]{22}==", encoded or "") else ""

@@ -1,0 +1,53 @@
+"""Whether an object has the bytes of a source. An equal size never decides, and neither does a time."""
+
+from __future__ import annotations
+
+import hashlib
+
+from node.objectstore.bucket import Bucket
+from node.objectstore.session import PIECE_BYTES, Body
+from node.objectstore.uploads import VERSION, part_bytes
+from node.objectstore.values import Info, Source
+
+USUAL_PART_MIB = (
+    8,
+    5,
+    16,
+    50,
+    64,
+    100,
+    15,
+    10,
+    32,
+    128,
+)  # that other tools cut by; only those of the right count are read
+
+
+def is_same(bucket: Bucket, listed: Info, source: Source, version: str) -> bool:
+    """False also where it cannot be known. A small source is read; a large one only if it is not of this version."""
+    if listed.size != source.size:
+        return False
+    if source.size <= PIECE_BYTES and has_md5(source, listed.md5):
+        return True
+    there = bucket.stat(listed.key)
+    if there is None or there.size != source.size:
+        return False
+    return there.metadata.get(VERSION) == version or has_md5(source, there.md5)
+
+
+def has_md5(source: Source, md5: str) -> bool:
+    """Of an `Info`: that of the bytes, or that of parts whose size is guessed from their count."""
+    _, dash, count = md5.partition("-")
+    if not dash:
+        return bool(md5) and Body(source, 0, source.size).md5().hex() == md5
+    steps = dict.fromkeys((part_bytes(source.size), *(mib << 20 for mib in USUAL_PART_MIB)))
+    fitting = [step for step in steps if str(-(-source.size // step)) == count]
+    return any(md5_of_parts(source, step) == md5 for step in fitting[:2])
+
+
+def md5_of_parts(source: Source, step: int) -> str:
+    return summed([Body(source, at, min(step, source.size - at)).md5() for at in range(0, source.size, step)])
+
+
+def summed(md5s: list[bytes]) -> str:
+    return f"{hashlib.md5(b''.join(md5s), usedforsecurity=False).hexdigest()}-{len(md5s)}"

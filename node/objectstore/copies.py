@@ -1,0 +1,38 @@
+"""An object under a second key of its bucket. The bytes do not leave the store."""
+
+from __future__ import annotations
+
+from node.objectstore.bucket import Bucket
+from node.objectstore.uploads import VERSION
+from node.objectstore.values import ANYTHING, Conflict, Info, Missing, Replaces
+
+
+def copy(bucket: Bucket, source: Info, key: str, replaces: Replaces = None) -> Info:
+    """This very object, of any size, with its metadata.
+
+    Raises Conflict when it has changed, or when something else than `replaces` or such a copy lies at `key`. The latter
+    is a condition for GCS and Azure; for S3 it is looked at just before.
+    """
+    now = bucket.stat(source.key)
+    if now is None or now.etag != source.etag:
+        raise Conflict(f"{bucket.named(source.key)} was written by somebody else meanwhile")
+    there = bucket.stat(key)
+    if there and _is_copy(there, now) and (VERSION in now.metadata or (now.md5 and now.md5 == there.md5)):
+        return there
+    if replaces != ANYTHING and (there and there.etag) != (replaces.etag if isinstance(replaces, Info) else None):
+        raise Conflict(f"{bucket.named(key)} was written by somebody else meanwhile")
+    try:
+        bucket.copy(now, key, replaces)
+    except Conflict:
+        there = bucket.stat(key)
+        if there is None or not _is_copy(there, now) or VERSION not in now.metadata:  # else its answer was lost
+            raise
+    except Missing:
+        raise Conflict(f"{bucket.named(source.key)} was deleted by somebody else meanwhile") from None
+    if (there := bucket.stat(key)) is None or not _is_copy(there, now):
+        raise Conflict(f"{bucket.named(key)} is not what was copied just now")
+    return there
+
+
+def _is_copy(there: Info, source: Info) -> bool:
+    return (there.size, there.metadata) == (source.size, source.metadata)

@@ -1,0 +1,111 @@
+"""Asking those who give out credentials: token servers, a machine's metadata service, providers' programs."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Mapping
+from contextlib import closing
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode, urlsplit
+
+from node.objectstore.connections import Connections
+from node.objectstore.credentials.renewal import Credential
+from node.objectstore.values import Unavailable, Unusable
+
+LINK_LOCAL = "http://169.254.169.254"  # the metadata service of AWS, GCP and Azure alike
+METADATA_SECONDS = 2.0  # it is on the machine's own host, or nowhere
+ISSUER_SECONDS, PROGRAM_SECONDS = 20.0, 60.0
+ANSWER_BYTES_MAX = 1 << 20
+FORM = {"content-type": "application/x-www-form-urlencoded"}
+
+Env = Mapping[str, str]
+
+
+def ask(
+    env: Env,
+    method: str,
+    url: str,
+    headers: Mapping[str, str],
+    body: str | None = None,
+    seconds: float = ISSUER_SECONDS,
+) -> str:
+    """No redirect is followed, and plain HTTP takes no proxy. Raises Unusable for a refusal, else Unavailable."""
+    parts = urlsplit(url)
+    with closing(Connections(env).take(f"{parts.scheme}://{parts.netloc}").http) as http:
+        http.timeout = seconds
+        try:
+            http.request(method, (parts.path or "/") + (f"?{parts.query}" if parts.query else ""), body, dict(headers))
+            with http.getresponse() as response:
+                status, text = response.status, response.read(ANSWER_BYTES_MAX).decode(errors="replace")
+        except (OSError, HTTPException, ValueError) as problem:
+            raise Unavailable(f"{parts.netloc} gives no credentials: {type(problem).__name__}") from None
+    if status != 200:
+        said = re.search(r'(?:<Code>|"error" *: *")([\w .-]{1,80})', text)
+        kind = Unavailable if status >= 500 or status == 429 else Unusable
+        raise kind(f"{parts.netloc} gives no credentials: {status} {said[1] if said else ''}".strip())
+    return text
+
+
+def bearer(env: Env, url: str, form: Mapping[str, str]) -> Credential:
+    """From a token server of OAuth 2."""
+    return token_of(ask(env, "POST", url, FORM, urlencode(form)), urlsplit(url).netloc)
+
+
+def token_of(text: str, origin: str) -> Credential:
+    said = fields_of(text, origin, "access_token")
+    lasts = str(said.get("expires_in", ""))
+    return Credential(token=word(said["access_token"]), expires=time.time() + (int(lasts) if lasts.isdigit() else 600))
+
+
+def fields_of(text: str, origin: str, *needed: str) -> dict[str, Any]:
+    try:
+        said = json.loads(text)
+    except ValueError:
+        said = None
+    if not isinstance(said, dict):
+        raise Unusable(f"{origin} has no credentials: it is no JSON object")
+    if lacking := [name for name in needed if not isinstance(said.get(name), str)]:
+        raise Unusable(f"{origin} has no credentials: {lacking[0]} is missing")
+    return said
+
+
+def word(text: str) -> str:
+    """What goes into a header, without the line end that came with it from a file."""
+    if not re.fullmatch(r"[!-~]*", text := text.strip()):
+        raise Unusable("a key or token has spaces or other characters in it that none has")
+    return text
+
+
+def text_of(path: str | Path) -> str:
+    try:
+        return Path(os.path.expanduser(path)).read_text("utf-8-sig", "replace")
+    except OSError as problem:
+        raise Unusable(f"{path} cannot be read: {problem.strerror}") from None
+
+
+def home(env: Env) -> Path:
+    return Path(env.get("HOME") or "~").expanduser()
+
+
+def installed(env: Env, program: str) -> bool:
+    return shutil.which(program, path=env.get("PATH", "")) is not None
+
+
+def output_of(env: Env, command: list[str]) -> str:
+    try:
+        ended = subprocess.run(
+            command, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROGRAM_SECONDS, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired) as problem:
+        raise Unusable(f"{command[0]} gives no credentials: {getattr(problem, 'strerror', 'it hangs')}") from None
+    if ended.returncode:
+        lines = ended.stderr.decode(errors="replace").strip().splitlines() or [f"exit code {ended.returncode}"]
+        raise Unusable(f"{command[0]} gives no credentials: {lines[-1][:200]}")
+    return ended.stdout.decode(errors="replace")

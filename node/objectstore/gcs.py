@@ -1,0 +1,67 @@
+"""Google Cloud Storage, by its XML API, which is S3's but for credentials, conditions and the names of headers.
+
+https://cloud.google.com/storage/docs/multipart-uploads: uploads in parts are those of S3, take no preconditions, and
+leave objects without an MD5. Lists: https://cloud.google.com/storage/docs/xml-api/get-bucket-list and
+…/get-bucket-uploads. Signatures with HMAC keys: …/docs/authentication/canonical-requests.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import ClassVar
+from urllib.parse import quote
+
+from node.objectstore.bucket import Bucket, Part, hex_of
+from node.objectstore.s3 import S3
+from node.objectstore.session import Answer, Request
+from node.objectstore.signatures import sign_v4
+from node.objectstore.values import ANYTHING, Conflict, Info, Replaces
+
+ENDPOINT = "https://storage.googleapis.com"
+
+
+class Gcs(S3):
+    META = "x-goog-meta-"
+    ENCODING: ClassVar[dict[str, str]] = {}  # keys come as they are, so it cannot be mistaken how they were encoded
+
+    def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
+        who = self._credentials.current()
+        if who.key:
+            sign_v4(request.method, path, request.query_text, headers, who, ("auto", "storage"), now, dialect="goog")
+        elif who.token:
+            headers["authorization"] = f"Bearer {who.token}"
+        return request.query_text
+
+    def mend(self, answer: Answer) -> bool:
+        return Bucket.mend(self, answer)
+
+    def _md5(self, headers: Mapping[str, str]) -> str:
+        found = re.search(r"md5=([^,\s]+)", headers.get("x-goog-hash", ""))
+        return hex_of(found[1]) if found else ""
+
+    def _raw(self) -> dict[str, str]:
+        """Else what was stored with `Content-Encoding: gzip` is unpacked on its way, and ranges are ignored."""
+        return {"accept-encoding": "gzip"}
+
+    def _condition(self, replaces: Replaces) -> dict[str, str]:
+        if isinstance(replaces, Info):
+            return {"x-goog-if-generation-match": replaces.generation or self._generation_of(replaces)}
+        return {} if replaces == ANYTHING else {"x-goog-if-generation-match": "0"}
+
+    def copy(self, info: Info, key: str, replaces: Replaces) -> None:
+        source = f"/{self.location.bucket}/{quote(info.key)}"
+        headers = {"x-goog-copy-source": source, "x-goog-copy-source-if-match": f'"{info.etag}"'}
+        self._ask("PUT", key, headers=headers | self._condition(replaces))
+
+    def complete(
+        self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
+    ) -> None:
+        """Its caller has looked at the condition just before, which is all that can be done."""
+        super().complete(key, upload, parts, ANYTHING, metadata)
+
+    def _generation_of(self, listed: Info) -> str:
+        there = self.stat(listed.key)
+        if there is None or there.etag != listed.etag:
+            raise Conflict(f"{self.named(listed.key)} was written by somebody else meanwhile")
+        return there.generation

@@ -1,0 +1,51 @@
+"""From an address and the environment to a bucket. Nothing is asked of anybody before the first request."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+from node.objectstore.azure import Azure
+from node.objectstore.bucket import Bucket
+from node.objectstore.credentials import aws, google, microsoft
+from node.objectstore.credentials.renewal import Credential, Credentials
+from node.objectstore.gcs import ENDPOINT, Gcs
+from node.objectstore.locations import Location, read_endpoint
+from node.objectstore.s3 import S3, url_at_aws
+from node.objectstore.values import Control, Unusable
+
+
+def open_bucket(
+    location: Location, control: Control | None = None, env: Mapping[str, str] = os.environ, anonymous: bool = False
+) -> Bucket:
+    """Close it, or use it in a `with`. `anonymous` is for public buckets. Raises Unusable."""
+    opener = {"s3": _s3, "gs": _gcs, "az": _azure}[location.scheme]
+    try:
+        return opener(location, control or Control(), env, Credentials(Credential) if anonymous else None)
+    except ValueError as problem:
+        raise Unusable(f"{location} cannot be used: {problem}") from None
+
+
+def _s3(location: Location, control: Control, env: Mapping[str, str], nobody: Credentials | None) -> Bucket:
+    settings = aws.Settings(env, location.profile)
+    region, endpoint = location.region or settings.region, location.endpoint or settings.endpoint("s3")
+    base = f"{read_endpoint(endpoint)}/{location.bucket}" if endpoint else url_at_aws(location.bucket, region)
+    bucket = S3(location, base, nobody or Credentials(settings.credential), control, env)
+    bucket.region = region
+    return bucket
+
+
+def _gcs(location: Location, control: Control, env: Mapping[str, str], nobody: Credentials | None) -> Bucket:
+    emulator = env.get("STORAGE_EMULATOR_HOST", "")
+    if emulator and not location.endpoint:  # as Google's own libraries: no credentials go to an emulator
+        endpoint, nobody = emulator if "://" in emulator else f"http://{emulator}", Credentials(Credential)
+    else:
+        endpoint = location.endpoint or ENDPOINT
+    credentials = nobody or Credentials(lambda: google.credential(env))
+    return Gcs(location, f"{read_endpoint(endpoint)}/{location.bucket}", credentials, control, env)
+
+
+def _azure(location: Location, control: Control, env: Mapping[str, str], nobody: Credentials | None) -> Bucket:
+    settings = microsoft.Settings(env, location.account)
+    base = f"{read_endpoint(location.endpoint or settings.endpoint)}/{location.bucket}"
+    return Azure(location, base, nobody or Credentials(settings.credential), control, env)

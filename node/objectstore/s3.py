@@ -1,0 +1,187 @@
+"""Amazon S3, and the stores that speak like it (MinIO, Ceph, R2, SeaweedFS).
+
+Operations and their fields: botocore's `data/s3/2006-03-01/service-2.json`, which holds the API reference.
+
+A list of unfinished uploads tells neither their metadata nor what they are uploads of. So ours carry their label as
+one more part, which is left out of the object: its ETag is the label's MD5. Where encryption makes ETags meaningless,
+the sizes of four such parts spell the label.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from datetime import datetime
+from html import escape
+from typing import ClassVar
+from urllib.parse import quote, unquote_plus, urlsplit
+from xml.etree.ElementTree import Element
+
+from node.objectstore.bucket import LABEL_BYTES, Bucket, Part, document_of, vouched
+from node.objectstore.session import Answer, Body, Request
+from node.objectstore.signatures import sign_v4
+from node.objectstore.values import Denied, Info, InMemory, Missing, Replaces, Unavailable
+
+LABEL_PARTS = (10_000, 9_999, 9_998, 9_997)
+PADDING_BYTES_MAX = 4096  # of each: 12 bits
+COPY_BYTES_MAX = 1 << 30  # in one request: 5 GB would be allowed, and outlast our patience; 5 TiB are 5,120 of these
+_MD5 = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
+_REGION = re.compile(r"[a-z0-9-]{1,64}")
+
+
+def url_at_aws(bucket: str, region: str) -> str:
+    """A name with dots does not fit the certificate of `*.s3.REGION.amazonaws.com`."""
+    host = f"s3.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
+    return f"https://{bucket}.{host}" if re.fullmatch(r"[a-z0-9-]+", bucket) else f"https://{host}/{bucket}"
+
+
+class S3(Bucket):
+    META = "x-amz-meta-"
+    ENCODING: ClassVar[dict[str, str]] = {"encoding-type": "url"}  # of keys in lists: XML cannot hold all of them
+    region = "us-east-1"
+
+    def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
+        query = request.query_text
+        if (who := self._credentials.current()).key:
+            sign_v4(request.method, path, query, headers, who, (self.region, "s3"), now)
+        return query
+
+    def mend(self, answer: Answer) -> bool:
+        """A bucket in another region says which: `S3RegionRedirectorv2` in `botocore/utils.py`."""
+        named = re.search(rb"<Region>([a-z0-9-]+)</Region>", answer.content)
+        region = answer.headers.get("x-amz-bucket-region") or (named[1].decode() if named else "")
+        if answer.status not in (301, 307, 400) or not _REGION.fullmatch(region):
+            return super().mend(answer)
+        if self._base.geturl() == url_at_aws(self.location.bucket, self.region):
+            self._base = urlsplit(url_at_aws(self.location.bucket, region))
+        self.region = region
+        super().mend(answer)
+        return True
+
+    def _md5(self, headers: Mapping[str, str]) -> str:
+        """With KMS or a customer's key an ETag looks like an MD5, and is none."""
+        etag = headers.get("etag", "").strip('"')
+        opaque = "kms" in headers.get("x-amz-server-side-encryption", "")
+        return etag if _MD5.fullmatch(etag) and not opaque else ""
+
+    def _page(self, prefix: str, marker: str) -> tuple[list[Info], str]:
+        query = {"list-type": "2", "prefix": prefix, **self.ENCODING}
+        page = self._document(self._ask("GET", "", query | ({"continuation-token": marker} if marker else {})), "List")
+        following = page.findtext("NextContinuationToken", "") if _goes_on(page) else ""
+        if _goes_on(page) and not following:
+            raise self._garbled()
+        decoded = unquote_plus if page.findtext("EncodingType") == "url" else str
+        return [self._listed(decoded(row.findtext("Key", "")), row) for row in page.iterfind("Contents")], following
+
+    def _listed(self, key: str, row: Element) -> Info:
+        etag = row.findtext("ETag", "").strip('"')
+        try:
+            modified = int(datetime.fromisoformat(row.findtext("LastModified", "")).timestamp())
+        except (ValueError, OverflowError):
+            raise self._garbled() from None
+        md5 = etag if _MD5.fullmatch(etag) else ""
+        return Info(key, self._count(row.findtext("Size")), etag, modified, md5, row.findtext("Generation", ""))
+
+    def copy(self, info: Info, key: str, replaces: Replaces) -> None:
+        source = f"/{self.location.bucket}/{quote(info.key)}"
+        headers = {"x-amz-copy-source": source, "x-amz-copy-source-if-match": f'"{info.etag}"'}
+        if info.size <= COPY_BYTES_MAX:
+            self._ask("PUT", key, headers=headers)  # many stores that speak like S3 refuse a condition here
+            return
+        label = hashlib.sha256(f"{source} {info.etag}".encode()).digest()[:LABEL_BYTES]
+        upload = self.find_upload(key, label) or self.begin_upload(key, label, info.metadata)
+        parts, firsts = self.parts(key, upload), dict(enumerate(range(0, info.size, COPY_BYTES_MAX), 1))
+        for number, first in firsts.items():
+            if number not in parts:
+                end = min(info.size, first + COPY_BYTES_MAX)
+                asked = headers | {"x-amz-copy-source-range": f"bytes={first}-{end - 1}"}
+                answer = self._ask("PUT", key, {"partNumber": str(number), "uploadId": upload}, asked)
+                parts[number] = Part(end - first, self._document(answer, "Copy").findtext("ETag", "").strip('"'))
+        self.complete(key, upload, [parts[number] for number in firsts], replaces, info.metadata)
+
+    # --- uploads in parts ---
+
+    def find_upload(self, key: str, label: bytes) -> str | None:
+        wanted = _label_parts(label)
+        for upload, found in self._labelled(key):
+            sizes = [found[number].size if number in found else 0 for number in LABEL_PARTS]
+            if _is_md5_of(found[LABEL_PARTS[0]], wanted[0]) or sizes == [len(content) for content in wanted]:
+                return upload
+        return None
+
+    def begin_upload(self, key: str, label: bytes, metadata: Mapping[str, str]) -> str:
+        answer = self._ask("POST", key, {"uploads": ""}, self._writing() | self._metadata(metadata))
+        if not (upload := self._document(answer, "Initiate").findtext("UploadId")):
+            raise self._garbled()
+        for number, content in zip(LABEL_PARTS, _label_parts(label), strict=True):
+            part = self.put_part(key, upload, number, Body(InMemory(content), 0, len(content), paced=False))
+            if _is_md5_of(part, content):
+                break
+        return upload
+
+    def parts(self, key: str, upload: str) -> dict[int, Part]:
+        found, after = {}, 0
+        while True:
+            query = {"uploadId": upload} | ({"part-number-marker": str(after)} if after else {})
+            page = self._document(self._ask("GET", key, query), "ListParts")
+            for row in page.iterfind("Part"):
+                part = Part(self._count(row.findtext("Size")), row.findtext("ETag", "").strip('"'))
+                found[self._count(row.findtext("PartNumber"))] = part
+            if not _goes_on(page):
+                return found
+            if (following := self._count(page.findtext("NextPartNumberMarker"))) <= after:
+                raise self._garbled()
+            after = following
+
+    def put_part(self, key: str, upload: str, number: int, body: Body) -> Part:
+        answer = self._ask("PUT", key, {"partNumber": str(number), "uploadId": upload}, vouched(body.md5()), body)
+        return Part(body.size, answer.headers.get("etag", "").strip('"'))
+
+    def complete(
+        self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
+    ) -> None:
+        rows = "".join(
+            f'<Part><PartNumber>{number}</PartNumber><ETag>"{escape(part.tag)}"</ETag></Part>'
+            for number, part in enumerate(parts, 1)
+        )
+        body = document_of(f"<CompleteMultipartUpload>{rows}</CompleteMultipartUpload>")
+        headers = {"content-type": "application/xml", **self._condition(replaces)}
+        try:
+            self._document(self._ask("POST", key, {"uploadId": upload}, headers, body), "Complete")
+        except Unavailable as problem:
+            if "ConditionalRequestConflict" in str(problem):  # such an upload has to be begun anew
+                self._ask("DELETE", key, {"uploadId": upload})
+            raise
+
+    def drop_uploads(self, key: str) -> None:
+        for upload, _ in self._labelled(key):
+            with suppress(Missing, Denied):
+                self._ask("DELETE", key, {"uploadId": upload})
+
+    def _labelled(self, key: str) -> Iterator[tuple[str, dict[int, Part]]]:
+        """Our unfinished uploads to this key with their parts, oldest first; none for who may only write."""
+        with suppress(Denied):
+            # The key itself comes before all that begin with it, so the first page has its uploads.
+            page = self._document(self._ask("GET", "", {"uploads": "", "prefix": key, **self.ENCODING}), "List")
+            decoded = unquote_plus if page.findtext("EncodingType") == "url" else str
+            rows = [row for row in page.iterfind("Upload") if key in (said := row.findtext("Key", ""), decoded(said))]
+            for _, upload in sorted((row.findtext("Initiated", ""), row.findtext("UploadId", "")) for row in rows):
+                with suppress(Missing):
+                    found = self.parts(key, upload)
+                    if LABEL_PARTS[0] in found and found[LABEL_PARTS[0]].size <= PADDING_BYTES_MAX + LABEL_BYTES:
+                        yield upload, found
+
+
+def _goes_on(page: Element) -> bool:
+    return page.findtext("IsTruncated", "").lower() == "true"
+
+
+def _label_parts(label: bytes) -> list[bytes]:
+    sizes = [int.from_bytes(label[2 * at : 2 * at + 2]) % PADDING_BYTES_MAX for at in range(len(LABEL_PARTS))]
+    return [label + bytes(size) for size in sizes]
+
+
+def _is_md5_of(part: Part, content: bytes) -> bool:
+    return part.tag == hashlib.md5(content, usedforsecurity=False).hexdigest()

@@ -1,0 +1,280 @@
+"""Requests to a store: signed anew for each attempt, paced, and tried again while that may help.
+
+What is tried again is what botocore retries in its standard mode (`botocore/retries/standard.py`: broken connections,
+500, 502, 503, 504, `SlowDown`, `RequestTimeout`), with 408 and 429 (`google/cloud/storage/retry.py`). Every request
+here may be repeated: writes carry their condition or their place.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import re
+import socket
+import ssl
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from email.utils import parsedate_to_datetime
+from http.client import HTTPException
+from typing import Protocol, TypeVar
+from urllib.parse import quote
+
+from node.objectstore.connections import Connection, Connections
+from node.objectstore.responses import Response
+from node.objectstore.values import BucketError, Conflict, Control, Denied, Missing, Source, Unavailable, Unusable
+
+PIECE_BYTES = 1 << 20  # read, hashed and sent at once: it stays in the processor's cache
+ANSWER_BYTES_MAX = 32 << 20  # 5,000 names of 1 KiB, escaped, with their properties
+PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.05, 10.0
+SKEW_SECONDS = 120  # stores take 15 minutes; a difference below this is no reason for a refusal
+MENDINGS_MAX = 3  # of one request: the clock, the region, the credentials
+DAMAGES_MAX = 3  # bytes that arrive damaged so often are not damaged by chance
+
+PASSING_STATUSES = {408, 429, 500, 502, 503, 504}
+PASSING_CODES = {"SlowDown", "RequestTimeout", "InternalError", "ConditionalRequestConflict", "OperationAborted"}
+DAMAGE_CODES = {"BadDigest", "Md5Mismatch", "IncompleteBody"}
+EXPIRY_CODES = {"ExpiredToken", "TokenRefreshRequired", "InvalidToken"}
+UNUSABLE_CODES = {
+    *("NoSuchBucket", "ContainerNotFound", "InvalidAccessKeyId", "SignatureDoesNotMatch", "AuthenticationFailed"),
+    *("InvalidSecurity", "PermanentRedirect", *EXPIRY_CODES),
+}
+
+Result = TypeVar("Result")
+
+_CODE = re.compile(rb"<Code>([\w.]{1,80})</Code>")
+_MESSAGE = re.compile(rb"<Message>([^<\n]{1,300})")
+_ERROR = re.compile(rb"\s*(<\?xml[^>]*>)?\s*<Error>")
+
+
+@dataclass(slots=True)
+class Body:
+    """A range of a source, as the content of a request."""
+
+    source: Source
+    first: int
+    size: int
+    paced: bool = True  # objects' contents are; lists of parts are not
+    _small: memoryview | None = None  # all of it, once it has been read
+
+    def pieces(self) -> Iterator[memoryview]:
+        """Each is good until the next is asked for."""
+        if self.size <= PIECE_BYTES:
+            if self._small is None:
+                self._small = self._filled(memoryview(bytearray(self.size)), 0)
+            yield self._small
+            return
+        buffer = memoryview(bytearray(PIECE_BYTES))
+        for at in range(0, self.size, PIECE_BYTES):
+            yield self._filled(buffer[: min(PIECE_BYTES, self.size - at)], at)
+
+    def _filled(self, view: memoryview, at: int) -> memoryview:
+        if self.source.read_into(view, self.first + at) < len(view):
+            self.source.check()
+            raise BucketError("its source is shorter than it was")
+        return view
+
+    def md5(self) -> bytes:
+        """Of bytes that the source vouches for. The store takes no others, whatever is read for sending."""
+        hasher = hashlib.md5(usedforsecurity=False)
+        for piece in self.pieces():
+            hasher.update(piece)
+        self.source.check()
+        return hasher.digest()
+
+
+@dataclass(slots=True)
+class Request:
+    method: str
+    key: str  # "": the bucket itself
+    query: Mapping[str, str] = field(default_factory=dict)
+    headers: Mapping[str, str] = field(default_factory=dict)  # names in lower case
+    body: Body | None = None
+    receive: Callable[[Response], None] | None = None  # reads the content of a good answer
+
+    @property
+    def query_text(self) -> str:
+        return "&".join(f"{name}={quote(value, safe='')}" for name, value in sorted(self.query.items()))
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    status: int
+    headers: Mapping[str, str]  # names in lower case
+    content: bytes
+
+    @property
+    def code(self) -> str:
+        found = _CODE.search(self.content)
+        return self.headers.get("x-ms-error-code") or (found[1].decode() if found else "")
+
+    @property
+    def is_good(self) -> bool:
+        """S3 may say 200 and then fail: CompleteMultipartUpload in botocore's `data/s3/2006-03-01/service-2.json`."""
+        return 200 <= self.status < 300 and not _ERROR.match(self.content)
+
+
+class Dialect(Protocol):
+    """What a session needs of its store."""
+
+    def named(self, key: str) -> str: ...
+
+    def signed(self, request: Request, now: float) -> tuple[str, str, dict[str, str]]:
+        """The server (`https://host`), the target of the request's first line, and all headers."""
+        ...
+
+    def mend(self, answer: Answer) -> bool:
+        """Learn from a refusal, of the region or of credentials; whether another attempt would differ."""
+        ...
+
+
+class _CallersFault(Exception):
+    """Carries an error of the caller's disk past the place where those of the network are caught."""
+
+
+class Session:
+    """Of one bucket."""
+
+    def __init__(self, dialect: Dialect, control: Control, env: Mapping[str, str]) -> None:
+        self._dialect = dialect
+        self._control = control
+        self._skew_seconds = 0.0  # of the store's clock against ours
+        self.connections = Connections(env)
+
+    def ask(self, request: Request) -> Answer:
+        """A good answer. Raises BucketError, and what the request's source or `receive` raises."""
+        control, failing_since, failures, mendings, damages = self._control, 0.0, 0, 0, 0
+        while True:
+            skew_seconds, asked_seconds, headers = self._skew_seconds, 0.0, request.headers
+            try:
+                answer = self._attempt(request)
+            except _CallersFault as fault:
+                raise fault.args[0] from None
+            except ssl.SSLCertVerificationError as problem:
+                raise Unusable(
+                    f"{self._dialect.named('')}: its server is not trusted: {problem.verify_message}"
+                ) from None
+            except (OSError, HTTPException, Unavailable) as problem:
+                why = str(getattr(problem, "strerror", "") or problem) or type(problem).__name__
+            else:
+                if answer.is_good:
+                    control.trouble = ""
+                    return answer
+                if mendings < MENDINGS_MAX and (self._set_clock(answer, skew_seconds) or self._dialect.mend(answer)):
+                    mendings += 1
+                    control.count(retries=1)
+                    continue
+                damages += answer.code in DAMAGE_CODES
+                if not _passes(answer) or damages >= DAMAGES_MAX:
+                    raise self._refusal(request, answer)
+                why, asked_seconds = _said(answer), _number(answer.headers.get("retry-after", ""))
+            control.check()
+            if not failures or request.headers is not headers:  # a download that has moved on begins anew
+                failing_since, failures = time.monotonic(), 0
+            failures += 1
+            left_seconds = failing_since + control.patience_seconds - time.monotonic()
+            control.trouble = _printable(f"{self._dialect.named('')} is not available: {why}")
+            if left_seconds <= 0:
+                raise Unavailable(f"{control.trouble} (tried {failures} times)")
+            control.count(retries=1)
+            pause_seconds = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(failures, 16)) * random.uniform(0.5, 1)
+            control.stopped.wait(min(left_seconds, max(asked_seconds, pause_seconds)))
+
+    def _attempt(self, request: Request) -> Answer:
+        origin, target, headers = self._dialect.signed(request, time.time() + self._skew_seconds)
+        lines = [f"{request.method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
+        if not "".join(lines).isprintable():
+            raise BucketError(f"{self._dialect.named('')}: a request would have a control character in its head")
+        connection, usable = self.connections.take(origin), False
+        try:
+            self._control.hold(connection.cut)
+            answer, usable = self._exchange(connection, request, "\r\n".join([*lines, "", ""]).encode())
+            return answer
+        finally:
+            self._control.release(connection.cut)
+            if usable:
+                self.connections.give_back(connection)
+            else:
+                connection.close()
+
+    def _exchange(self, connection: Connection, request: Request, head: bytes) -> tuple[Answer, bool]:
+        """With whether the connection can take another request."""
+        sock, incoming = connection.opened()
+        with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):  # a refusal may come before the end
+            if request.body is None or not request.body.size:
+                sock.sendall(head)
+            else:
+                self._send(sock, head, request.body)
+        response = Response(incoming, request.method)
+        if request.receive is not None and response.status in (200, 206):
+            request.receive(response)
+        if len(content := response.read(ANSWER_BYTES_MAX)) > ANSWER_BYTES_MAX:
+            raise BucketError(f"{self._dialect.named(request.key)}: the store's answer has no end")
+        answer = Answer(response.status, response.headers, content)
+        return answer, response.leaves_connection_usable and (request.body is None or answer.is_good)
+
+    def _send(self, sock: socket.socket, head: bytes, body: Body) -> None:
+        """The head leaves with the first bytes: a small object is one write."""
+        pieces, control = body.pieces(), self._control
+        while (piece := callers(lambda: next(pieces, None))) is not None:
+            while piece:
+                count = control.pace(len(piece)) if body.paced else len(piece)
+                control.check()
+                sock.sendall(head + piece[:count] if head else piece[:count])
+                control.count(sent_bytes=count * body.paced)
+                head, piece = b"", piece[count:]
+
+    def _set_clock(self, answer: Answer, used_seconds: float) -> bool:
+        """Signatures carry the time. Where a refusal's date is far from ours, the store's clock counts from now on."""
+        theirs = seconds_of(answer.headers.get("date", ""))
+        if answer.status not in (400, 403) or not theirs or abs(theirs - time.time() - used_seconds) < SKEW_SECONDS:
+            return False
+        self._skew_seconds = theirs - time.time()
+        return True
+
+    def _refusal(self, request: Request, answer: Answer) -> BucketError:
+        name = self._dialect.named(request.key)
+        if answer.code in UNUSABLE_CODES or answer.status == 401:
+            return Unusable(f"{self._dialect.named('')} cannot be used: {_said(answer)}")
+        if answer.status == 404:
+            return Missing(_printable(f"{name} is not there: {_said(answer)}"))
+        if answer.status == 412 or answer.code in ("BlobAlreadyExists", "PreconditionFailed"):
+            return Conflict(_printable(f"{name} was written by somebody else meanwhile"))
+        verb = {"GET": "read" if request.key else "listed", "HEAD": "read", "DELETE": "deleted"}.get(request.method)
+        kind = Denied if answer.status == 403 else BucketError
+        return kind(_printable(f"{name} cannot be {verb or 'written'}: {_said(answer)}"))
+
+
+def callers(work: Callable[..., Result], *arguments: object) -> Result:
+    """Do something of the caller's in the middle of a request: its full disk is no reason to ask the store again."""
+    try:
+        return work(*arguments)
+    except OSError as problem:
+        raise _CallersFault(problem) from None
+
+
+def seconds_of(date: str) -> int:
+    """Since 1970, of a date as HTTP writes it; 0 of anything else."""
+    try:
+        return int(parsedate_to_datetime(date).timestamp())
+    except (ValueError, OverflowError):
+        return 0
+
+
+def _passes(answer: Answer) -> bool:
+    return answer.status in PASSING_STATUSES or answer.code in PASSING_CODES or answer.code in DAMAGE_CODES
+
+
+def _said(answer: Answer) -> str:
+    found = _MESSAGE.search(answer.content)
+    message = f": {found[1].decode(errors='replace').strip().rstrip('.')}" if found else ""
+    return _printable(f"{answer.status} {answer.code}".strip() + message)
+
+
+def _number(text: str) -> float:
+    return float(text) if re.fullmatch(r"[0-9]{1,6}", text) else 0.0
+
+
+def _printable(text: str) -> str:
+    return "".join(character if character.isprintable() else "?" for character in text)

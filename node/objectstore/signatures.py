@@ -1,0 +1,69 @@
+"""Proofs of who asks: AWS Signature Version 4, which GCS takes under its own names, and Azure's Shared Key.
+
+The first as `SigV4Auth` in `botocore/auth.py` makes it, the second by
+https://learn.microsoft.com/rest/api/storageservices/authorize-with-shared-key. Tests compare with botocore and Azurite.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import time
+from collections.abc import Mapping
+from functools import lru_cache
+
+from node.objectstore.credentials.renewal import Credential
+
+UNSIGNED = "UNSIGNED-PAYLOAD"  # contents are bound by their Content-MD5, which is signed
+_AZURE_HEADERS = (
+    *("content-encoding", "content-language", "content-length", "content-md5", "content-type", "date"),
+    *("if-modified-since", "if-match", "if-none-match", "if-unmodified-since", "range"),
+)
+
+
+def sign_v4(
+    method: str,
+    path: str,
+    query: str,
+    headers: dict[str, str],
+    who: Credential,
+    scope: tuple[str, str],
+    now: float,
+    payload: str = UNSIGNED,
+    dialect: str = "amz",
+) -> None:
+    """Adds to the headers. Path and query are as they are sent, the query sorted; `scope` is region and service."""
+    moment = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now))
+    version = "AWS4" if dialect == "amz" else "GOOG4"
+    headers[f"x-{dialect}-date"], headers[f"x-{dialect}-content-sha256"] = moment, payload
+    if who.token:
+        headers["x-amz-security-token"] = who.token
+    names = sorted(headers.keys() - {"user-agent", "accept-encoding"})  # which proxies change
+    listed = ";".join(names)
+    lines = "".join(f"{name}:{headers[name]}\n" for name in names)
+    request = hashlib.sha256(f"{method}\n{path}\n{query}\n{lines}\n{listed}\n{payload}".encode()).hexdigest()
+    valid, scheme = f"{moment[:8]}/{scope[0]}/{scope[1]}/{version.lower()}_request", f"{version}-HMAC-SHA256"
+    text = f"{scheme}\n{moment}\n{valid}\n{request}"
+    signer = _signer(version + who.secret, valid).copy()
+    signer.update(text.encode())
+    proof = signer.hexdigest()
+    headers["authorization"] = f"{scheme} Credential={who.key}/{valid}, SignedHeaders={listed}, Signature={proof}"
+
+
+@lru_cache(maxsize=16)
+def _signer(secret: str, valid: str) -> hmac.HMAC:
+    key = secret.encode()
+    for word in valid.split("/"):
+        key = hmac.digest(key, word.encode(), "sha256")
+    return hmac.new(key, digestmod="sha256")
+
+
+def sign_shared_key(method: str, path: str, query: Mapping[str, str], headers: dict[str, str], who: Credential) -> None:
+    """Adds to the headers. The credential's key is the account's name."""
+    usual = ["" if (value := headers.get(name, "")) == "0" else value for name in _AZURE_HEADERS]
+    own = [f"{name}:{headers[name]}" for name in sorted(headers) if name.startswith("x-ms-")]
+    asked = [f"{name}:{value}" for name, value in sorted(query.items())]
+    text = "\n".join([method, *usual, *own, f"/{who.key}{path}", *asked])
+    proof = hmac.digest(base64.b64decode(who.secret), text.encode(), "sha256")
+    headers["authorization"] = f"SharedKey {who.key}:{base64.b64encode(proof).decode()}"

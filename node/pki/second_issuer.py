@@ -1,0 +1,54 @@
+"""A second issuer: a node that has the cluster's key sends it to one that the operator names.
+
+It is sent and cannot be asked for: a token lets a stranger take the name of a marked host that is not there yet, and
+must not bring the key along. The receiver takes only the key of the authority that it trusts already, so that whoever
+sends it gains nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from node.host.atomic_files import replace_file
+from node.network.listener import WEB_ALPN
+from node.pki.admission import PeerRefused
+from node.pki.certificates import CertificateError, key_matches
+from node.pki.identity import CA_KEY, Identity, IdentityError
+from node.pki.issuer_client import AskError, ask
+from node.pki.tls import IdentityContexts
+
+
+def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[], float]) -> None:
+    """From an issuer to `node`, and to nobody else. Blocks. Raises AskError, IdentityError."""
+    if not identity.issuer:
+        raise IdentityError("missing", f"{identity.node!r} holds no authority key: run this on an issuer")
+    if len(identity.authorities) > 1:
+        raise IdentityError("exists", "the authority is being replaced: end that first, see `spore rotate`")
+    contexts = IdentityContexts(identity, clock=clock, revocations={})
+
+    def check(certificate: bytes | None) -> None:
+        try:
+            contexts.check(certificate, expected_node=node)
+        except PeerRefused as refusal:
+            raise AskError(refusal.message, distrusted=True) from refusal
+
+    key = (identity.folder / CA_KEY).read_bytes()
+    answered = ask(address, contexts.client(WEB_ALPN), "POST", "/v1/authority", key, check=check)
+    if answered.status == 404:
+        raise AskError(f"{node} runs an older release, which takes no key: upgrade it first")
+    if answered.status != 200:
+        raise AskError(answered.body[:500].decode(errors="replace").strip() or f"it answered {answered.status}")
+
+
+def take_key(contexts: IdentityContexts, key_pem: bytes) -> None:
+    """On the node that becomes an issuer. Raises IdentityError, OSError."""
+    identity = contexts.identity
+    try:
+        ours = any(key_matches(key_pem, authority) for authority in identity.authorities)
+    except CertificateError as problem:
+        raise IdentityError("damaged", f"what was sent is no key: {problem}") from problem
+    if not ours:
+        raise IdentityError("mismatch", "this is not the key of the authority that this node trusts")
+    if not identity.issuer:
+        replace_file(identity.folder / CA_KEY, key_pem)
+        contexts.reload()

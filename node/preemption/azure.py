@@ -1,0 +1,83 @@
+"""Azure: Scheduled Events, asked every second.
+
+An event names the machines it concerns and the moment before which nothing happens: 30 s ahead at least where a spot
+machine is evicted (`Preempt`), 5 to 15 min where one is deleted (`Terminate`), 10 min, and up to days, where one is
+moved to other hardware without its temporary disk (`Redeploy`). `Freeze` and `Reboot` leave the disks. The first
+request of a machine switches the service on and may take two minutes: hence its patience. Events are not approved,
+which would only hasten them. See "Scheduled Events for Linux VMs" in the Azure documentation.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from node.preemption.metadata import Answer, Metadata
+from node.preemption.seen import Coming, Seen, SourceTrouble, read_time
+
+ENDS = {
+    "Preempt": "Azure evicts this machine",
+    "Redeploy": "Azure moves this machine to other hardware, without its temporary disk",
+    "Terminate": "Azure deletes this machine",
+}
+NOTICE_SECONDS = 30.0  # where the event does not say when
+NEAR_SECONDS = 120.0  # what is further off is a danger: until then the node goes on as before
+FIRST_SECONDS_MAX = 150.0
+ASK_SECONDS_MAX = 5.0
+HEADERS = {"Metadata": "true"}
+EVENTS_PATH = "/metadata/scheduledevents?api-version=2020-07-01"
+NAME_PATH = "/metadata/instance/compute/name?api-version=2021-02-01&format=text"
+PRIORITY_PATH = "/metadata/instance/compute/priority?api-version=2021-02-01&format=text"
+
+
+@dataclass(slots=True)
+class Azure:
+    metadata: Metadata = field(default_factory=Metadata)
+    interval_seconds: float = 1.0
+    clock: Callable[[], float] = time.time
+    _name: str = ""  # ours, as events name machines
+    _spot: str = ""
+    _answered: bool = False
+    _at: dict[str, float] = field(default_factory=dict)  # by event: when, where it does not say so itself
+
+    def look(self) -> Seen:
+        """Raises SourceTrouble."""
+        if not self._name:
+            self._name = self._get(NAME_PATH, ASK_SECONDS_MAX).text.strip()
+            priority = self._get(PRIORITY_PATH, ASK_SECONDS_MAX).text.strip()
+            self._spot = "Azure calls it a spot machine" if priority.lower() in ("spot", "low") else ""
+        answer = self._get(EVENTS_PATH, ASK_SECONDS_MAX if self._answered else FIRST_SECONDS_MAX)
+        self._answered = True
+        return Seen(self._coming(answer), self._spot)
+
+    def _coming(self, answer: Answer) -> Coming | None:
+        try:
+            events = json.loads(answer.text)["Events"]
+            ours = [event for event in events if event["EventType"] in ENDS and self._name in event["Resources"]]
+        except (ValueError, KeyError, TypeError) as problem:
+            raise SourceTrouble("the scheduled events of Azure cannot be read") from problem
+        self._at = {_key(event): self._time(event) for event in ours}
+        first = min(ours, key=lambda event: self._at[_key(event)], default=None)
+        if first is None:
+            return None
+        at, kind = self._at[_key(first)], first["EventType"]
+        near = at - self.clock() <= NEAR_SECONDS
+        return Coming(at if near else None, f"{ENDS[kind]}: its {kind} event is scheduled")
+
+    def _time(self, event: dict[str, Any]) -> float:
+        """An event that has started says no time any more: what it said before holds, or 30 s from now."""
+        stated = read_time(str(event.get("NotBefore", "")))
+        return stated or self._at.get(_key(event)) or self.clock() + NOTICE_SECONDS
+
+    def _get(self, path: str, seconds_max: float) -> Answer:
+        answer = self.metadata.ask("GET", path, HEADERS, seconds_max)
+        if answer.status != 200:
+            raise SourceTrouble(f"Azure answered {answer.status} for {path.partition('?')[0]}")
+        return answer
+
+
+def _key(event: dict[str, Any]) -> str:
+    return str(event.get("EventId", ""))[:100]

@@ -1,0 +1,28 @@
+"""The charts of the page; `spore age --plot` writes the first of them into a file."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from node.ipc.interface import Facts
+from node.render import svg
+from node.render.text import in_bytes, in_time
+
+AGES = ((1.0, "1 s"), (60.0, "1 min"), (3_600.0, "1 h"), (86_400.0, "1 day"), (30 * 86_400.0, "30 days"))
+
+
+def ages(rows: Sequence[Facts], title: str = "") -> str:
+    """Of rows of `Door.age`: how old the newest version below each prefix is."""
+    return svg.bars([_bar(row) for row in rows], AGES, title)
+
+
+def _bar(row: Facts) -> svg.Bar:
+    lacking = f", missing on {len(row['stale'])}" if row["stale"] else ""
+    return svg.Bar(row["prefix"], row["age_seconds"], in_time(row["age_seconds"]) + lacking, "b" if lacking else "a")
+
+
+def rates(samples: Sequence[tuple[float, float]], seconds: float) -> str:
+    """Of (time, bytes a second), the newest last: what this node sent in the last so many seconds."""
+    points = [(1 - (samples[-1][0] - at) / seconds, rate) for at, rate in samples]
+    most = max(rate for _, rate in samples)
+    return svg.strip(points, f"sent, at most {in_bytes(most)}/s", f"{seconds / 60:g} min ago", "now")

@@ -1,0 +1,326 @@
+"""What every part of a running agent works with: the core and its events, time, threads, tasks, and the other parts.
+
+`Agent` makes the parts in the order in which they need each other; a part takes a `Core` and knows nothing of `Agent`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sqlite3
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from node.agent.store_monitor import StoreMonitor
+from node.bulk.breakers import Guards
+from node.bulk.server import BulkServer
+from node.bulk.throttle import Throttle
+from node.bulk.transfers import Transfers
+from node.ingest.ingestor import Intake
+from node.network.listener import Listener
+from node.network.sessions import Sessions
+from node.pki.identity import Identity
+from node.pki.rejection_log import RefusalLog
+from node.pki.renewal import RenewalFailed, renew_certificate
+from node.pki.rotation import known_authorities, renewed_name
+from node.pki.tls import IdentityContexts
+from node.pki.tokens import BOOK_FILE, TokenBook
+from node.runtime.event_log import Journal
+from node.runtime.group_commit import GroupCommitter
+from node.runtime.manifest_health import Unreadable
+from node.runtime.wal_index import PendingEntries
+from node.transports.relay_server import RelayDesk
+from protocol import effects as f
+from protocol import events as e
+from protocol.core import Replica
+from protocol.effects import Report
+from protocol.fleet import RESERVED_KIND, Fleet
+from protocol.values import NodeId
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.disk_space import Room, RoomState
+from storage.blobstore.store import Store
+from storage.errors import StoreError
+from storage.manifest.manifest import Manifest, ManifestFailed
+from storage.wal.log import Wal
+
+DISK_THREADS = 4  # publishing, reserving and accepting at once; they wait for the disk, not for a core
+MAY_PASS = (StoreError, ManifestFailed, sqlite3.Error, OSError)  # a disk may fail for a moment only
+AGAIN_SECONDS = 10.0  # after such a failure
+TICK_SECONDS_MAX = 60.0  # the core ticks each second; a minute without one is a hang, not a busy machine
+INTERNAL_ERROR = "the agent is restarting after an internal error; its log has the traceback. Try again in a moment"
+
+T = TypeVar("T")
+ReportSink = Callable[[Report], None]
+
+
+class Core:
+    """What `Agent` and its parts share; the core that decides is `replica`. What is only declared here exists once
+    `Agent.start` has made it."""
+
+    manifest: Manifest
+    store: Store
+    store_monitor: StoreMonitor
+    wal: Wal
+    pending: PendingEntries
+    room: Room
+    held_bytes: int
+    depot: Depot
+    replica: Replica
+    committer: GroupCommitter
+    intake: Intake
+    throttle: Throttle
+    bulk: BulkServer
+    transfers: Transfers
+    desk: RelayDesk
+    sessions: Sessions
+    listener: Listener
+    perform: Callable[[f.Effect], None]
+
+    def __init__(
+        self, directory: Path, identity: Identity, fleet: Fleet, env: Mapping[str, str], report: ReportSink
+    ) -> None:
+        self.directory = directory
+        self.node = identity.node
+        self.env = env
+        self.fleet = fleet
+        self.loop = asyncio.get_running_loop()
+        self.journal = Journal(report)  # recent reports, not the journal of durable effects (protocol/context.py)
+        self.report = self.journal.report
+        self.unreadable = Unreadable(directory, self.report)
+        self.token_book = TokenBook(identity.folder / BOOK_FILE)
+        self.started = time.monotonic()
+        self._wall_ms = time.time_ns() // 1_000_000 - int(self.started * 1000)
+        self.revocations: dict[str, int] = {}
+        self.contexts = IdentityContexts(identity, clock=time.time, revocations=self.revocations)
+        self.refusals = RefusalLog(self.report_from_thread, clock=time.monotonic)
+        self.threads = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
+        self.guards = Guards()
+        self.damaged = 0  # files set aside in this life
+        self.exit_report: f.Exit | None = None
+        self.exited = asyncio.Event()
+        self.halted = ""  # why the state in memory is no longer trusted; see `halt`
+        self.on_halt: Callable[[], None] = lambda: None
+        self.answers: dict[int, asyncio.Future[f.Answer]] = {}
+        self.ticked = self.started
+        self._requests = 0
+        self._events: deque[e.Event] = deque()
+        self._handling = False
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._dead: list[str] = []  # tasks that should run for ever and do not
+
+    # --- events and answers ---
+
+    def now_ms(self) -> int:
+        """Milliseconds since 1970 as of the start, then steady: a wall clock that jumps moves no deadline of ours."""
+        return self._wall_ms + int(time.monotonic() * 1000)
+
+    def post(self, event: e.Event) -> None:
+        """Give the core an event and perform what follows. Events that follow from effects wait their turn."""
+        if self.halted:
+            self._refuse(getattr(event, "request", 0))
+            return
+        self._events.append(event)
+        if self._handling:
+            return
+        self._handling = True
+        try:
+            while self._events:
+                self._handle(self._events.popleft())
+        finally:
+            self._handling = False
+
+    def _handle(self, event: e.Event) -> None:
+        """Handle one event. An exception leaves the core half updated, so it halts the agent."""
+        if isinstance(event, e.SessionUp):
+            self.guards.on_sign_of_life(event.peer)
+        try:
+            effects = self.replica.handle(event, self.now_ms())
+        except sqlite3.Error as problem:
+            self.unreadable.failed(problem, time.monotonic())
+            self._fault(f"the core failed at {type(event).__name__}", problem)
+            self.halt(f"the disk of this node cannot be read: {problem}; check it, then try again")
+            return
+        except Exception as problem:
+            self._fault(f"the core failed at {type(event).__name__}", problem)
+            self.halt(INTERNAL_ERROR)
+            return
+        if isinstance(event, e.Timer):
+            self.ticked = time.monotonic()
+        for effect in effects:
+            try:
+                self.perform(effect)
+            except Exception as problem:
+                self._fault(f"the effect {type(effect).__name__} was not performed", problem)
+                self.halt(INTERNAL_ERROR)
+            if self.halted:
+                return
+
+    def halt(self, why: str) -> None:
+        """Stop the core for good and fail every pending request with `why`. `node.daemon` then restarts the agent.
+
+        The core handles no further event, so the effects that a failed event left in it are never performed.
+        """
+        if self.halted:
+            return
+        self.halted = why
+        self._events.clear()
+        for task in self._tasks:  # some of them delete files on the strength of the core's state
+            task.cancel()
+        self.on_halt()
+        for request in list(self.answers):
+            self._refuse(request)
+
+    def _refuse(self, request: int) -> None:
+        future = self.answers.pop(request, None)
+        if future is not None and not future.done():
+            future.set_result(f.Answer(request, self.halted))
+
+    def _fault(self, what: str, problem: BaseException) -> None:
+        self.report(Report("error", "fault", f"{what}: {type(problem).__name__}: {problem}"))
+        logging.getLogger("spore").error("traceback: %s", what, exc_info=problem)
+
+    def post_from_thread(self, event: e.Event) -> None:
+        with suppress(RuntimeError):  # the loop has closed: the agent is gone
+            self.loop.call_soon_threadsafe(self.post, event)
+
+    def report_from_thread(self, report: Report) -> None:
+        with suppress(RuntimeError):
+            self.loop.call_soon_threadsafe(self.report, report)
+
+    def request(self) -> tuple[int, asyncio.Future[f.Answer]]:
+        """A new request number, and the future that its `Answer` resolves."""
+        self._requests += 1
+        future: asyncio.Future[f.Answer] = self.loop.create_future()
+        self.answers[self._requests] = future
+        return self._requests, future
+
+    async def ask(self, event: Callable[[int], e.Event]) -> f.Answer:
+        """Post an event that the core answers, by a request number of its own."""
+        number, future = self.request()
+        self.post(event(number))
+        try:
+            return await future
+        finally:
+            self.forget(number)
+
+    def forget(self, request: int) -> None:
+        """Whoever asked is gone."""
+        if self.answers.pop(request, None) is not None:
+            self.post(e.Cancel(request))
+
+    # --- the store ---
+
+    def store_trouble(self) -> str:
+        """Why the store cannot be relied on, by the latest probe; "" if it is healthy. Never blocks."""
+        return self.halted or self.store_monitor.health().trouble
+
+    async def probe_store(self, seconds: float) -> str:
+        """Like `store_trouble`, from a probe that begins now. Returns within `seconds` even if the root hangs."""
+        health = await self.store_monitor.probe(seconds)
+        return self.halted or health.trouble
+
+    async def room_state(self) -> RoomState:
+        """The disk space now; the last known figures if the root hangs."""
+        state = await self.store_monitor.unless_hanging(lambda: asyncio.to_thread(self.room.state), None)
+        return state or self.last_room_state()
+
+    def last_room_state(self) -> RoomState:
+        """The disk space as the core last heard it, for a store that cannot be measured."""
+        own, routing = self.replica.members.own, self.replica.ctx.routing
+        return RoomState(
+            accepting=False,
+            local=self.replica.acceptance.room,
+            used_percent=100.0 * own.used_bytes / max(1, own.capacity_bytes),
+            cap_percent=routing.disk_cap_percent,
+            capacity_bytes=own.capacity_bytes,
+            used_bytes=own.used_bytes,
+            reserved_bytes=0,
+            held_bytes=self.held_bytes,
+            max_bytes=routing.max_bytes,
+            trouble=self.store_trouble(),
+        )
+
+    # --- threads and tasks ---
+
+    def healthy(self) -> bool:
+        """What the watchdog asks: the loop turns, the core ticks, groups are committed, files are taken in."""
+        return time.monotonic() - self.ticked < TICK_SECONDS_MAX and not self.not_running()
+
+    def not_running(self) -> list[str]:
+        """Works that go on for as long as the agent does, and have ended: what nobody would notice for days."""
+        return [*self._dead, *self.intake.ended(), *self.sessions.ended(), *self.listener.ended()]
+
+    async def in_thread(self, function: Callable[..., T], *arguments: object) -> T:
+        return await self.loop.run_in_executor(self.threads, lambda: function(*arguments))
+
+    def close_later(self, close: Callable[[], None]) -> None:
+        """Close a file below the root on a thread: on a stalled mount even close(2) blocks."""
+        self.spawn(asyncio.to_thread(close))
+
+    async def persist(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
+        """Do a work, anew whenever the disk has failed it. A fault of ours ends it."""
+        while True:
+            try:
+                await work(*arguments)
+                return
+            except MAY_PASS as problem:
+                why = f"{work.__name__} failed ({problem}) and is begun anew in {AGAIN_SECONDS:g} s"
+                self.report(Report("warning", "tried_again", why))
+            await asyncio.sleep(AGAIN_SECONDS)
+
+    def spawn(self, work: Coroutine[Any, Any, object], for_ever: str = "") -> None:
+        task = self.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(lambda ended: self._ended(ended, for_ever))
+
+    def _ended(self, task: asyncio.Task[Any], for_ever: str) -> None:
+        self._tasks.discard(task)
+        if task.cancelled():
+            return
+        problem = task.exception()
+        if problem is not None:
+            self._fault(f"{for_ever or 'a task of the agent'} failed", problem)
+        if for_ever:
+            self._dead.append(for_ever)
+
+    # --- peers ---
+
+    def on_wrong_bytes(self, peer: str, digest: bytes, sentence: str) -> None:
+        self.report_from_thread(Report("error", "wrong_bytes", f"{peer}: {sentence} ({digest.hex()[:12]})"))
+
+    def address_of(self, peer: NodeId) -> str | None:
+        """Where a peer can be dialled: what it says of itself now, else the hosts file."""
+        member = self.replica.members.alive.get(peer)
+        return (member.address if member else "") or self.fleet.host(peer).dial_address
+
+    async def renew(self) -> str:
+        """Renew our certificate from any issuer; "" or why it was not renewed. Connections go on with the old one."""
+        issuers = [(name, host.dial_address) for name, host in sorted(self.fleet.hosts.items()) if host.issuer]
+        known = [(name, address) for name, address in issuers if address and name != self.node]
+        try:
+            marked = self.fleet.host(self.node).issuer
+            identity = await self.in_thread(
+                lambda: renew_certificate(self.contexts, known, now=time.time(), marked=marked)
+            )
+        except RenewalFailed as problem:
+            self.report(Report("error", "not_renewed", str(problem)))
+            return str(problem)
+        self.report(Report("info", "renewed", f"the certificate was renewed: {identity.facts}"))
+        self.post(e.Declare(0, renewed_name(self.node), (("authorities", known_authorities(identity)),)))
+        return ""
+
+    async def load_revocations(self) -> None:
+        """Revocations are replicated records under our own kind; TLS reads this mapping at every handshake."""
+        prefix = f"{RESERVED_KIND}/revoked/"
+        async for page in self.manifest.queries.all_artifacts(prefix + "*"):
+            for listed in page:
+                since = dict(listed.record.meta).get("since")
+                if isinstance(since, int):
+                    self.revocations[listed.record.name.removeprefix(prefix)] = since
+        if hasattr(self, "sessions"):
+            self.sessions.recheck()

@@ -1,0 +1,128 @@
+"""Which WAL entry protects which artifact: from the append until its release. Read from any thread.
+
+What was accepted first also stays in memory until it is released, since most is sent within a second. What memory has
+no room for is read from the log, many entries at a time where they are sent in the order in which they came.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, deque
+from collections.abc import Iterable
+
+from protocol.effects import Entry, Inline
+from protocol.multimap import Multimap
+from protocol.values import Digest, Record, RecordKey
+from storage.errors import StorageFailed
+from storage.wal.entries import EntryUnreadable, decode_entry, inline_bytes
+from storage.wal.log import Wal, WalDamaged, WalEntryNotLive
+
+RECENT_BYTES_MAX = 8 << 20  # 800 artifacts of 10 KiB: more than is sent at a time. Above, the log is read
+RUN_BYTES = 256 << 10  # of the log, read at once
+BESIDE = 2  # a run is read where at least every second entry is asked for
+AHEAD_BYTES_MAX = 4 << 20  # of what such reads brought along: one run for each of a dozen uploads
+LATEST_MAX = 64  # uploads that go on at the same time, and some
+
+
+class PendingEntries:
+    """Record key → WAL entry id, and digest → entry id for those whose bytes stand inline."""
+
+    def __init__(self, wal: Wal) -> None:
+        self.wal = wal
+        self._lock = threading.Lock()
+        self._ids: dict[RecordKey, int] = {}
+        self._protected: Counter[Digest] = Counter()
+        self._inline: Multimap[Digest, int] = Multimap()  # names may share bytes: any live entry will do
+        self._recent: dict[Digest, bytes] = {}
+        self._recent_bytes = 0
+        self._ahead: dict[Digest, bytes] = {}  # the latest reads; the oldest goes first
+        self._ahead_bytes = 0
+        self._latest: deque[int] = deque(maxlen=LATEST_MAX)  # entries that were read, of a run the last one
+
+    def add(self, entry: Entry, entry_id: int) -> None:
+        with self._lock:
+            self._ids[entry.record.key] = entry_id
+            self._protected[entry.record.digest] += 1
+            if isinstance(entry.source, Inline):
+                self._inline.add(entry.record.digest, entry_id)
+                self._keep(entry.record.digest, entry.source.content)
+
+    def forget(self, records: Iterable[Record]) -> list[int]:
+        """Forget these records; returns the ids of their entries."""
+        ids = []
+        with self._lock:
+            for record in records:
+                entry_id = self._ids.pop(record.key, None)
+                if entry_id is not None:
+                    ids.append(entry_id)
+                    self._protected[record.digest] -= 1
+                    if not self._protected[record.digest]:
+                        del self._protected[record.digest]
+                    self._forget_inline(record.digest, entry_id)
+        return ids
+
+    def protects(self, digest: Digest) -> bool:
+        """Whether an entry is live for these bytes."""
+        with self._lock:
+            return digest in self._protected
+
+    def content(self, digest: Digest) -> bytes | None:
+        """The bytes of an artifact that stand in the WAL, or None. Raises StorageFailed when it cannot be read."""
+        with self._lock:
+            kept = self._recent.get(digest, self._ahead.get(digest))
+            ids = self._inline.get(digest) if kept is None else ()
+        trouble = ""
+        for entry_id in ids:
+            try:
+                found = self._read(entry_id)
+                source = decode_entry(found[0]).source
+            except WalEntryNotLive:
+                continue  # released since
+            except (WalDamaged, EntryUnreadable, OSError) as problem:
+                trouble = str(problem)
+                continue
+            if isinstance(source, Inline):
+                if len(found) > 1:
+                    self._remember([pair for pair in map(inline_bytes, found) if pair is not None])
+                return source.content
+        if trouble:
+            raise StorageFailed(f"the log entry of {digest.hex()[:12]} cannot be read: {trouble}")
+        return kept
+
+    def _read(self, entry_id: int) -> list[bytes]:
+        """An entry, and those behind it where the last ones asked for lay beside it too: else of a run that costs ten
+        times as much nobody would want the rest."""
+        with self._lock:
+            in_order = any(0 < entry_id - latest <= BESIDE for latest in self._latest)
+            self._latest.append(entry_id)
+        return self.wal.read_run(entry_id, RUN_BYTES) if in_order else [self.wal.read(entry_id)]
+
+    def _remember(self, contents: list[tuple[Digest, bytes]]) -> None:
+        """What a read of several has brought: the next ones ask for it, and other receivers for all of it."""
+        with self._lock:
+            for digest, content in contents:
+                if digest in self._inline and digest not in self._recent and digest not in self._ahead:
+                    self._ahead[digest] = content
+                    self._ahead_bytes += len(content)
+            self._latest += self._inline.get(contents[-1][0])[-1:]
+            while self._ahead_bytes > AHEAD_BYTES_MAX:
+                self._ahead_bytes -= len(self._ahead.pop(next(iter(self._ahead))))
+
+    def _forget_inline(self, digest: Digest, entry_id: int) -> None:
+        self._inline.discard(digest, entry_id)
+        if digest not in self._inline:
+            self._recent_bytes -= len(self._recent.pop(digest, b""))
+            self._ahead_bytes -= len(self._ahead.pop(digest, b""))
+
+    def _keep(self, digest: Digest, content: bytes) -> None:
+        """Those that came first are sent first: when memory is full, it is the newcomer that is read from the log."""
+        if digest not in self._recent and self._recent_bytes + len(content) <= RECENT_BYTES_MAX:
+            self._recent[digest] = content
+            self._recent_bytes += len(content)
+
+    def __contains__(self, key: RecordKey) -> bool:
+        with self._lock:
+            return key in self._ids
+
+    def __len__(self) -> int:
+        return len(self._ids)

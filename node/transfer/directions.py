@@ -1,0 +1,197 @@
+"""The three ways of a transfer, each as a sorted list of entries and a `Move` for one of them."""
+
+from __future__ import annotations
+
+import os
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain, islice
+
+from node.mirror.endpoint.access import READ, WRITE, Access
+from node.mirror.endpoint.disk import sync_all
+from node.objectstore.bucket import Bucket
+from node.objectstore.values import Denied, Info
+from node.transfer import upload_dir
+from node.transfer.download_dir import Spot, problem_of
+from node.transfer.file_copy import Down, Move, Up
+from node.transfer.jobs import NODE_MARK, SHARED, Order, Refusal
+from node.transfer.partition import Entry
+from node.transfer.rpc_client import ArtifactSource, Line
+
+ASKED_MAX = 32  # so few files are asked for one by one: the list of their prefix may have millions
+
+
+class Way(ABC):
+    """Raises Refusal and BucketError where nothing at all can be moved."""
+
+    view = ""  # equal on nodes that share the work
+    may_replace = True
+
+    def __init__(self, order: Order, bucket: Bucket) -> None:
+        self.order, self.bucket = order, bucket
+        self._match = re.compile(order.match).search
+        self._only = frozenset(order.only)
+        self._only_below = tuple(name for name in order.only if name.endswith("/"))
+
+    def entries(self) -> Iterator[Entry]:
+        """Of the source. A folder that cannot be read may have anything in it, so it matches."""
+        for entry in self._all():
+            named = not self._only or entry.name in self._only or entry.name.startswith(self._only_below)
+            is_folder = entry.name.endswith("/") and entry.info is None
+            named = named or (is_folder and any(name.startswith(entry.name) for name in self._only))
+            if named and (is_folder or self._match(entry.name)):
+                yield entry
+
+    def paired(self) -> Iterator[Entry]:
+        """The same, with what a list of the destination says of each."""
+        return self.entries()
+
+    @abstractmethod
+    def _all(self) -> Iterator[Entry]: ...
+
+    @abstractmethod
+    def open(self, entry: Entry) -> Move | None:
+        """None of a dry run, where nothing is in the file's place."""
+
+    def settle(self) -> None:  # noqa: B027 - only downloads have anything to do
+        """What was moved survives a power cut."""
+
+
+class FromFolder(Way):
+    def __init__(self, order: Order, bucket: Bucket, access: Access) -> None:
+        super().__init__(order, bucket)
+        self._access, self._path = access, access.resolve(order.path, READ)
+        if not os.path.exists(self._path):
+            raise Refusal(f"there is no {self._path}")
+        self._single = not os.path.isdir(self._path)
+        self.view = upload_dir.view_of(self._path)
+
+    def _all(self) -> Iterator[Entry]:
+        if not self._single:
+            yield from upload_dir.walk(self._path, self._access)
+        elif entry := upload_dir.entry_of(self._path, os.path.basename(self.order.path)):
+            yield entry
+
+    def paired(self) -> Iterator[Entry]:
+        entries, folder = self.entries(), self.bucket.location.folder
+        first = list(islice(entries, ASKED_MAX + 1))
+        objects, listed, there = self.bucket.objects(folder), False, None
+        with suppress(Denied):  # who may only write
+            if len(first) > ASKED_MAX:
+                there, listed = next(objects, None), True
+        for entry in chain(first, entries):
+            key = folder + entry.name
+            while there is not None and there.key < key:
+                previous, there = there, next(objects, None)
+                if there is not None and there.key < previous.key:  # S3's directory buckets list in no order
+                    there, listed = None, False
+            yield entry._replace(info=there if there and there.key == key else None, listed=listed)
+
+    def open(self, entry: Entry) -> Move:
+        location = self.bucket.location
+        exact = self._single and location.prefix != location.folder
+        source = upload_dir.opened(self._path if self._single else f"{self._path}/{entry.name}", self._access)
+        return Up(self.bucket, location.prefix if exact else location.key(entry.name), source, entry, self.may_replace)
+
+
+class FromArtifacts(Way):
+    view = f"{SHARED} artifacts"
+
+    def __init__(self, order: Order, bucket: Bucket, line: Line) -> None:
+        super().__init__(order, bucket)
+        self._line = line
+
+    def _all(self) -> Iterator[Entry]:
+        found, archives = False, set[str]()
+        for name, size, digest, record, holders in self._line.artifacts(self.order.source):
+            found = True
+            problem = f"a file and a folder would both become {name}; the second is left out" * (name in archives)
+            archives.update([name] * name.endswith(".tar"))
+            yield Entry(name, size, problem=problem, digest=digest, record=record, holders=tuple(holders))
+        if not found:
+            raise Refusal(f"no artifact matches {self.order.source}; `spore ls` shows what there is")
+
+    def open(self, entry: Entry) -> Move:
+        source = ArtifactSource(self._line.directory, entry.record, entry.digest, entry.size)
+        return Up(self.bucket, self.bucket.location.key(entry.name), source, entry, may_replace=True)
+
+
+class ToFolder(Way):
+    def __init__(self, order: Order, bucket: Bucket, access: Access) -> None:
+        super().__init__(order, bucket)
+        self._access, self._root = access, access.resolve(order.path, WRITE)
+        self._single, self._name = self._one_object(), ""
+        if self._single is not None:
+            self._name = self._single.key.rpartition("/")[2]
+            if not (order.path.endswith("/") or os.path.isdir(self._root)):
+                self._root, self._name = os.path.split(self._root)
+        try:
+            if not order.dry:
+                os.makedirs(self._root, exist_ok=True)
+        except OSError as problem:
+            raise Refusal(f"{self._root} cannot be made a folder: {problem.strerror}") from None
+        self.view = upload_dir.view_of(self._root)
+
+    def _one_object(self) -> Info | None:
+        """What the address names, unless it is a prefix. An empty object of its name only marks a folder."""
+        location, denied = self.bucket.location, None
+        try:
+            one = self.bucket.stat(location.prefix) if location.prefix != location.folder else None
+        except Denied as problem:  # who may read only below it
+            one, denied = None, problem
+        if one is not None and one.size:
+            return one
+        if next(self.bucket.objects(location.folder), None) is not None:
+            return None
+        if one is None:
+            hint = "; a * means nothing there: name the prefix, and choose with --match" * ("*" in location.prefix)
+            raise denied or Refusal(f"there is nothing at {location}{hint}")
+        return one
+
+    def _all(self) -> Iterator[Entry]:
+        if self._single is not None:
+            yield Entry(self._name, self._single.size, self._single, problem=self._problem(self._single, self._name))
+            return
+        folder = self.bucket.location.folder
+        for info in self.bucket.objects(folder):
+            if info.size or not info.key.endswith("/"):  # else it only marks a folder
+                name = info.key.removeprefix(folder) or "/"
+                yield Entry(name, info.size, info, problem=self._problem(info, name))
+
+    def _problem(self, info: Info, name: str) -> str:
+        problem = problem_of(name)
+        return problem and f"{self.bucket.named(info.key)} stays where it is: {problem}"
+
+    def open(self, entry: Entry) -> Move | None:
+        assert entry.info is not None
+        try:
+            spot = Spot(self._root, entry.name, self._access, make=not self.order.dry)
+        except FileNotFoundError:
+            if self.order.dry:
+                return None
+            raise
+        return Down(self.bucket, entry.info, spot, self.order.overwrite)
+
+    def settle(self) -> None:
+        if not self.order.dry:
+            descriptor = os.open(self._root, os.O_RDONLY)
+            try:
+                sync_all(descriptor)  # of names; the bytes of each file were synced before it got one
+            finally:
+                os.close(descriptor)
+
+
+def way_of(order: Order, node: str, bucket: Bucket, access: Access, line: Line | None) -> Way:
+    own = order.of_node(node)
+    if order.artifacts:
+        assert line is not None
+        way: Way = FromArtifacts(own, bucket, line)
+    else:
+        way = (ToFolder if order.down else FromFolder)(own, bucket, access)
+    if NODE_MARK in order.source + order.destination:
+        way.view = f"of {node}"
+    elif order.shared:
+        way.view = SHARED
+    return way

@@ -1,0 +1,164 @@
+"""A folder that is written. A key is a stranger's word: no name leaves the folder, and no link in it is followed.
+
+A file gets its name when it is whole, verified and on the disk. What had that name is kept as `NAME~TIME`.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+import zlib
+from contextlib import suppress
+from itertools import count
+
+from node.mirror.endpoint.access import WRITE, Access, is_ours
+from node.mirror.endpoint.disk import SQLITE_LOGS
+from node.objectstore.session import PIECE_BYTES
+from node.objectstore.values import Info
+from node.transfer.jobs import Refusal
+from node.transfer.upload_dir import PARTIAL, is_database_in_use
+
+FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+NAME_BYTES_MAX = 255
+
+
+def problem_of(name: str) -> str:
+    """Why this cannot be a path below a folder; "" if it can."""
+    words = name.split("/")
+    if {"", ".", ".."} & set(words) or "\0" in name:
+        return "its name is no path inside a folder"
+    if any(is_ours(word) or word.startswith(PARTIAL) for word in words):
+        return "its name is one of spore's own"
+    if any(len(os.fsencode(word)) > NAME_BYTES_MAX for word in words):
+        return "its name is too long for a file"
+    return ""
+
+
+def stamp_ns(info: Info) -> int:
+    """The mtime of a download: the object's, with microseconds that follow from its ETag. So a file whose size and
+    mtime fit has come from this very object and has not been written since."""
+    return info.modified * 10**9 + (1 + zlib.crc32(info.etag.encode()) % 999_999) * 1000
+
+
+class Spot:
+    """Where one file lands: its open folder, and its name there. Close it. Raises Refusal, OSError."""
+
+    def __init__(self, root: str, name: str, access: Access, make: bool) -> None:
+        self.path = f"{root}/{name}"
+        self._access = access
+        if access.who and access.right(self.path) < WRITE:
+            raise Refusal(f"{self.path} may not be written: see `allowed_paths` in the hosts file")
+        *folders, self.name = name.split("/")
+        self.folder = os.open(root, FOLDER_FLAGS)
+        try:
+            for word in folders:
+                self._enter(word, make)
+        except BaseException:
+            self.close()
+            raise
+
+    def _enter(self, word: str, make: bool) -> None:
+        if make:
+            with suppress(FileExistsError):
+                os.mkdir(word, dir_fd=self.folder)
+        try:
+            inner = os.open(word, FOLDER_FLAGS, dir_fd=self.folder)
+        except NotADirectoryError:
+            raise Refusal(f"{self.path} cannot be written: {word} is a file or a link, and no folder") from None
+        os.close(self.folder)
+        self.folder = inner
+
+    def close(self) -> None:
+        os.close(self.folder)
+
+    def status(self) -> os.stat_result | None:
+        try:
+            return os.lstat(self.name, dir_fd=self.folder)
+        except FileNotFoundError:
+            return None
+
+    def opened(self) -> int:
+        """What has its name now, for reading."""
+        return os.open(self.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=self.folder)
+
+    def require_room(self, size: int) -> None:
+        access, disk = self._access, os.fstatvfs(self.folder)
+        if not disk.f_blocks:  # a file system that does not say
+            return
+        left = disk.f_bavail * disk.f_frsize - size
+        used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + size
+        capped = os.fstat(self.folder).st_dev == access.capped_device and 100 * used > access.cap_percent * (
+            used + left
+        )
+        if left < access.free_bytes_min or capped:
+            raise Refusal(f"{self.path} does not fit on its disk, of which a part is kept free")
+
+    def draft(self) -> tuple[int, str]:
+        """An empty file, and its name. Where the file system can, it has none, and so no death leaves it behind."""
+        if hasattr(os, "O_TMPFILE"):
+            with suppress(OSError):
+                return os.open(".", os.O_RDWR | os.O_TMPFILE, 0o666, dir_fd=self.folder), ""
+        name = _unused()
+        return os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=self.folder), name
+
+    def publish(self, descriptor: int, folder: int, draft: str, info: Info, overwrite: bool) -> str:
+        """Give a whole file its name. Returns the path at which what had that name is kept, if anything is."""
+        if is_database_in_use(descriptor, self.path) and not self._logs_are_downloads():
+            raise Refusal(f"{self.path} is a database in use, whose log would damage the one that replaces it")
+        os.utime(descriptor, ns=(time.time_ns(), stamp_ns(info)))
+        os.fsync(descriptor)
+        source = draft or f"/proc/self/fd/{descriptor}"
+        with suppress(OSError):  # the name is taken, or the file system has no links
+            os.link(source, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)
+            if draft:
+                os.unlink(draft, dir_fd=folder)
+            return ""
+        there = self.status()
+        if there is not None and stat.S_ISDIR(there.st_mode):
+            raise Refusal(f"{self.path} cannot be written: it is a folder")
+        kept = "" if there is None or self._may_go(descriptor, overwrite) else self._set_aside()
+        if not draft:
+            os.link(source, draft := _unused(), src_dir_fd=folder, dst_dir_fd=folder)
+        os.rename(draft, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)
+        return kept
+
+    def _logs_are_downloads(self) -> bool:
+        """Return whether the SQLite logs beside the file came from the bucket too, judging by `stamp_ns`."""
+        for ending in SQLITE_LOGS:
+            with suppress(OSError):
+                log = os.lstat(self.name + ending, dir_fd=self.folder)
+                if log.st_size and (log.st_mtime_ns % 1000 or not log.st_mtime_ns % 10**9):
+                    return False
+        return True
+
+    def _may_go(self, new: int, overwrite: bool) -> bool:
+        """Whether what has the name need not be kept. Bytes decide: not every file system keeps our mtime."""
+        with suppress(OSError), open(self.opened(), "rb") as old:
+            if is_database_in_use(old.fileno(), self.path):
+                raise Refusal(f"{self.path} is a database in use, whose log would damage the one that replaces it")
+            size = os.fstat(new).st_size
+            if not overwrite and os.fstat(old.fileno()).st_size == size:
+                return all(
+                    old.read(PIECE_BYTES) == os.pread(new, PIECE_BYTES, at) for at in range(0, size, PIECE_BYTES)
+                )
+        return overwrite
+
+    def _set_aside(self) -> str:
+        here = {"src_dir_fd": self.folder, "dst_dir_fd": self.folder}
+        stem = os.fsencode(self.name)[: NAME_BYTES_MAX - 24].decode(errors="ignore") + time.strftime("~%Y%m%d-%H%M%S")
+        for number in count(1):
+            name = stem if number == 1 else f"{stem}-{number}"
+            try:
+                os.link(self.name, name, follow_symlinks=False, **here)
+            except OSError as problem:
+                if problem.errno == errno.EEXIST:
+                    continue
+                os.rename(self.name, name, **here)
+            break
+        return f"{os.path.dirname(self.path)}/{name}"
+
+
+def _unused() -> str:
+    return PARTIAL + os.urandom(8).hex()

@@ -1,0 +1,54 @@
+"""What a dry run says beyond its counts: how long it would take, what it would cost, and who would do it for less."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from node.mirror.endpoint.access import is_within
+from node.mirror.endpoint.channel import Head
+from node.transfer.jobs import Order, State
+from node.transfer.runner import FILES_A_STREAM
+from protocol.placement.prices import cost
+
+ASSUMED_RATE = 125_000_000  # 1 Gbit/s, of a node that has no limit
+REQUEST_SECONDS = 0.05  # assumed for one small object
+
+
+def estimate(order: Order, states: Mapping[str, State], facts: Head) -> dict[str, Any]:
+    """`facts` are the agent's, if there is one."""
+    rows: list[dict[str, Any]] = []
+    for node, state in sorted(states.items()):
+        known = facts.get("nodes", {}).get(node, {})
+        size_bytes, files = sum(each.size_bytes for each in state.chunks), sum(each.files for each in state.chunks)
+        limit = min(filter(None, (known.get("rate"), 0 if order.down else order.limit)), default=None)
+        seconds = max(size_bytes / (limit or ASSUMED_RATE), files * REQUEST_SECONDS / (order.streams * FILES_A_STREAM))
+        row = {"node": node, "files": files, "bytes": size_bytes, "limit": limit, "seconds": round(seconds, 1)}
+        rows.append({**row, "cost": cost(size_bytes, known.get("price"))})
+    size_bytes, costs = sum(row["bytes"] for row in rows), [row["cost"] for row in rows if row["bytes"]]
+    total = None if None in costs else sum(costs)
+    return {
+        "files": sum(row["files"] for row in rows),
+        "bytes": size_bytes,
+        "seconds": max((row["seconds"] for row in rows), default=0.0),
+        "cost": total,
+        "nodes": rows,
+        "cheaper": _cheaper(order, states, facts, size_bytes, total) if total else None,
+    }
+
+
+def _cheaper(order: Order, states: Mapping[str, State], facts: Head, size_bytes: int, total: float) -> Head | None:
+    """Among the nodes that could do all of it from what they have."""
+    nodes, able = facts["nodes"], set(states)
+    if len({state.view for state in states.values() if state.view}) > 1:
+        return None
+    if order.artifacts:
+        able = {node for state in states.values() for node in state.holders or ()}
+    elif is_within(order.path, facts["root"]) and not order.down:
+        able |= set(facts["mates"])
+    elif order.down and not order.nodes:
+        able = set(nodes)
+    priced = [(nodes[node]["price"], node) for node in able & nodes.keys() if nodes[node]["alive"]]
+    price, node = min((each for each in priced if each[0] is not None), default=(None, ""))
+    amount = cost(size_bytes, price)
+    return {"node": node, "cost": amount} if amount is not None and amount < total * 0.99 else None

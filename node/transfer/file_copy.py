@@ -1,0 +1,273 @@
+"""One file on its way up or down. Both ways have the steps of an upload in parts, so that both are shared alike."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import stat
+from contextlib import closing, suppress
+from typing import Protocol
+
+from node.objectstore.bucket import Bucket
+from node.objectstore.comparison import has_md5, is_same, summed
+from node.objectstore.session import PIECE_BYTES
+from node.objectstore.uploads import VERSION, PartedUpload, ranges, upload
+from node.objectstore.values import Conflict, Denied, Info, Missing, Source
+from node.transfer.download_dir import FOLDER_FLAGS, Spot, stamp_ns
+from node.transfer.jobs import Refusal
+from node.transfer.partition import Entry
+from node.transfer.upload_dir import PARTIAL, FileSource
+
+
+class Opened(Source, Protocol):
+    @property
+    def version(self) -> str: ...
+
+    def close(self) -> None: ...
+
+
+class Move(Protocol):
+    """Raises BucketError, Refusal, OSError. `send` is for many threads."""
+
+    size: int
+    replaces: bool  # something else has its name
+    kept: str  # where that lies now
+
+    def is_there(self) -> bool:
+        """Whether the destination has these bytes; asked before anything else."""
+        ...
+
+    def whole(self) -> None:
+        """All at once, where there are no parts."""
+        ...
+
+    def find(self) -> bool:
+        """Whether somebody has begun it."""
+        ...
+
+    def has_ended(self) -> bool:
+        """After `find`: whether it is not found because somebody has completed it."""
+        ...
+
+    def begin(self) -> None: ...
+
+    def look(self) -> None:
+        """Learn what others have sent. Raises Missing when it has been ended."""
+        ...
+
+    def lacking(self) -> list[int]: ...
+
+    def send(self, number: int) -> None: ...
+
+    def complete(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class Up:
+    kept = ""
+
+    def __init__(self, bucket: Bucket, key: str, source: Opened, entry: Entry, may_replace: bool) -> None:
+        self._bucket, self._key, self._source, self._may_replace = bucket, key, source, may_replace
+        self._there, self._known = entry.info, entry.listed
+        self.size, self.replaces = source.size, False
+
+    def is_there(self) -> bool:
+        if not self._known:
+            with suppress(Denied):  # who may only write
+                self._there = self._bucket.stat(self._key)
+        self._known = False
+        if self._there is not None and is_same(self._bucket, self._there, self._source, self._source.version):
+            return True
+        self.replaces = self._there is not None
+        if self.replaces and not self._may_replace:
+            raise Refusal(
+                f"{self._bucket.named(self._key)} has other bytes, perhaps of another node's folder; write {{node}} "
+                "into the destination, or --overwrite"
+            )
+        return False
+
+    def whole(self) -> None:
+        try:
+            upload(self._bucket, self._key, self._source, self._source.version, self._there)
+        except Conflict:
+            if not self.is_there():  # else it has come after the list was made, from a node with the same file
+                raise
+
+    def find(self) -> bool:
+        self._parted = PartedUpload(self._bucket, self._key, self._source, self._source.version)
+        return self._parted.find()
+
+    def has_ended(self) -> bool:
+        return self._parted.finished() is not None
+
+    def begin(self) -> None:
+        self._parted.begin()
+
+    def look(self) -> None:
+        self._parted.look()
+
+    def lacking(self) -> list[int]:
+        return self._parted.lacking()
+
+    def send(self, number: int) -> None:
+        self._parted.send(number)
+
+    def complete(self) -> None:
+        self._parted.complete(self._there)
+
+    def close(self) -> None:
+        self._source.close()
+
+
+class Down:
+    """The parts of a large file are written into one file in a folder of its own, beside a note of each that is on the
+    disk, which holds its MD5. That file's name is the object's label and a random word, the upload's id so to speak."""
+
+    def __init__(self, bucket: Bucket, info: Info, spot: Spot, overwrite: bool) -> None:
+        self._bucket, self._info, self._spot, self._overwrite = bucket, info, spot, overwrite
+        self.size, self.replaces, self.kept = info.size, False, ""
+        self._ranges = ranges(info.size)
+        self._partial = PARTIAL + _short(os.fsencode(spot.name))
+        self._label = _short(f"{info.size} {info.etag}".encode())
+        self._folder, self._id = -1, ""
+        self._noted: set[str] = set()
+
+    def is_there(self) -> bool:
+        status = self._spot.status()
+        self.replaces = status is not None
+        if status is None or not stat.S_ISREG(status.st_mode) or status.st_size != self.size:
+            return False
+        stamped = status.st_mtime_ns == stamp_ns(self._info)
+        if stamped and self.size > PIECE_BYTES:
+            return True
+        with closing(FileSource(self._spot.opened(), self._spot.path)) as file:
+            if has_md5(file, self._info.md5):
+                return True
+            md5 = self._described().md5
+            return has_md5(file, md5) if md5 else stamped
+
+    def whole(self) -> None:
+        self._spot.require_room(self.size)
+        descriptor, draft = self._spot.draft()
+        try:
+            md5 = self._fetch(descriptor, 0, self.size)
+            if md5.hex() != self._info.md5:
+                self._verify(FileSource(descriptor, self._spot.path))
+            self.kept = self._spot.publish(descriptor, self._spot.folder, draft, self._info, self._overwrite)
+        except BaseException:
+            with suppress(OSError):
+                os.unlink(draft, dir_fd=self._spot.folder)
+            raise
+        finally:
+            os.close(descriptor)
+
+    def find(self) -> bool:
+        self._leave()
+        try:
+            self._folder = os.open(self._partial, FOLDER_FLAGS, dir_fd=self._spot.folder)
+        except FileNotFoundError:
+            return False
+        self._noted = set(os.listdir(self._folder))
+        self._id = min((name for name in self._noted if name.startswith(self._label) and "." not in name), default="")
+        return bool(self._id)
+
+    def has_ended(self) -> bool:
+        status = self._spot.status()
+        return status is not None and (status.st_size, status.st_mtime_ns) == (self.size, stamp_ns(self._info))
+
+    def begin(self) -> None:
+        self._drop()  # what was fetched of an earlier object
+        self._spot.require_room(self.size)
+        with suppress(FileExistsError):
+            os.mkdir(self._partial, dir_fd=self._spot.folder)
+        self.find()
+        self._id = f"{self._label}-{os.urandom(6).hex()}"
+        os.close(os.open(self._id, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=self._folder))
+
+    def look(self) -> None:
+        self._noted = set(os.listdir(self._folder))
+        if self._id not in self._noted:
+            raise Missing(f"the unfinished {self._spot.path} is gone")
+
+    def lacking(self) -> list[int]:
+        done = self._md5s()
+        return [number for number in range(1, len(self._ranges) + 1) if number not in done]
+
+    def _md5s(self) -> dict[int, bytes]:
+        notes = (name.split(".") for name in list(self._noted) if name.startswith(f"{self._id}."))
+        return {int(number): bytes.fromhex(md5) for _, number, md5 in notes}
+
+    def send(self, number: int) -> None:
+        first, size = self._ranges[number - 1]
+        self._spot.require_room(size)
+        with closing(open(self._open_part_file(), "r+b", buffering=0)) as file:
+            md5 = self._fetch(file.fileno(), first, size)
+            os.fsync(file.fileno())
+        note = f"{self._id}.{number}.{md5.hex()}"
+        os.close(os.open(note, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666, dir_fd=self._folder))
+        self._noted.add(note)
+
+    def complete(self) -> None:
+        descriptor = self._open_part_file()
+        try:
+            if summed([md5 for _, md5 in sorted(self._md5s().items())]) != self._info.md5:
+                self._verify(FileSource(descriptor, self._spot.path))
+            self.kept = self._spot.publish(descriptor, self._folder, self._id, self._info, self._overwrite)
+        except FileNotFoundError:
+            raise Missing(f"the unfinished {self._spot.path} is gone") from None
+        finally:
+            os.close(descriptor)
+        self._drop()
+
+    def close(self) -> None:
+        self._leave()
+        self._spot.close()
+
+    def _fetch(self, descriptor: int, first: int, size: int) -> bytes:
+        """Its MD5."""
+        at, hasher = first, hashlib.md5(usedforsecurity=False)
+
+        def write(piece: memoryview) -> None:
+            nonlocal at
+            hasher.update(piece)
+            while piece:
+                count = os.pwrite(descriptor, piece, at)
+                at, piece = at + count, piece[count:]
+
+        self._bucket.read(self._info, write, first, first + size)
+        return hasher.digest()
+
+    def _verify(self, file: FileSource) -> None:
+        """Where the object says what its bytes are: not where another tool has cut it into parts of its own sizes."""
+        there = self._described()
+        cut_by_us = VERSION in there.metadata and there.md5.endswith(f"-{len(self._ranges)}")  # a copy is cut anew
+        telling = there.md5 and ("-" not in there.md5 or cut_by_us)
+        if file.size != self.size or (telling and not has_md5(file, there.md5)):
+            self._drop()
+            raise Refusal(f"{self._bucket.named(there.key)} has arrived with other bytes than its MD5 says")
+
+    def _described(self) -> Info:
+        there = self._bucket.stat(self._info.key)
+        if there is None or there.etag != self._info.etag:
+            raise Conflict(f"{self._bucket.named(self._info.key)} was written by somebody else meanwhile")
+        return there
+
+    def _open_part_file(self) -> int:
+        try:
+            return os.open(self._id, os.O_RDWR | os.O_NOFOLLOW, dir_fd=self._folder)
+        except FileNotFoundError:
+            raise Missing(f"the unfinished {self._spot.path} is gone") from None
+
+    def _drop(self) -> None:
+        shutil.rmtree(self._partial, ignore_errors=True, dir_fd=self._spot.folder)
+
+    def _leave(self) -> None:
+        if self._folder >= 0:
+            os.close(self._folder)
+        self._folder = -1
+
+
+def _short(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:16]

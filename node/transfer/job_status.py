@@ -1,0 +1,105 @@
+"""What follows from everybody's words: who shares a node's work, whether all have come so far, and how it has ended.
+
+Workers and the command reckon this alike, each from its own agent's records and members. Nothing here does anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from node.mirror.endpoint.channel import Head
+from node.transfer.jobs import CLOSED, EVERYTHING, FAILED, MOVING, OVER, SENT, SHARED, STOPPED, Failure, Order, State
+
+ANSWER_SECONDS = 20.0  # for a node that is alive to say anything; one of an older release never does
+RETURN_SECONDS = 30.0  # for the only node that sees a folder to come back
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """Of one transfer, at one moment."""
+
+    order: Order
+    states: Mapping[str, State]
+    alive: Collection[str]
+
+    @classmethod
+    def read(cls, said: Head) -> Standing:
+        states = {node: State.read(state) for node, state in said["states"].items()}
+        return cls(Order.read(said["order"]), states, frozenset(said["alive"]))
+
+    def silent(self) -> list[str]:
+        return [node for node in self.order.nodes if node in self.alive and node not in self.states]
+
+    def team(self, view: str) -> list[str]:
+        able = (node for node, state in self.states.items() if state.view == view and state.phase != FAILED)
+        return sorted(node for node in able if node in self.alive)
+
+    def views(self) -> list[str]:
+        return sorted({state.view for state in self.states.values() if state.view})
+
+    def is_one_folder(self) -> bool:
+        """Whether all nodes are taken to see the same, those too that have not said what they see."""
+        seen = [state.view for state in self.states.values() if state.view]
+        return len(set(seen)) == 1 and (len(seen) > 1 or len(self.order.nodes) == 1 or seen[0].startswith(SHARED))
+
+    def by_name(self, view: str) -> bool:
+        """Once any two have seen different lists."""
+        states = [state for state in self.states.values() if state.view == view]
+        return any(state.by_name for state in states)
+
+    def all_have(self, own: State, *phases: str) -> bool:
+        """Whether the whole team goes by the same plan as this node, and is in one of these phases."""
+        states = [self.states.get(node, State()) for node in own.team]
+        return all((state.team, state.by_name) == (own.team, own.by_name) and state.phase in phases for state in states)
+
+    def last_word(self, view: str) -> State | None:
+        """Of a node that has seen all of its team close, and has their failures."""
+        ended = (state for _, state in sorted(self.states.items()) if (state.view, state.phase) == (view, OVER))
+        return next(ended, None)
+
+    def failures_of(self, own: State) -> list[Failure]:
+        assert self.all_have(own, CLOSED)
+        found = (failure for node in own.team for failure in self.states[node].failures)
+        return sorted({failure.name or failure: failure for failure in found}.values())  # in a sweep, all meet the same
+
+    # --- for the command ---
+
+    def is_at_work(self) -> bool:
+        return any(self.team(view) for view in self.views() if self.last_word(view) is None)
+
+    def is_untold(self) -> bool:
+        """Whether the last figures of a node are still on their way."""
+        return any(self.states[node].phase in (MOVING, SENT) for view in self.views() for node in self.team(view))
+
+    def is_awaited(self) -> bool:
+        """Whether a folder is unfinished whose nodes are only away."""
+        unfinished = {view for view in self.views() if self.last_word(view) is None}
+        return any(state.view in unfinished and state.phase != FAILED for state in self.states.values())
+
+    def absent(self) -> dict[str, str]:
+        """The nodes that have not seen their part to its end, and why."""
+        found = {}
+        for node in self.order.nodes:
+            state = self.states.get(node)
+            last = state and self.last_word(state.view)
+            if state is not None and state.phase == FAILED:
+                found[node] = state.trouble
+            elif node not in self.alive and not (last and node in last.team):
+                found[node] = "it is away"
+            elif state is None:
+                found[node] = "it did not answer; it may run a release without transfers"
+        return found
+
+    def failures(self) -> list[Failure]:
+        """When nobody is at work any more. An absent node's part counts as done only if others see its folder."""
+        last = {view: state for view in self.views() if (state := self.last_word(view))}
+        found = [failure for state in last.values() for failure in state.failures]
+        one_for_all = bool(last) and self.is_one_folder()
+        for node, why in self.absent().items():
+            view = self.states[node].view if node in self.states else ""
+            if not (view in last if view else one_for_all):
+                found.append(Failure(EVERYTHING, why, node))
+        if not found and (not last or len(last) < len(self.views())):
+            found.append(Failure(EVERYTHING, STOPPED))
+        return found

@@ -1,0 +1,75 @@
+"""A transfer in this process, with this user's rights and credentials; and what a worker begins with, too."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from pathlib import Path
+
+from node.mirror.endpoint.access import Access, of_this_login
+from node.mirror.endpoint.channel import reason
+from node.objectstore.locations import Location
+from node.objectstore.opening import open_bucket
+from node.objectstore.values import Control
+from node.transfer.directions import Way, way_of
+from node.transfer.jobs import EVERYTHING, MOVING, Failure, Order, State
+from node.transfer.partition import Shares
+from node.transfer.rpc_client import Line, Pace
+from node.transfer.runner import PROBLEMS, Pass
+
+
+@contextmanager
+def prepared(
+    order: Order, node: str, location: Location, access: Access, line: Line | None, anonymous: bool = False
+) -> Iterator[Way]:
+    """With a line, what is sent counts against the budgets of its agent. Raises what is in `PROBLEMS`."""
+    with ExitStack() as stack:
+        paces: list[Callable[[int], int]] = []
+        if order.limit:
+            from node.bulk.throttle import Throttle
+
+            paces.append(Throttle(order.limit).allow)
+        if line is not None:
+            paces.append(stack.enter_context(closing(Pace(line.directory, str(location)))))
+        control = Control(partial(_through_all, paces), order.patience_seconds)
+        bucket = stack.enter_context(open_bucket(location, control, anonymous=anonymous))
+        stack.callback(control.abort)
+        yield way_of(order, node, bucket, access, line)
+
+
+def _through_all(paces: list[Callable[[int], int]], size: int) -> int:
+    """What the first allows is asked of the others until they have allowed all of it."""
+    size = paces[0](size) if paces else size
+    for other in paces[1:]:
+        left = size
+        while left:
+            left -= other(left)
+    return size
+
+
+def run(way: Way, node: str, state: State) -> Exception | None:
+    """`state` follows it, and has all failures afterwards. Returns what ended it early, if anything did."""
+    state.view, state.team, state.phase = way.view, [node], MOVING
+    work = Pass(way, Shares([node], {}, by_name=False), node, state)
+    try:
+        work.send()
+        state.failures = work.close()
+    except PROBLEMS as problem:
+        state.failures = [*work.failures(), Failure(EVERYTHING, reason(problem), node)]
+        return problem
+    finally:
+        work.end()
+    return None
+
+
+def download(location: Location, folder: Path, overwrite: bool = False) -> list[Failure]:
+    """Bring what lies at an address into a folder, unless it is there already; what could not be brought."""
+    order, state = Order(str(location), os.path.join(folder.absolute(), ""), overwrite=overwrite), State()
+    try:
+        with prepared(order, "", location, of_this_login(), None) as way:
+            run(way, "", state)
+    except PROBLEMS as problem:
+        return [Failure(EVERYTHING, reason(problem))]
+    return state.failures

@@ -1,0 +1,122 @@
+"""A transfer's connection to the agent of its machine: for the egress budget, for artifacts, and for the records."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from node.ipc.client import Client
+from node.ipc.errors import CommandFailed
+from node.mirror.endpoint.channel import Broken, Channel, Head
+
+UNLIMITED_SECONDS = 1.0  # for which "no limit" holds, so that `spore limit` is felt soon
+AGAIN_SECONDS = 0.5  # between looks for an agent that has gone
+
+
+class Line:
+    """For many threads, one at a time. Raises CommandFailed when it is made, then Refused and Broken."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        with Client(directory) as client:
+            self.node: str = client.ask("transfer")["node"]
+            self._sock = client.sock.dup()
+        self._channel = Channel(self._sock.fileno(), self._sock.fileno())
+        self._lock = threading.Lock()
+
+    def close(self) -> None:
+        self._sock.close()
+
+    def ask(self, what: str, **arguments: Any) -> Head:
+        return self.fetch(what, **arguments)[0]
+
+    def fetch(self, what: str, **arguments: Any) -> tuple[Head, bytes]:
+        with self._lock:
+            self._channel.send({"do": what, **arguments})
+            return self._channel.receive()
+
+    def artifacts(self, glob: str) -> Iterator[list[Any]]:
+        """Of each: the name of its object, size, digest, the name of its record, and its holders."""
+        with closing(another(self.directory)) as line:
+            while page := line.ask("artifacts", glob=glob)["page"]:
+                yield from page
+
+
+def another(directory: Path) -> Line:
+    try:
+        return Line(directory)
+    except CommandFailed as problem:
+        raise Broken(problem.sentence) from None
+
+
+class Pace:
+    """The node's egress budget as a `Control` takes it. While the agent is away, its last rate is kept."""
+
+    def __init__(self, directory: Path, url: str) -> None:
+        self._directory, self._url = directory, url
+        self._line: Line | None = None
+        self._lock = threading.Lock()
+        self._free_until = self._lost_at = -math.inf
+        self._rate = 0
+
+    def __call__(self, wanted_bytes: int) -> int:
+        if time.monotonic() < self._free_until:
+            return wanted_bytes
+        with self._lock:
+            allowed = self._asked(wanted_bytes)
+            if not self._rate:
+                self._free_until = time.monotonic() + UNLIMITED_SECONDS
+            elif not allowed:
+                allowed = min(wanted_bytes, max(1, self._rate // 16))
+                time.sleep(allowed / self._rate)
+            return allowed or wanted_bytes
+
+    def _asked(self, wanted_bytes: int) -> int:
+        if self._line is None and time.monotonic() - self._lost_at < AGAIN_SECONDS:
+            return 0
+        try:
+            self._line = self._line or another(self._directory)
+            answer = self._line.ask("allow", size=wanted_bytes, url=self._url)
+        except Broken:
+            self.close()
+            return 0
+        self._rate = answer["rate"]
+        return int(answer["size"])
+
+    def close(self) -> None:
+        if self._line is not None:
+            self._line.close()
+        self._line, self._lost_at = None, time.monotonic()
+
+
+class ArtifactSource:
+    """The bytes of an artifact, which the agent reads, checks, and fetches first if it has to."""
+
+    def __init__(self, directory: Path, record: str, digest: str, size: int) -> None:
+        self._directory, self._record = directory, record
+        self.size, self.version = size, digest
+        self._line: Line | None = None
+        self._lock = threading.Lock()
+
+    def read_into(self, view: memoryview, offset: int) -> int:
+        filled, wanted = 0, min(len(view), self.size - offset)
+        with self._lock:
+            self._line = line = self._line or another(self._directory)
+        while filled < wanted:
+            where = {"offset": offset + filled, "size": wanted - filled}
+            piece = line.fetch("read", record=self._record, digest=self.version, **where)[1]
+            view[filled : filled + len(piece)] = piece
+            filled += len(piece)
+        return filled
+
+    def check(self) -> None:
+        """The agent has checked each piece."""
+
+    def close(self) -> None:
+        if self._line is not None:
+            self._line.close()

@@ -1,0 +1,296 @@
+"""One node's way through the list: of its share, what is there already stays, and the rest is moved.
+
+A large file that several nodes share is begun by the owner of its first part, and ended by whoever finds no part
+lacking. When all have sent, that owner `close`s it: so it ends whole or as a failure, whatever became of the others.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+
+from node.mirror.endpoint.channel import Broken, Refused, reason
+from node.objectstore.uploads import PART_BYTES, WHOLE_BYTES_MAX, ranges
+from node.objectstore.values import BucketError, Denied, Missing, Stopped, Unavailable, Unusable
+from node.transfer.directions import Way
+from node.transfer.file_copy import Move
+from node.transfer.jobs import FAILURES_MAX, Chunk, Failure, Refusal, State, the_rest
+from node.transfer.partition import Entry, Shares
+
+FILES_A_STREAM = 4  # small files wait for answers, not for the link
+SILENCES_MAX, DENIALS_MAX = 3, 200  # in a row, after which the next million would fare no better
+KEPT_MAX = 10  # set-aside files that are named
+COUNT_SECONDS = 2.0  # a pass that takes longer gets a total, which costs a second list
+LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.05, 2.0  # whether another node has begun an object
+WATCH_SECONDS = 0.2
+PROBLEMS = (BucketError, Refusal, Refused, Broken, OSError)
+
+
+class Pass:
+    """`state` follows it. `may_begin` says whether a node is still to begin what it has to."""
+
+    def __init__(
+        self, way: Way, shares: Shares, node: str, state: State, may_begin: Callable[[str], bool] = bool
+    ) -> None:
+        self._way, self._shares, self._node, self._state, self._may_begin = way, shares, node, state, may_begin
+        self._control, self._streams = way.bucket.control, way.order.streams
+        self.interrupted = threading.Event()  # what is on its way is finished, and nothing more is begun
+        self._lock = threading.Condition()
+        self._flying_bytes = self._silences = self._denials = self._successes = 0
+        self._fatal: BaseException | None = None
+        self._open: dict[str, Entry] = {}  # shared files that we began: one for each 64 MiB at most
+        self._failures: list[Failure] = []
+        self._retries, self._earlier_bytes = self._control.retries, self._wire_bytes()
+        self._parts = ThreadPoolExecutor(self._streams, "part")
+        state.done_bytes = state.failed = 0
+        state.chunks = [*(() if way.order.dry else state.chunks), Chunk(_now_ms(), _now_ms())]
+
+    def send(self) -> None:
+        """Raises what ends the whole of it."""
+        if not self._state.counted and self._node == min(self._state.team, default=self._node):
+            threading.Thread(target=self._count, name="count", daemon=True).start()
+        self._perform(self._jobs())
+
+    def sweep(self) -> None:
+        """Through the shares of the others, who may not see what this node sees."""
+        others = (entry for entry in self._way.paired() if self._node not in self._shares.owners(entry))
+        self._perform((entry, partial(self._move, entry, [self._node])) for entry in others)
+
+    def close(self) -> list[Failure]:
+        self._perform((entry, partial(self._move, entry, [self._node], True)) for entry in list(self._open.values()))
+        self._way.settle()
+        return self.failures()
+
+    def failures(self) -> list[Failure]:
+        unnamed = self._state.failed - len(self._failures)
+        return sorted(self._failures) + [the_rest(unnamed, self._node)] * (unnamed > 0)
+
+    def end(self) -> None:
+        self.interrupted.set()
+        self._parts.shutdown(wait=False, cancel_futures=True)
+
+    # --- the list ---
+
+    def _jobs(self) -> Iterator[tuple[Entry, Callable[[], None]]]:
+        state, files, size_bytes, holders = self._state, 0, 0, None
+        for entry in self._way.paired():
+            if self.interrupted.is_set():
+                return
+            files, size_bytes = files + 1, size_bytes + entry.size
+            if entry.digest:
+                holders = set(entry.holders) if holders is None else holders.intersection(entry.holders)
+            if self._node in (owners := self._shares.owners(entry)):
+                yield entry, partial(self._move, entry, owners)
+        with self._lock:
+            state.files, state.size_bytes, state.counted = files, size_bytes, True
+        state.listing, state.holders = self._shares.listing, None if holders is None else sorted(holders)
+
+    def _count(self) -> None:
+        state, files, size_bytes = self._state, 0, 0
+        if self.interrupted.wait(COUNT_SECONDS):
+            return
+        with suppress(*PROBLEMS):  # which the pass itself meets and tells
+            for entry in self._way.entries():
+                if state.counted or self.interrupted.is_set():
+                    return
+                files, size_bytes = files + 1, size_bytes + entry.size
+            with self._lock:
+                if not state.counted:
+                    state.files, state.size_bytes, state.counted = files, size_bytes, True
+
+    def _perform(self, jobs: Iterator[tuple[Entry, Callable[[], None]]]) -> None:
+        """Threads take the jobs in their order. So no two nodes wait for each other to begin an object."""
+        taking, large = threading.Lock(), threading.Semaphore(self._streams)
+
+        def work() -> None:
+            try:
+                while not self.interrupted.is_set():
+                    with taking:
+                        if (job := next(jobs, None)) is None:
+                            return
+                        if is_large := job[0].size > WHOLE_BYTES_MAX:
+                            large.acquire()
+                    try:
+                        job[1]()
+                    finally:
+                        if is_large:
+                            large.release()
+            except BaseException as problem:
+                self._give_up(problem)
+
+        count = self._streams * FILES_A_STREAM
+        threads = [threading.Thread(target=work, name="file", daemon=True) for _ in range(count)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            while thread.is_alive():
+                thread.join(WATCH_SECONDS)
+                self._watch()
+        self._watch()
+        if self._fatal is not None:
+            raise self._fatal
+
+    # --- one file ---
+
+    def _move(self, entry: Entry, owners: list[str], closes: bool = False) -> None:
+        first = owners[0] == self._node
+        sizes = dict(enumerate((size for _, size in ranges(entry.size)), 1))
+        ours = {number: size for number, size in sizes.items() if owners[(number - 1) % len(owners)] == self._node}
+        left = {} if closes else dict(ours)  # what progress has not been told of
+        if first and len(ours) < len(sizes) and not self._way.order.dry:
+            self._open[entry.name] = entry._replace(listed=False)
+        try:
+            if entry.problem:
+                raise Refusal(entry.problem)
+            if (move := self._way.open(entry)) is None:
+                self._note(size_bytes=sum(ours.values()), files=first)
+            else:
+                with closing(move):
+                    self._carry(entry, move, owners, left, closes)
+            self._silences, self._denials, self._successes = 0, 0, self._successes + 1
+        except PROBLEMS as problem:
+            # Of a shared file its first owner tries the rest when it closes, and says then what has failed.
+            self._fail(entry, problem, listed=closes or (first and entry.name not in self._open))
+        self._note(done_bytes=0 if self.interrupted.is_set() else sum(left.values()))
+
+    def _carry(self, entry: Entry, move: Move, owners: list[str], left: dict[int, int], closes: bool) -> None:
+        first, shared = owners[0] == self._node, len(set(owners)) > 1
+        if shared and move.size != entry.size:
+            raise Refusal("its size has changed")
+        if move.is_there():
+            self._open.pop(entry.name, None)
+            self._note(files=closes, replaced=closes and entry.info is not None and not self._way.order.down)
+            return
+        if self._way.order.dry:
+            self._note(size_bytes=sum(left.values()))
+        elif move.size <= WHOLE_BYTES_MAX:
+            with self._flying(move.size):
+                move.whole()
+            self._note(size_bytes=move.size)
+        elif not self._in_parts(move, owners if shared else [self._node], left):
+            return
+        self._open.pop(entry.name, None)
+        self._note(files=first, replaced=first and move.replaces, kept=move.kept)
+
+    def _in_parts(self, move: Move, owners: list[str], left: dict[int, int]) -> bool:
+        """Whether it is whole now."""
+        if not self._join(move, owners[0]):
+            return move.has_ended()
+        sizes = ranges(move.size)
+
+        def send(number: int) -> None:
+            with self._flying(min(PART_BYTES, size := sizes[number - 1][1])):
+                if not self.interrupted.is_set():
+                    move.send(number)
+                    self._note(size_bytes=size, done_bytes=left.pop(number, 0))
+
+        try:
+            ours = [number for number in move.lacking() if owners[(number - 1) % len(owners)] == self._node]
+            self._note(done_bytes=sum(left.pop(number) for number in left.keys() - ours))
+            self._all_of([partial(send, number) for number in ours])
+            if move.lacking():
+                move.look()
+            if move.lacking():
+                return False
+            move.complete()
+        except Missing:  # another node has ended it, or somebody has dropped it
+            if not move.is_there():
+                raise
+        return True
+
+    def _join(self, move: Move, first: str) -> bool:
+        """Find it, or begin it if that is ours to do. False when nobody will, or it has ended."""
+        pause_seconds = LOOK_SECONDS_MIN
+        while True:
+            expected = self._may_begin(first)
+            if move.find():
+                return True
+            if move.has_ended():
+                return False
+            if first == self._node:
+                move.begin()
+                return True
+            if not expected or self.interrupted.wait(pause_seconds):
+                return False
+            pause_seconds = min(LOOK_SECONDS_MAX, pause_seconds * 1.5)
+
+    def _all_of(self, works: list[Callable[[], None]]) -> None:
+        """Returns or raises only when none of them runs any more: their file is closed next."""
+        futures = [self._parts.submit(work) for work in works]
+        try:
+            for future in futures:
+                future.result()
+        finally:
+            for future in [future for future in futures if not future.cancel()]:
+                future.exception()
+
+    @contextmanager
+    def _flying(self, size: int) -> Iterator[None]:
+        """Bounds what a death sends twice: a part for each stream."""
+        with self._lock:
+            while self._flying_bytes and self._flying_bytes + size > self._streams * PART_BYTES:
+                self._lock.wait()
+            self._flying_bytes += size
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._flying_bytes -= size
+                self._lock.notify_all()
+
+    # --- what is told ---
+
+    def _watch(self) -> None:
+        """On a slow link a part takes minutes, and progress has to move meanwhile."""
+        self._note()
+        unfinished = self._wire_bytes() - self._earlier_bytes - self._state.chunks[-1].size_bytes
+        self._state.flying_bytes = max(0, min(unfinished, self._flying_bytes))
+        self._state.trouble = self._control.trouble
+
+    def _wire_bytes(self) -> int:
+        return self._control.sent_bytes + self._control.received_bytes
+
+    def _note(
+        self, size_bytes: int = 0, files: int = 0, replaced: int = 0, done_bytes: int = 0, kept: str = ""
+    ) -> None:
+        state = self._state
+        with self._lock:
+            was, retries = state.chunks[-1], self._control.retries - self._retries
+            state.chunks[-1] = Chunk(
+                was.start_ms,
+                _now_ms(),
+                was.size_bytes + size_bytes,
+                was.files + files,
+                retries,
+                was.replaced + replaced,
+            )
+            state.done_bytes += done_bytes
+            if kept and len(state.kept) < KEPT_MAX:
+                state.kept.append(kept)
+
+    def _fail(self, entry: Entry, problem: Exception, listed: bool) -> None:
+        with self._lock:
+            self._silences += isinstance(problem, Unavailable)
+            self._denials += isinstance(problem, Denied) and not self._successes
+            hopeless = self._silences >= SILENCES_MAX or self._denials >= DENIALS_MAX
+            if hopeless or isinstance(problem, Unusable | Stopped | Broken):
+                self._give_up(problem)
+            elif listed:
+                self._state.failed += 1
+                if len(self._failures) < FAILURES_MAX:
+                    said = f"{entry.name}: {reason(problem)}" if isinstance(problem, OSError) else str(problem)
+                    self._failures.append(Failure(entry.name, said, self._node))
+
+    def _give_up(self, problem: BaseException) -> None:
+        with self._lock:
+            self._fatal = self._fatal or problem
+        self.interrupted.set()
+        self._control.abort()
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 10**6

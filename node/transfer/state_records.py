@@ -1,0 +1,32 @@
+"""The records in which nodes say how they stand with an order."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from node.transfer import job_records
+from node.transfer.jobs import EVERYTHING, Order, State, the_rest
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+
+def states_of(core: Core, place: str, order: Order) -> dict[str, State]:
+    found = {}
+    for node in order.nodes:
+        with suppress(ValueError):
+            if (state := State.read(job_records.read(core, f"{job_records.STATES}/{place}/{node}"))).run == order.run:
+                found[node] = state
+    return found
+
+
+async def tell(core: Core, place: str, state: State) -> None:
+    """Where the failures are too many for a record's pages, the rest stands as one."""
+    failures = sorted(state.failures, key=lambda failure: failure.name != EVERYTHING)
+    count = len(failures)
+    while len(pages := await asyncio.to_thread(job_records.pages_of, state.plain())) > job_records.PAGES_MAX and count:
+        count = min(count - 1, count * job_records.PAGES_MAX * 9 // (10 * len(pages)))
+        state.failures = [*failures[:count], the_rest(len(failures) - count, core.node)]
+    await job_records.write(core, f"{job_records.STATES}/{place}/{core.node}", pages)

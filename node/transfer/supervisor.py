@@ -1,0 +1,107 @@
+"""An agent starts a worker for each order that names its node, and again if that one dies.
+
+The worker is a process of its own, so that no transfer takes the agent's memory, its interpreter or its locks on
+databases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+from node.ipc.interface import DoorError
+from node.mirror.permissions import access_of
+from node.mirror.registry import python_running
+from node.transfer.jobs import FAILED, OVER, Order, Refusal, State
+from node.transfer.permissions import allowed
+from node.transfer.state_records import states_of, tell
+from protocol.effects import Report
+
+if TYPE_CHECKING:
+    from node.runtime.context import Core
+
+LOOK_SECONDS = 0.25  # whether the worker lives, and still has its rights
+SETTLE_SECONDS = 5.0  # after the agent's start, for it to hear who is alive and what has ended meanwhile
+ORDER_SECONDS_MAX = 30 * 86_400  # a node that returns later than this does not take up an order again
+LIVES_MAX = 3  # of a worker that dies without having moved anything
+WORKERS_MAX = 8  # with 43 threads each, unless more streams are asked for; the systemd unit allows 512
+
+
+class Shifts:
+    """Of one agent; on its event loop."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._runs: dict[str, str] = {}  # by place
+        self._workers = 0
+
+    def hear(self, place: str, said: Any) -> None:
+        with suppress(ValueError):  # of a later release: the asker is told that this node does not answer
+            order = Order.read(said)
+            is_due = not order.ended and time.time() - order.at < ORDER_SECONDS_MAX
+            if is_due and order.run != self._runs.get(place) and self._core.node in order.nodes:
+                self._runs[place] = order.run
+                self._core.spawn(self._serve(place, order))
+
+    async def _serve(self, place: str, order: Order) -> None:
+        core = self._core
+        if time.time() - order.at > time.monotonic() - core.started:
+            await asyncio.sleep(core.started + SETTLE_SECONDS - time.monotonic())
+        states = states_of(core, place, order)
+        own = self._own(place, order)
+        if own.phase == FAILED or any((state.view, state.phase) == (own.view, OVER) for state in states.values()):
+            return
+        core.report(Report("info", "transfer_started", f"{order.who} transfers {order.source} to {order.destination}"))
+        self._workers += 1
+        try:
+            await self._keep_working(place, order)
+        except (Refusal, ValueError, OSError) as problem:
+            core.report(Report("warning", "transfer_refused", f"the transfer of {order.who} ends here: {problem}"))
+            own = self._own(place, order)
+            own.phase, own.trouble = FAILED, str(problem)
+            with suppress(DoorError):
+                await tell(core, place, own)
+        finally:
+            self._workers -= 1
+
+    def _own(self, place: str, order: Order) -> State:
+        return states_of(self._core, place, order).get(self._core.node, State(order.run))
+
+    async def _keep_working(self, place: str, order: Order) -> None:
+        if self._workers > WORKERS_MAX:
+            raise Refusal(f"it takes part in {WORKERS_MAX} transfers already")
+        deaths = moved = 0
+        while not await self._one_life(place, order):
+            earlier, moved = moved, sum(chunk.size_bytes for chunk in self._own(place, order).chunks)
+            if (deaths := 0 if moved > earlier else deaths + 1) >= LIVES_MAX:
+                raise Refusal(f"its worker has died {LIVES_MAX} times; see the log of its agent")
+
+    async def _one_life(self, place: str, order: Order) -> bool:
+        """Whether it has ended by itself. When the hosts file changes its rights, it begins anew with those."""
+        core, given = self._core, await asyncio.to_thread(self._given, place, order)
+        command, fleet = [*python_running("node.transfer.worker"), given], core.fleet
+        with subprocess.Popen(command, stdin=subprocess.PIPE, env=core.env) as worker:  # noqa: ASYNC220
+            try:
+                while worker.poll() is None:
+                    before, fleet = fleet, core.fleet
+                    if before is not fleet and given != await asyncio.to_thread(self._given, place, order):
+                        break
+                    await asyncio.sleep(LOOK_SECONDS)
+            finally:
+                worker.kill()
+        return worker.returncode == 0
+
+    def _given(self, place: str, order: Order) -> str:
+        """Raises Refusal, ValueError."""
+        core = self._core
+        routing = core.fleet.routing_for(core.node)
+        location = allowed(routing, order.of_node(core.node).url, writes=not order.down)
+        access = access_of(routing, core.directory, core.store.root, not core.fleet.host(core.node).excluded)
+        rights = access._replace(who=order.who or "somebody")._asdict()
+        where = {"directory": str(core.directory.absolute()), "place": place, "run": order.run}
+        return json.dumps({**where, "location": asdict(location), "access": rights})

@@ -1,0 +1,157 @@
+"""A folder that is read: its files in the order of a bucket's list, and one of them as a steady source."""
+
+from __future__ import annotations
+
+import heapq
+import json
+import os
+import stat
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, suppress
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryFile
+
+from node.mirror.endpoint.access import READ, Access, is_ours
+from node.mirror.endpoint.disk import SQLITE_HEADER, SQLITE_LOGS, is_settled
+from node.transfer.jobs import SHARED, Refusal
+from node.transfer.partition import Entry
+from storage.mounts import MOUNTS_FILE, network_file_system
+
+PARTIAL = ".spore-part-"  # how the names of unfinished downloads begin
+SORTED_MAX = 200_000  # names of one folder in memory: 20 MB. More are sorted in runs, on the disk
+SETTLE_SECONDS, SETTLE_LOOKS = 0.02, 110  # for the clock of a file system to move on: the coarsest ticks in 2 s
+
+
+def walk(root: str, access: Access) -> Iterator[Entry]:
+    """What cannot be read is among them, with its `problem`. Links to files count as those files."""
+    narrows, folders = access.narrows_below(root, READ), [("", _names(root))]
+    while folders:
+        below, names = folders[-1]
+        try:
+            name = next(names, None)
+        except OSError as problem:
+            if not below:
+                raise Refusal(f"{root} cannot be read: {problem.strerror}") from None
+            yield Entry(below, 0, problem=f"{root}/{below} cannot be read: {problem.strerror}")
+            name = None
+        if name is None:
+            folders.pop()
+        elif narrows and access.right(f"{root}/{below}{name}".rstrip("/")) < READ:
+            continue
+        elif name.endswith("/"):
+            folders.append((below + name, _names(f"{root}/{below}{name}")))
+        elif (entry := entry_of(f"{root}/{below}{name}", below + name)) is not None:
+            yield entry
+
+
+def entry_of(path: str, name: str) -> Entry | None:
+    """None when it has just gone."""
+    try:
+        status = os.stat(path)
+    except OSError as problem:
+        if isinstance(problem, FileNotFoundError) and not os.path.islink(path):
+            return None
+        return Entry(name, 0, problem=f"{path} cannot be read: {problem.strerror}")
+    if stat.S_ISREG(status.st_mode):
+        return Entry(name, status.st_size)
+    what = "a link to a folder" if stat.S_ISDIR(status.st_mode) else "no file"
+    return Entry(name, 0, problem=f"{path} is {what}, which a bucket cannot hold")
+
+
+def _names(folder: str) -> Iterator[str]:
+    """With a slash after those of folders, for `a/b` comes after `a.txt` in a bucket."""
+    with os.scandir(folder) as found:
+        wanted = (each for each in found if not (is_ours(each.name) or each.name.startswith(PARTIAL)))
+        yield from in_order(each.name + "/" * each.is_dir(follow_symlinks=False) for each in wanted)
+
+
+def in_order(names: Iterable[str]) -> Iterator[str]:
+    rest, runs = iter(names), []
+    with ExitStack() as files:
+        while len(run := sorted(islice(rest, SORTED_MAX))) == SORTED_MAX:
+            file = files.enter_context(TemporaryFile("w+"))
+            file.writelines(f"{json.dumps(name)}\n" for name in run)
+            file.seek(0)
+            runs.append(map(json.loads, file))
+            run.clear()
+        yield from heapq.merge(run, *runs)
+
+
+class FileSource:
+    """An open file, good for as long as its stat stays. Close it."""
+
+    def __init__(self, descriptor: int, path: str) -> None:
+        self._descriptor, self._path = descriptor, path
+        self.status = os.fstat(descriptor)
+
+    @property
+    def size(self) -> int:
+        return self.status.st_size
+
+    @property
+    def version(self) -> str:
+        """Programs can set a file's mtime back, but not its ctime."""
+        return _version(self.status)
+
+    def read_into(self, view: memoryview, offset: int) -> int:
+        filled = 0
+        while filled < len(view) and (count := os.preadv(self._descriptor, [view[filled:]], offset + filled)):
+            filled += count
+        return filled
+
+    def check(self) -> None:
+        if _version(os.fstat(self._descriptor)) != self.version:
+            raise Refusal(f"{self._path} changed while it was read")
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+
+def opened(path: str, access: Access) -> FileSource:
+    """Raises Refusal, OSError. The rights are those of what was opened, wherever a link has led."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+    try:
+        if access.who and access.right(os.readlink(f"/proc/self/fd/{descriptor}")) < READ:
+            raise Refusal(f"{path} leads out of the workspace and the `allowed_paths` of the hosts file")
+        source = FileSource(descriptor, path)
+        if not stat.S_ISREG(source.status.st_mode):
+            raise Refusal(f"{path} is no file, which a bucket cannot hold")
+        if is_database_in_use(descriptor, path):
+            raise Refusal(f"{path} is a database in use, and its copy would be damaged; `spore put` takes a snapshot")
+        for _ in range(SETTLE_LOOKS):
+            if is_settled(source.status):
+                break
+            time.sleep(SETTLE_SECONDS)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return source
+
+
+def is_database_in_use(descriptor: int, path: str) -> bool:
+    is_database = os.pread(descriptor, len(SQLITE_HEADER), 0) == SQLITE_HEADER
+    return is_database and any(_has_bytes(path + log) for log in SQLITE_LOGS)
+
+
+def view_of(path: str) -> str:
+    """Equal on nodes that see the same folder at this path. In doubt it differs, which costs work and loses nothing."""
+    there = next(each for each in (Path(path), *Path(path).parents) if each.exists())
+    status, place = there.stat(), ""
+    with suppress(OSError, StopIteration):
+        if kind := network_file_system(there):
+            device = f"{os.major(status.st_dev)}:{os.minor(status.st_dev)}"
+            lines = (line for line in MOUNTS_FILE.read_text(errors="replace").splitlines() if line.split()[2] == device)
+            place = f"{SHARED} {kind} {next(lines).partition(' - ')[2].split()[1]}"
+        else:
+            place = f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()} {status.st_dev}"
+    return f"{place or os.urandom(8).hex()} {status.st_ino} {os.path.relpath(path, there)}"
+
+
+def _version(status: os.stat_result) -> str:
+    return f"{status.st_size}-{status.st_mtime_ns}-{status.st_ctime_ns}-{status.st_ino}"
+
+
+def _has_bytes(path: str) -> bool:
+    return os.path.exists(path) and os.path.getsize(path) > 0

@@ -1,0 +1,195 @@
+"""The process that does one node's part of a transfer. Its agent starts it, and it ends with its agent.
+
+A team goes through the list once under each plan, which is its live members. A pass begins when all have the same plan,
+so that nothing is sent twice. When a member dies, the others finish their own shares and then go through the list
+again without it. When one comes, they stop at once and begin anew with it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from node.mirror.endpoint.access import Access
+from node.mirror.endpoint.channel import Broken, Refused, reason
+from node.objectstore.locations import Location
+from node.transfer.directions import Way
+from node.transfer.job_status import ANSWER_SECONDS, Standing
+from node.transfer.jobs import CLOSED, FAILED, MOVING, OVER, READY, SENT, State
+from node.transfer.local import prepared
+from node.transfer.partition import Shares
+from node.transfer.rpc_client import Line
+from node.transfer.runner import PROBLEMS, Pass
+
+WAIT_SECONDS, LOOK_SECONDS = 0.05, 0.25  # between looks at the others: while it waits for them, and while it works
+TELL_SECONDS = 1.0  # between words of progress, for each ten nodes: every word reaches every node
+AGREE_SECONDS = 10.0  # for all to see the same members; then work goes on, at the risk of some of it being done twice
+STILL_SECONDS = 120.0  # a node that stands still so long is not waited for to begin an object: it may wait for us
+
+
+class _Ended(Exception):
+    """The order was withdrawn, or another node has seen the end."""
+
+
+class Worker:
+    def __init__(self, line: Line, place: str, run: str) -> None:
+        self._line, self._place, self._node = line, place, line.node
+        self.state = State(run)
+        self._told: tuple[str, float] = ("", 0.0)
+        self._progress: dict[str, tuple[int, float]] = {}  # of the others: their bytes, and since when
+        self._standing = self._look()
+        if earlier := self._standing.states.get(self._node):  # of a life before this one
+            self.state.chunks, self.state.kept = earlier.chunks, earlier.kept
+
+    def work(self, location: Location, access: Access) -> None:
+        try:
+            with prepared(self._standing.order, self._node, location, access, self._line) as way:
+                self.state.view = way.view
+                self._tell()
+                until = time.monotonic() + ANSWER_SECONDS
+                self._wait(lambda: self._node in self._standing.states and not self._standing.silent(), until)
+                while not self._round(way):
+                    pass
+        except PROBLEMS as problem:
+            self.state.phase, self.state.trouble = FAILED, reason(problem)
+        self._tell()
+
+    def _round(self, way: Way) -> bool:
+        """One pass under one plan; whether the whole team has done it."""
+        state, order = self.state, self._standing.order
+        state.team, state.by_name = self._plan()
+        state.listing, state.failures = "", []
+        if not self._agree():
+            return False
+        way.may_replace = order.overwrite or self._standing.is_one_folder() or way.order.url != order.url
+        shares = Shares(state.team, dict(zip(order.nodes, order.rates, strict=False)), state.by_name)
+        work = Pass(way, shares, self._node, state, self._may_begin)
+        try:
+            state.phase = MOVING
+            self._beside(work, work.send)
+            if work.interrupted.is_set() or not self._meet(SENT, CLOSED):
+                return False
+            if len({self._standing.states[node].listing for node in state.team}) > 1:
+                if not state.by_name:
+                    state.by_name = True
+                    return False
+                if not order.dry:
+                    self._beside(work, work.sweep)
+            self._beside(work, lambda: setattr(state, "failures", work.close()))
+            if work.interrupted.is_set() or not self._meet(CLOSED):
+                return False
+        finally:
+            work.end()
+        state.phase, state.failures = OVER, self._standing.failures_of(state)
+        return True
+
+    def _plan(self) -> tuple[list[str], bool]:
+        view = self.state.view
+        return sorted({self._node, *self._standing.team(view)}), self.state.by_name or self._standing.by_name(view)
+
+    def _is_outdated(self) -> bool:
+        return self._plan() != (self.state.team, self.state.by_name)
+
+    def _agree(self) -> bool:
+        """Whether the plan still stands. One that is busy under another plan is waited for, however long."""
+        state, until = self.state, time.monotonic() + AGREE_SECONDS
+        state.phase = READY
+
+        def is_settled() -> bool:
+            nonlocal until
+            if any(self._standing.states[node].phase == MOVING for node in self._plan()[0] if node != self._node):
+                until = time.monotonic() + AGREE_SECONDS
+            agreed = self._standing.all_have(state, READY, MOVING, SENT, CLOSED)
+            return agreed or self._is_outdated() or time.monotonic() > until
+
+        self._wait(is_settled)
+        return not self._is_outdated()
+
+    def _meet(self, *phases: str) -> bool:
+        """Enter the first of these phases, and wait for the team; False when the plan changes before."""
+        self.state.phase = phases[0]
+        self._wait(lambda: self._standing.all_have(self.state, *phases) or self._is_outdated())
+        return self._standing.all_have(self.state, *phases)
+
+    def _may_begin(self, node: str) -> bool:
+        standing, now = self._standing, time.monotonic()
+        other = standing.states.get(node, State())
+        done_bytes, since = self._progress.get(node, (-1, now))
+        if done_bytes != other.done_bytes:
+            self._progress[node] = _, since = other.done_bytes, now
+        is_with_us = node in standing.alive and other.phase in (READY, MOVING) and other.team == self.state.team
+        return is_with_us and now - since < STILL_SECONDS
+
+    def _beside(self, work: Pass, step: Callable[[], None]) -> None:
+        """Do a step in a thread, and go on looking and telling."""
+        problems: list[BaseException] = []
+
+        def guarded() -> None:
+            try:
+                step()
+            except BaseException as problem:
+                problems.append(problem)
+
+        thread = threading.Thread(target=guarded, name="pass", daemon=True)
+        thread.start()
+        while thread.is_alive():
+            self._tell()
+            thread.join(LOOK_SECONDS)
+            self._standing = self._look()
+            team, by_name = self._plan()
+            if set(team) - set(self.state.team) or by_name != self.state.by_name:
+                work.interrupted.set()
+        if problems:
+            raise problems[0]
+
+    def _wait(self, condition: Callable[[], bool], until: float = float("inf")) -> None:
+        self._tell()
+        began = time.monotonic()
+        while True:
+            self._standing = self._look()
+            if condition() or time.monotonic() > until:
+                return
+            time.sleep(WAIT_SECONDS if time.monotonic() - began < AGREE_SECONDS else LOOK_SECONDS)
+
+    def _look(self) -> Standing:
+        standing = Standing.read(self._line.ask("look", place=self._place))
+        if standing.order.ended or standing.order.run != self.state.run or standing.last_word(self.state.view):
+            raise _Ended
+        return standing
+
+    def _tell(self) -> None:
+        state, (phase, at) = self.state, self._told
+        pause_seconds = TELL_SECONDS * max(1, len(self._standing.order.nodes) / 10)
+        if state.phase not in (MOVING, SENT) or state.phase != phase or time.monotonic() - at >= pause_seconds:
+            self._line.ask("tell", place=self._place, state=state.plain())
+            self._told = state.phase, time.monotonic()
+
+    def part(self) -> None:
+        """Its last figures, when another has ended the transfer."""
+        if self.state.chunks and self._standing.last_word(self.state.view) is None:
+            self._line.ask("tell", place=self._place, state=self.state.plain())
+
+
+def main() -> None:
+    given = json.loads(sys.argv[1])
+    with suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
+        score.write("1000")  # where memory runs out, this ends before an agent or a job does (proc(5))
+    threading.Thread(target=_end_with_agent, daemon=True).start()
+    with suppress(_Ended, Broken, Refused):
+        worker = Worker(Line(Path(given["directory"])), given["place"], given["run"])
+        try:
+            worker.work(Location(**given["location"]), Access(**given["access"]))
+        except _Ended:
+            worker.part()
+    os._exit(0)  # threads that still wait for a store have nothing to save
+
+
+def _end_with_agent() -> None:
+    os.read(0, 1)
+    os._exit(1)

@@ -1,0 +1,1 @@
+"""Disaster recovery: imports artifacts from an offline data directory, a bucket or an SSH backup."""

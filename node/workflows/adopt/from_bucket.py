@@ -1,0 +1,117 @@
+"""`spore adopt` of a bucket that agents have filled: the newest version of every name comes back, unless it was deleted
+or the fleet has it. This command reads the bucket, with the credentials of whoever runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice
+from pathlib import Path
+
+from node.backup.bucket_copy import BucketCopy
+from node.backup.objects import version_in
+from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.objectstore.configured import location_of
+from node.objectstore.opening import open_bucket
+from node.objectstore.values import BucketError, Control, Info, Unavailable, Unusable
+from node.workflows.adopt.submit import Attempt, Delivery, Poured, Unreadable
+from node.workflows.progress import Position, ProgressLine
+from protocol.values import Record, State
+
+THREADS = 16  # a list tells no metadata, so each object is asked for it
+PAGE = 256  # objects that are asked about, or small ones that are read, at one time
+SMALL_BYTES = 256 << 10  # a page of them has 64 MiB at most
+PATIENCE_SECONDS = 20.0  # with a store that does not answer: somebody sits and waits
+LOGGED_SECONDS = 30.0  # between lines of progress where there is no terminal
+
+
+def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
+    """Returns what could not be read. Raises CommandFailed."""
+    line = ProgressLine("adopt", logged_seconds=LOGGED_SECONDS)
+    try:
+        location, control = location_of(url, directory), Control(patience_seconds=PATIENCE_SECONDS)
+    except ValueError as problem:
+        raise CommandFailed(str(problem), EXIT_USAGE) from None
+    try:
+        with open_bucket(location, control) as bucket, ThreadPoolExecutor(THREADS) as threads:
+            try:
+                return _Restoration(BucketCopy(bucket), threads, line).run(delivery)
+            finally:
+                control.abort()
+    except BucketError as problem:
+        raise CommandFailed(str(problem)) from None
+    finally:
+        line.clear()
+
+
+class _Restoration:
+    def __init__(self, copy: BucketCopy, threads: ThreadPoolExecutor, line: ProgressLine) -> None:
+        self._copy, self._threads, self._line = copy, threads, line
+        self._newest: dict[str, tuple[Record, Info]] = {}
+        self._troubles: list[str] = []
+        self._foreign: list[str] = []  # of one page: the keys of what other programs wrote
+
+    def run(self, delivery: Delivery) -> list[str]:
+        listed, count = self._copy.bucket.objects(self._copy.keys.prefix), 0
+        while page := list(islice(listed, PAGE)):
+            for record, info in filter(None, self._threads.map(self._described, page)):
+                if record.name not in self._newest or self._newest[record.name][0].order < record.order:
+                    self._newest[record.name] = record, replace(info, metadata={})
+            count += len(page)
+            delivery.foreign += len(self._foreign)
+            self._foreign.clear()
+            self._line.show(Position(count, unit="objects"))
+        if not self._newest:
+            where = self._copy.bucket.location
+            raise CommandFailed(f"no agent has put anything below {where}; `spore transfer` fetches other objects")
+        records = [record for _, (record, _) in sorted(self._newest.items()) if record.state is State.LIVE]
+        delivery.gone += len(self._newest) - len(records)
+        for first in range(0, len(records), PAGE):
+            missing = delivery.missing(records[first : first + PAGE])
+            small = [record for record in missing if record.size <= SMALL_BYTES]
+            read = dict(zip(small, self._threads.map(self._read, small), strict=True))
+            delivery.deliver(Attempt(r, iter([read.get(r) or self._object(r)])) for r in missing)
+            self.show()
+        return self._troubles[:1]
+
+    def show(self) -> None:
+        self._line.show(Position(self._copy.bucket.control.received_bytes))
+
+    def _described(self, listed: Info) -> tuple[Record, Info] | None:
+        info = self._copy.bucket.stat(listed.key)
+        if info is None:
+            return None
+        if version_in(info.metadata) is None:
+            if not (self._copy.keys.is_ours(info.key) or info.key.endswith("/")):
+                self._foreign.append(info.key)
+            return None
+        record = self._copy.record_of(info)
+        if record is None or record.size != info.size:
+            self._troubles.append(f"{self._copy.bucket.named(info.key)} is not what its metadata says")
+            return None
+        return record, info
+
+    def _object(self, record: Record) -> Poured:
+        def pour(write: Callable[[memoryview], object]) -> None:
+            def counted(piece: memoryview) -> None:
+                write(piece)
+                self.show()
+
+            try:
+                self._copy.bucket.read(self._newest[record.name][1], counted)
+            except (Unavailable, Unusable):
+                raise
+            except BucketError as problem:
+                raise Unreadable(str(problem)) from None
+
+        return Poured(pour)
+
+    def _read(self, record: Record) -> bytes:
+        """Nothing where that fails: then it is tried once more, by a way that tells why."""
+        content = bytearray()
+        with suppress(BucketError):
+            self._copy.bucket.read(self._newest[record.name][1], content.extend)
+            return bytes(content)
+        return b""

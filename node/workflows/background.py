@@ -1,0 +1,81 @@
+"""An agent that a command starts and leaves running: with `--start`, and on laptops, which have no service for it."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+from node.ipc.address import LAPTOP_MARK
+from node.ipc.client import Client
+from node.ipc.errors import AgentStarts, NoAgent
+
+START_SECONDS = 60.0
+PEERS_SECONDS = 5.0  # for a first contact with the fleet; without a network it goes on all the same
+LOOK_SECONDS = 0.1
+LOG, PROCESS = "agent.log", "agent.pid"
+SAID = "spore agent: "  # before the sentence of one that cannot start
+
+
+def is_laptop(directory: Path) -> bool:
+    return os.path.exists(directory / LAPTOP_MARK) and directory.stat().st_uid == os.geteuid()
+
+
+def agent_at(directory: Path) -> None:
+    """Return once an agent answers there. Raises NoAgent."""
+    try:
+        Client(directory).close()
+    except NoAgent as problem:
+        if not is_laptop(directory):
+            raise
+        _await(directory, None if isinstance(problem, AgentStarts) else _spawn(directory), PEERS_SECONDS)
+
+
+def start(directory: Path, peers_seconds: float) -> int:
+    """Start an agent; its process id, once it answers and has met a peer or tried for so long. Raises NoAgent."""
+    process = _spawn(directory)
+    _await(directory, process, peers_seconds)
+    return process
+
+
+def started_here(directory: Path, process: int) -> bool:
+    """Whether this is the process of an agent that a command started."""
+    try:
+        return (directory / PROCESS).read_bytes().strip() == b"%d" % process
+    except OSError:
+        return False
+
+
+def _spawn(directory: Path) -> int:
+    import subprocess
+
+    from node.mirror.registry import python_running
+
+    command = [*python_running("node.cli"), "agent", str(directory.absolute())]
+    with open(os.open(directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as log:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+    process.returncode = 0  # `_await` reaps it; `Popen` must neither do so nor warn that it still runs
+    (directory / PROCESS).write_text(f"{process.pid}\n")
+    return process.pid
+
+
+def _await(directory: Path, process: int | None, peers_seconds: float) -> None:
+    until = time.monotonic() + START_SECONDS
+    while True:
+        try:
+            with Client(directory, START_SECONDS) as client:
+                until = min(until, time.monotonic() + peers_seconds)
+                if any(peer["state"] == "alive" for peer in client.ask("peers")) or time.monotonic() >= until:
+                    return
+        except (NoAgent, TimeoutError):
+            if time.monotonic() > until or (process and os.waitpid(process, os.WNOHANG)[0]):
+                raise NoAgent(_why_not(directory)) from None
+        time.sleep(LOOK_SECONDS)
+
+
+def _why_not(directory: Path) -> str:
+    log = directory / LOG
+    last = log.read_text(errors="replace").strip().rpartition("\n")[2] if log.exists() else ""
+    if last.startswith(SAID):
+        return f"the agent does not start: {last.removeprefix(SAID)}; then run `spore agent {directory}`"
+    return f"the agent does not start; {log} says why"

@@ -1,0 +1,156 @@
+"""The buckets among a SkyPilot task's `file_mounts`, as its manual's page "Cloud Buckets" has them.
+
+What is to be read is fetched to this machine once, and mirrored from here like any folder. What jobs write goes to a
+bucket by the agents, where the hosts file says so: nobody else decides where a node sends its files.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import NamedTuple
+
+from node.config import ConfigError, load_fleet
+from node.mirror.endpoint.access import is_ours
+from node.mirror.endpoint.channel import Broken, Refused
+from node.objectstore.configured import location_of
+from node.objectstore.locations import Location, is_url, read_location
+from node.objectstore.opening import open_bucket
+from node.objectstore.values import BucketError
+from protocol.fleet import matches_any
+
+COPY, MODES = "COPY", ("MOUNT", "MOUNT_CACHED", "COPY")
+SCHEME_OF_STORE = {"s3": "s3", "gcs": "gs", "azure": "az"}
+RULES = ".skyignore"
+
+
+class LeftOut(Exception):
+    """A mount that cannot be served; what to do about it."""
+
+
+class BucketMount(NamedTuple):
+    """`url` has no scheme where the task leaves the store open. `exists`: the task names it as a source."""
+
+    url: str
+    mode: str = COPY
+    exists: bool = True
+
+
+def read_mount(said: object, filled: Callable[[str], str], where: str) -> str | BucketMount | None:
+    """A path on this machine, or a bucket; None of a volume, and of a store that spore does not know. `filled` puts in
+    the task's variables. Raises Refused."""
+    entry = said if isinstance(said, dict) else {"source": said, "mode": COPY}
+    source, name, store, mode = (filled(str(entry.get(key) or "")) for key in ("source", "name", "store", "mode"))
+    if isinstance(entry.get("source"), list) or (store and store.lower() not in SCHEME_OF_STORE):
+        return None
+    if mode and mode.upper() not in MODES:
+        raise Refused(f"{where}: the mode is one of {', '.join(MODES)}, not {mode[:40]!r}")
+    if is_url(source):
+        with suppress(ValueError):
+            return BucketMount(str(read_location(source)), mode.upper() or MODES[0])
+        return None
+    if name and not source:
+        return BucketMount(f"{SCHEME_OF_STORE.get(store.lower(), '')}://{name}", MODES[0], exists=False)
+    return source or None
+
+
+class BucketMounts:
+    """Those of one task. `source` is what `node.mirror.task_files.sky_pairs` asks; `note` tells the user."""
+
+    def __init__(self, hosts: Sequence[str], directory: Path, dry: bool, note: Callable[[str], None]) -> None:
+        self._hosts, self._directory, self._dry, self._note = tuple(hosts), directory, dry, note
+
+    def source(self, mount: BucketMount, place: str) -> str | None:
+        """What is to be mirrored to this place; None where nothing is. Raises LeftOut, Refused and Broken."""
+        if mount.mode != COPY and (url := self._written_to(mount, place)):
+            self._note(f"what jobs write in {place} goes to {url}; `spore adopt {url}` brings back what is there")
+            return None
+        add = f"add {_entry(mount, place)} to `allowed_external_storage` in the hosts file"
+        if not mount.exists:
+            raise LeftOut(f"for what jobs write there to go to the bucket, {add}")
+        if mount.mode != COPY:
+            self._note(f"{place} is a copy, not a mount; if jobs write there, {add} instead")
+        if self._dry:
+            self._note(f"{mount.url} would be fetched to this machine, and mirrored to {place}")
+            return None
+        return self._fetched(location_of(mount.url, self._directory))
+
+    def _written_to(self, mount: BucketMount, place: str) -> str:
+        """The bucket, if the hosts file sends to it what is written at this place on all these nodes."""
+        try:
+            fleet = load_fleet(self._directory)
+        except ConfigError:
+            return ""
+        routings = [fleet.routing_for(node) for node in fleet.hosts if matches_any(self._hosts, node)]
+        found = [
+            [
+                s.url
+                for s in routing.allowed_external_storage
+                if s.url.endswith(mount.url.rstrip("/")) and _same(s.link, place)
+            ]
+            for routing in routings or [fleet.routing]
+        ]
+        return found[0][0] if all(found) and not any("@" in host for host in self._hosts) else ""
+
+    def _fetched(self, location: Location) -> str:
+        """A file or a folder of this machine that has what the bucket has now. Only what has changed is read."""
+        from node.transfer.local import download
+
+        cache = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"))
+        mark = sha256(f"{location.endpoint} {location.url(location.folder)}".encode()).hexdigest()[:12]
+        folder = cache / "spore/buckets" / f"{location.bucket}-{mark}"
+        self._note(f"{location} is fetched once, to {folder}")
+        failed = [each for each in download(location, folder, overwrite=True) if not _is_ours(each.name)]
+        if failed:
+            raise Broken(f"{location} cannot be fetched: {failed[0].error}")
+        names, single = _listed(location)
+        _keep_only(folder, names)
+        if single:
+            return str(folder / single)
+        if RULES not in names:  # a copy has every file, whatever a .gitignore in it or above it says
+            (folder / RULES).write_text(f"/{RULES}\n")
+        return str(folder)
+
+
+def _listed(location: Location) -> tuple[set[str], str]:
+    """The names below an address; and the one of its file, where it names an object."""
+    try:
+        with open_bucket(location) as bucket:
+            one = bucket.stat(location.prefix) if location.prefix != location.folder else None
+            below = () if one and one.size else bucket.objects(location.folder)
+            names = {each.key.removeprefix(location.folder) for each in below}
+    except BucketError as problem:
+        raise Broken(str(problem)) from None
+    single = "" if names else location.prefix.rpartition("/")[2]
+    return names or {single}, single
+
+
+def _keep_only(folder: Path, names: set[str]) -> None:
+    """The folder is ours: what the bucket has no more goes."""
+    for above, _, files in os.walk(folder, topdown=False):
+        for path in (Path(above, file) for file in files):
+            if path.relative_to(folder).as_posix() not in names:
+                path.unlink()
+        if above != str(folder):
+            with suppress(OSError):
+                os.rmdir(above)
+
+
+def _entry(mount: BucketMount, place: str) -> str:
+    folder = re.sub(r"[^A-Za-z0-9_-]+", "-", os.path.basename(place.rstrip("/"))).strip("-") or "outputs"
+    url = "s3" * mount.url.startswith(":") + mount.url.rstrip("/")
+    return f"{{url: {json.dumps(url)}, folder: {folder}, link: {json.dumps(place)}}}"
+
+
+def _same(link: str, place: str) -> bool:
+    return link.removeprefix("~/").rstrip("/") == place.removeprefix("~/").rstrip("/")
+
+
+def _is_ours(name: str) -> bool:
+    """Agents keep older versions beside what they have uploaded."""
+    return any(map(is_ours, name.split("/")))

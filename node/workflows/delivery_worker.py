@@ -1,0 +1,80 @@
+"""The process that brings some artifacts to one target: `spore get` into an outbox, then what `spore send` does.
+
+So a target gets the bytes that were accepted, whatever has become of the user's files since. The order comes on the
+standard input; for each artifact a line says how it went. Exit 1: the target cannot be reached.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import sys
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+from node.ipc.errors import CommandFailed
+from node.mirror.connection import connect, paced, this_login
+from node.mirror.endpoint.channel import Broken, Channel, Refused, reason
+from node.mirror.endpoint.sender import Manner, Sender
+from node.mirror.endpoint.tree import Tree
+from node.mirror.targets import recipient_of
+from node.workflows.get.download import fetch
+from protocol.fleet import Ssh, Target
+from protocol.names import called, is_folder
+
+
+def main() -> None:
+    order = json.load(sys.stdin)
+    outbox = Path(order["directory"]).resolve() / "outbox" / order["name"]
+    outbox.parent.mkdir(mode=0o700, exist_ok=True)
+    with (outbox.parent / f".{outbox.name}.lock").open("ab") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # the courier of an agent that was killed may still be at work
+        try:
+            _bring_all(order, outbox)
+        except (Broken, Refused) as problem:
+            print(json.dumps([None, str(problem), 0]))
+            sys.exit(1)
+        finally:
+            _clear(outbox)
+
+
+def _bring_all(order: dict[str, Any], outbox: Path) -> None:
+    directory, stated = Path(order["directory"]), order["target"]
+    recipient = recipient_of(
+        order["name"], Target(**stated | {"ssh": stated["ssh"] and Ssh(**stated["ssh"])}), directory
+    )
+    request = {"do": "receive", "who": this_login(), "source": order["cluster"], "shared": True}
+    request |= {"name": "", "file": False, "mode": 0o755}
+    paths = [called(name).partition("/")[2] for name, _ in order["artifacts"]]
+    for first, numbers in groupby(range(len(paths)), lambda at: paths[at].split("/")[0] * ("/" in paths[at])):
+        address = recipient.place_of(first)
+        with connect(address, directory, paced(order["bytes_per_second"])) as channel:
+            channel.open(request | {"path": address.path})
+            for number in numbers:
+                why, kept = _bring(order, number, outbox, paths[number].removeprefix(f"{first}/"), channel)
+                print(json.dumps([number, why, kept]), flush=True)
+
+
+def _bring(order: dict[str, Any], number: int, outbox: Path, path: str, channel: Channel) -> tuple[str, int]:
+    name, size = order["artifacts"][number]
+    try:
+        _clear(outbox)
+        (outbox / path).parent.mkdir(parents=True)
+        if shutil.disk_usage(outbox).free - size < order["free_bytes_min"]:
+            raise OSError(f"there is no room for a copy of it in {outbox}")
+        fetch({"name": called(name) + "/" * is_folder(name)}, str(outbox / path), Path(order["directory"]))
+    except (CommandFailed, OSError) as problem:
+        return f"{called(name)}: {reason(problem)}", 0
+    tree = Tree(str(outbox))
+    tree.look()
+    outcome = Sender(channel, tree, Manner()).burst()
+    return next((f"{left}: {why}" for left, why in (tree.left | outcome.left).items()), ""), len(outcome.kept)
+
+
+def _clear(outbox: Path) -> None:
+    for folder, _, _ in os.walk(outbox):
+        os.chmod(folder, 0o700)
+    shutil.rmtree(outbox, ignore_errors=True)

@@ -1,0 +1,172 @@
+"""What `spore service` has systemd do: a unit is written, enabled and started, or stopped and taken away."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from node.cli.options import FOLDER_VARIABLE
+from node.ipc.address import user_name
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, AgentStarts, CommandFailed, NoAgent
+from node.mirror.registry import python_running
+from node.workflows.background import LOOK_SECONDS, started_here
+from node.workflows.systemd_unit import Unit
+
+BOOTED = Path("/run/systemd/system")  # is there if systemd runs this machine: sd_booted(3)
+LAST_FLUSH_SECONDS = 600.0  # for an agent that is taken over; `flush_seconds` is far below
+LOG_LINES = 5
+READ = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # variables that an agent reads: its own, those of buckets
+
+
+def text_of(unit: Unit, directory: Path) -> str:
+    if not (directory / "identity").is_dir():
+        raise CommandFailed(
+            f"no node lives at {directory}; name its folder with --dir, or make one with `spore init` or `spore join`",
+            EXIT_USAGE,
+        )
+    return unit.text(directory, _command())
+
+
+def _command() -> list[str]:
+    """This very release: the program that pip made of it, if that is what runs."""
+    program = Path(sys.argv[0])
+    return [os.path.abspath(program)] if program.name == "spore" and program.is_file() else python_running("node.cli")
+
+
+def install(unit: Unit, directory: Path) -> None:
+    """Also of one that is there: it is written anew and restarted, as after an upgrade."""
+    text = text_of(unit, directory)
+    _require_manager(unit)
+    if not unit.system and directory.stat().st_uid != os.geteuid():
+        raise CommandFailed(f"{directory} is another user's; run this as that user, or use --system", EXIT_USAGE)
+    if (other := unit.made_for()) not in (None, directory):
+        raise CommandFailed(f"{unit.path} runs the node at {other}; remove it, or give another --name", EXIT_USAGE)
+    running = _running_outside(unit, directory)
+    unit.path.parent.mkdir(parents=True, exist_ok=True)
+    draft = unit.path.with_suffix(".draft")
+    draft.write_text(text)
+    draft.chmod(0o644)
+    draft.replace(unit.path)
+    _systemctl(unit, "daemon-reload")
+    _systemctl(unit, "enable", unit.path.name)
+    if running:
+        _end(running)
+    if _run("systemctl", *unit.scope, "restart", unit.path.name).returncode:
+        raise CommandFailed(f"{unit.path} is written, but the agent does not start: {_last_words(unit)}")
+    print(f"the agent of {directory} runs as {unit.path}")
+    print(_lasting(unit))
+    print(f"its log: `{_journal(unit)}`; to take it away: `{_removal(unit)}`")
+    if stated := sorted(name for name in os.environ if name.startswith(READ) and name != FOLDER_VARIABLE):
+        print(f"it does not have {', '.join(stated)} of this shell: state what it needs in {unit.environment}")
+
+
+def remove(unit: Unit) -> None:
+    if (directory := unit.made_for()) is None:
+        other = Unit(unit.name, not unit.system)
+        there = f"; there is {other.path}: `{_removal(other)}`" if os.path.exists(other.path) else ""
+        print(f"there is no {unit.path}{there}")
+        return
+    _require_manager(unit)
+    _systemctl(unit, "disable", "--now", unit.path.name)
+    unsafe = _systemctl(unit, "show", "--property=Result", "--value", unit.path.name) != "success"
+    unit.path.unlink()
+    _systemctl(unit, "daemon-reload")
+    _run("systemctl", *unit.scope, "reset-failed", unit.path.name)  # fails where nothing is left to forget
+    print(f"the agent is stopped and {unit.path} removed; {directory} stays as it is")
+    if unsafe:
+        print(f"it did not end well, and not all may be on other nodes: see `{_journal(unit)}`")
+
+
+def _require_manager(unit: Unit) -> None:
+    if not BOOTED.is_dir():
+        raise CommandFailed(
+            "systemd does not run this machine, as in most containers; run `spore agent` from whatever starts it, or "
+            "let deploy/spot/spore-spot.sh keep it running",
+            EXIT_USAGE,
+        )
+    if unit.system and os.geteuid():
+        raise CommandFailed("a unit of the system needs root; use sudo and --dir, or --user", EXIT_USAGE)
+    if not unit.system and _run("systemctl", "--user", "show-environment").returncode:
+        raise CommandFailed(
+            "systemd runs no manager for you in this session, as after su or sudo; log in as this user, or use sudo "
+            "with --system and --dir",
+            EXIT_USAGE,
+        )
+
+
+def _running_outside(unit: Unit, directory: Path) -> int:
+    """The process of an agent that `--start` left running there, or 0. Raises CommandFailed for any other that is not
+    this unit's: whoever started it may start it again."""
+    try:
+        with Client(directory, LAST_FLUSH_SECONDS) as client:
+            process, _, _ = struct.unpack("3i", client.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    except AgentStarts:
+        raise
+    except NoAgent:
+        return 0
+    if _systemctl(unit, "show", "--property=MainPID", "--value", unit.path.name) == str(process):
+        return 0
+    if not started_here(directory, process):
+        raise CommandFailed(f"an agent runs at {directory} already, as process {process}; stop it first", EXIT_USAGE)
+    return int(process)
+
+
+def _end(process: int) -> None:
+    print(f"the agent that runs there, process {process}, makes way", flush=True)
+    until = time.monotonic() + LAST_FLUSH_SECONDS
+    with suppress(ProcessLookupError, FileNotFoundError):
+        os.kill(process, signal.SIGTERM)
+        while time.monotonic() < until and not _is_zombie(process):
+            time.sleep(LOOK_SECONDS)
+
+
+def _is_zombie(process: int) -> bool:
+    """Raises FileNotFoundError or ProcessLookupError once the process has been reaped. See proc_pid_stat(5)."""
+    return Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"Z"
+
+
+def _lasting(unit: Unit) -> str:
+    """A user's units end with that user's last session, unless it lingers: loginctl(1)."""
+    user = user_name(os.geteuid())
+    if unit.system or Path("/var/lib/systemd/linger", user).exists():
+        return "it starts at every boot, and again when it ends"
+    if not _run("loginctl", "--no-ask-password", "enable-linger", user).returncode:
+        return "it starts at every boot, and again when it ends: `loginctl enable-linger` is on for you now"
+    return f"IT ENDS WHEN YOU LOG OUT, until you run `sudo loginctl enable-linger {user}`"
+
+
+def _last_words(unit: Unit) -> str:
+    lines = _run("journalctl", *unit.scope, "-u", unit.path.name, "-o", "cat", "-n", "20").stdout.splitlines()
+    said = [line.removeprefix("spore agent: ") for line in lines[-LOG_LINES:] if line.startswith("spore agent: ")]
+    return f"{said[-1]}; then install it again" if said else f"`{_journal(unit)}` says why"
+
+
+def _journal(unit: Unit) -> str:
+    return " ".join(["journalctl", *unit.scope, "-u", unit.name])
+
+
+def _removal(unit: Unit) -> str:
+    whose = "" if unit.system == (os.geteuid() == 0) else " --system" if unit.system else " --user"
+    return f"spore service remove{whose}{f' --name {unit.name}' * (unit.name != 'spore')}"
+
+
+def _systemctl(unit: Unit, *words: str) -> str:
+    done = _run("systemctl", *unit.scope, *words)
+    if done.returncode:
+        raise CommandFailed(f"`systemctl {' '.join([*unit.scope, *words])}` failed: {done.stderr}")
+    return done.stdout.strip()
+
+
+def _run(*command: str) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    except FileNotFoundError:
+        return subprocess.CompletedProcess(command, 127, "", f"there is no {command[0]}")

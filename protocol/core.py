@@ -1,0 +1,551 @@
+"""The replica: one node's decisions, composed. `handle(event, now_ms)` returns effects; it is the only way in.
+
+Every branch on *what happened* is in this file; the rooms decide what follows. They share a `Context`
+and call each other only through what is wired here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from random import Random
+from typing import Any, get_args
+
+from protocol import events as e
+from protocol import messages as m
+from protocol.catalog import Catalogue
+from protocol.catalog_cache import Recent
+from protocol.clock import stamp_ms
+from protocol.context import Context
+from protocol.effects import Effects, Entry, Hangup, Inline, Referenced, SetTimer
+from protocol.fleet import Fleet
+from protocol.gossip.anti_entropy import AntiEntropy
+from protocol.gossip.capabilities import Abilities
+from protocol.gossip.members import WAKE, Membership
+from protocol.gossip.removed_nodes import RemovedNodes
+from protocol.gossip.rumors import News
+from protocol.gossip.snapshot_sync import MANY_ROWS
+from protocol.maintenance.eviction import Eviction
+from protocol.maintenance.former_stores import withdraw_former
+from protocol.maintenance.shared_root import Mates
+from protocol.maintenance.snapshot_apply import TableIntake
+from protocol.maintenance.sweep import Sweep
+from protocol.replication.acceptance import Acceptance
+from protocol.replication.control_records import Declarations
+from protocol.replication.deletion import Deletions
+from protocol.replication.pending import Debt, Debts
+from protocol.replication.policy import Policy
+from protocol.replication.repair import Repair
+from protocol.replication.retention import Retention
+from protocol.replication.rotation import Rotation
+from protocol.shutdown.audits import AUDIT, Audits
+from protocol.shutdown.drain import NodeDrain
+from protocol.shutdown.evacuation import PLAN, Evacuation
+from protocol.shutdown.sequence import Shutdown
+from protocol.swim.claims import Message as SwimMessage
+from protocol.swim.view import NOTHING, Base
+from protocol.transfers.adoption import Adoption
+from protocol.transfers.inbound import Inbound
+from protocol.transfers.outbound import Outbound
+from protocol.transfers.publication import Publications
+from protocol.transfers.release import Releases
+from protocol.transfers.swarms import TIMER
+from protocol.transfers.sync_requests import SyncRequests
+from protocol.values import Batch, Holding, NodeId, Record, Rows, State, StoreId
+
+TICK_MS = 1_000  # time-outs, dials, retention and retries are looked at this often
+HEAL_MS = 5_000  # after a failed commit, an empty one probes the disk this often
+TRANSFERS_PER_BOOT = 1 << 32  # transfer numbers of one life never meet those of the next
+PUMP_AT_ONCE_MAX = 1_000  # wanted artifacts looked through for each news of a holding; above, the tick does it
+
+
+class Replica:
+    """One node's core. Holds what is under way; everything lasting is in the catalogue and the WAL."""
+
+    def __init__(
+        self,
+        node: NodeId,
+        store: StoreId,
+        fleet: Fleet,
+        catalogue: Catalogue,
+        random: Random,
+        boot: int,
+        base: Base = NOTHING,
+        many_rows: int = MANY_ROWS,
+    ) -> None:
+        """`base`: who is believed alive from the start; a simulation shares one among thousands of nodes.
+        `many_rows`: a node that lacks this many rows reads a peer's tables."""
+        self.ctx = ctx = Context(node, store, fleet, Recent(catalogue))
+        self.boot = boot
+        self.members = Membership(ctx, random, boot, base)
+        self.debts = Debts(ctx, self.members, self._on_settled)
+        self.deletions = Deletions(ctx, self.debts, self._tell)
+        self.outbound = Outbound(ctx, self.members, self.debts)
+        self.evacuation = Evacuation(ctx, self.members, self.debts, self.outbound)
+        self.anti_entropy = AntiEntropy(ctx, self.members, random, many_rows)
+        self.declarations = Declarations(ctx)
+        self.policy = Policy(ctx, self.members, self.debts, self.declarations)
+        self.publications = Publications(ctx, self.policy, self.deletions, self._tell)
+        self.inbound = Inbound(ctx, self.members, self.policy, self.publications, random)
+        self.swarms = self.inbound.swarms
+        self.swarms.tell_pieces = self.outbound.on_pieces
+        name_held, series = self.publications.name_held, self.policy.series
+        self.retention = Retention(
+            ctx, self.members, self.debts, series, self.deletions, self._tell, self._owe_anew, name_held
+        )
+        self.news = News(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
+        self.acceptance = Acceptance(ctx, self.debts, series, self._tell, self._owe_anew)
+        self.rotation = Rotation(ctx, self.members, self.debts, series, self.acceptance, self.outbound.plan)
+        self.adoption = Adoption(ctx, self.members, self.debts, self.acceptance, self.publications, self._owe_anew)
+        self.shutdown = Shutdown(ctx, self.members, self.debts, self.evacuation, self._hold_nothing_more)
+        self.sync_requests = SyncRequests(ctx, self.members, self.debts, self.outbound, self.inbound)
+        self.releases = Releases(ctx, self.debts, self.publications, self.deletions)
+        self.acceptance.spare = self.releases.on_spare
+        self.removed_nodes = RemovedNodes(ctx, self.members)
+        self.abilities = Abilities(ctx, self.members)
+        self.drain = NodeDrain(ctx, self.members, self.debts, self._hold_nothing_more, self._owe)
+        self.repair = Repair(ctx, self.members, self.debts, self.policy, self._can_send, self._owe)
+        self.mates = Mates(ctx, self.members, self.policy, random)
+        self.eviction = Eviction(ctx, self.members, self.debts, self.inbound, self.deletions)
+        self.sweep = Sweep(*(ctx, self.members, self.debts, self.retention, self.inbound, self.repair, self.eviction))
+        self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
+        self.table_intake = TableIntake(ctx, self.news, self.inbound)
+        self.outbound.start_from(boot * TRANSFERS_PER_BOOT)
+        self.inbound.start_from(boot * TRANSFERS_PER_BOOT)
+        self._unrestored: list[Entry] = []  # at most what the WAL holds
+        self._heal_due_ms = 0
+        self._healing = False
+        self._handlers = self._handler_of_each_event()
+        self._readers = self._reader_of_each_message()
+
+    def _handler_of_each_event(self) -> dict[type, Callable[[Any], None]]:
+        return {
+            e.Boot: self._on_boot,
+            e.Put: self.acceptance.put,
+            e.Adopt: self.adoption.adopt,
+            e.Remove: self.acceptance.remove,
+            e.Follow: self.publications.follow,
+            e.Declare: self.acceptance.declare,
+            e.Await: self.acceptance.await_copies,
+            e.Want: lambda event: self.inbound.fetch_for_user(event.request, event.record, event.direct),
+            e.Sync: lambda event: self.sync_requests.begin(event.request, event.records, event.to),
+            e.Cancel: self._on_cancel,
+            e.Durable: self._on_durable,
+            e.DurableFailed: self._on_durable_failed,
+            e.RowsTaken: self.table_intake.on_taken,
+            e.SessionUp: self._on_session_up,
+            e.SessionDown: lambda event: self._on_session_down(event.peer, event.why),
+            e.Challenged: lambda event: self.members.on_challenge(event.peer, event.incarnation, event.instance),
+            e.DialFailed: self._on_dial_failed,
+            e.Received: self._on_message,
+            e.Reserved: self.inbound.on_reserved,
+            e.Uploaded: lambda event: self.outbound.on_uploaded(event.transfer, event.error, event.unreachable),
+            e.Arrived: self.inbound.on_arrived,
+            e.Pulled: self.swarms.on_pulled,
+            e.Published: self.publications.on_published,
+            e.Withdrawn: self._on_withdrawn,
+            e.RootKnown: lambda event: self.retention.root_known(),
+            e.BackupVerified: self._on_backup_verified,
+            e.BackupLost: self.debts.backups.on_lost,
+            e.DiskChanged: self._on_disk_changed,
+            e.FleetChanged: self._on_fleet_changed,
+            e.Timer: self._on_timer,
+            e.Scanned: self._on_scanned,
+            e.HeldChecked: lambda event: (self.audits if event.audit else self.eviction).on_held_checked(event),
+            e.MarkSeen: self.mates.on_mark_seen,
+            e.Indexed: self.mates.on_indexed,
+            e.Flush: self._depart,
+            e.Notice: self._depart,
+            e.Drain: self.drain.start,
+            e.Audit: self.audits.start,
+        }
+
+    def _reader_of_each_message(self) -> dict[type, Callable[[NodeId, Any], None]]:
+        return {
+            m.Hello: lambda peer, message: None,  # the session layer has read it; a second one says nothing new
+            m.Farewell: self.shutdown.on_farewell,
+            m.Goodbye: self._on_goodbye,
+            m.RowsMessage: lambda peer, message: self.news.on_rows(peer, message.rows, message.backlog),
+            m.CellsMessage: self.anti_entropy.on_cells,
+            m.CellsWanted: self.anti_entropy.on_cells_wanted,
+            m.Lacking: self.anti_entropy.on_lacking,
+            m.Prints: self.anti_entropy.on_prints,
+            m.TableWanted: self.table_intake.on_wanted,
+            m.TablePage: self.table_intake.on_page,
+            m.Offer: self.inbound.on_offer,
+            m.Take: self.outbound.on_take,
+            m.Receipt: self._on_receipt,
+            m.UploadRequest: self.outbound.on_upload_request,
+            m.Inquiry: self.outbound.inquiries.on_inquiry,
+            m.Unreachable: self.inbound.on_unreachable,
+            m.Confirm: lambda peer, asked: (self.audits if asked.audit else self.eviction).on_confirm(peer, asked),
+            m.Confirmed: self._on_confirmed,
+            m.MateHello: self.mates.on_mate_hello,
+            m.Pieces: self.swarms.on_pieces,
+            m.Fetchers: self.swarms.on_fetchers,
+            **dict.fromkeys(get_args(SwimMessage), self.members.on_swim_message),
+        }
+
+    def handle(self, event: e.Event, now_ms: int) -> Effects:
+        """Everything that follows from one event, in the order in which it is to be started."""
+        self.ctx.now_ms = now_ms
+        self._handlers[type(event)](event)
+        self._follow_lives()
+        self.publications.publish_settled()
+        self.releases.release()
+        self.news.flush()
+        self.drain.step()
+        self.audits.step()
+        self.evacuation.step()
+        self.shutdown.step()
+        self.outbound.pump()
+        out, self.ctx.out = self.ctx.out, []
+        return out
+
+    def hello(self) -> m.Hello:
+        """What this node says first on a new session."""
+        return self.members.hello(self.boot)
+
+    # --- life ---
+
+    def _on_boot(self, event: e.Boot) -> None:
+        self.ctx.clock.begin(event.last_hlc, self.members.instance)
+        self.anti_entropy.tables.boot(event.last_hlc)
+        self.removed_nodes.boot()
+        self.policy.boot()
+        self.members.boot()
+        self.members.count_holders()
+        self.retention.boot()
+        for backup in event.backups:
+            self._on_backup_verified(backup)
+        reached_ms = max(self.ctx.now_ms, stamp_ms(event.last_hlc))
+        for entry in event.pending:  # logged, perhaps never committed: its stamp is not given twice
+            self.ctx.clock.observe(entry.record.hlc, reached_ms)
+            self.ctx.clock.restate(min(entry.record.hlc, event.last_hlc) or entry.record.hlc)
+            self._restore(entry)
+        self.sweep.boot()
+        self.eviction.boot()
+        self.mates.boot()
+        self.ctx.emit(SetTimer("tick", self.ctx.now_ms + TICK_MS))
+
+    def _restore(self, entry: Entry) -> None:
+        """An artifact accepted in an earlier life and not released: its row may be lost, its promise is not."""
+        record = entry.record
+        if record.origin != self.ctx.node:
+            self.ctx.adopted[record.key] = None
+        kept = not isinstance(entry.source, Referenced)
+        if self.retention.beyond(record, by_age=False):
+            self.retention.let_go(record, kept, owed=True)
+            return
+        self.debts.withhold(record)
+        known = self.ctx.catalogue.record(record.key) is not None
+        places = () if isinstance(entry.source, Inline) else (entry.source.place,)
+        private = tuple(p for p in places if p.private and self.ctx.catalogue.place(p.path) is None)
+        if known and not private:
+            self._restored(record, Rows(), kept)
+            return
+        # If an earlier run found the file missing, or had it in a former store, it is tried again, but this node does
+        # not claim to hold it.
+        stated = (h for h in self.ctx.catalogue.statements(record.digest) if h.node == self.ctx.node)
+        missed = any(not h.present or h.store != self.ctx.store for h in stated)
+        states = private and not (self.ctx.excluded or (known and missed))
+        holdings = (self.ctx.holding(record.digest, True),) if states else ()
+        rows = Rows(() if known else (record,), holdings)
+        self.ctx.commit(
+            Batch(rows, private if known else places),
+            lambda: self._restored(record, rows, kept),
+            lambda error: self._unrestored.append(entry),
+        )
+
+    def _restore_the_rest(self) -> None:
+        """Entries whose rows met a failing disk at the start: the WAL still promises them, so they are tried again."""
+        if self.acceptance.healthy:
+            entries, self._unrestored = self._unrestored, []
+            for entry in entries:
+                self._restore(entry)
+
+    def _restored(self, record: Record, rows: Rows, kept: bool) -> None:
+        self._tell(rows)
+        self._owe_anew(record, kept)
+        self.acceptance.restored(record)
+
+    def _on_timer(self, event: e.Timer) -> None:
+        """After each event the plan is looked at: its own timer needs to do nothing more."""
+        if event.token == WAKE:
+            self.members.wake()
+        elif event.token == TIMER:
+            self.swarms.wake()
+        elif event.token == AUDIT:
+            self.audits.on_timer()
+        elif event.token != PLAN:
+            self._tick()
+
+    def _tick(self) -> None:
+        now = self.ctx.now_ms
+        self.ctx.emit(SetTimer("tick", now + TICK_MS))
+        self.members.tick()
+        if self.members.count_holders():
+            self._replan()
+        self.debts.tick()
+        self.outbound.tick()
+        self.inbound.errands.tick()
+        self.inbound.tick()
+        self.sync_requests.tick()
+        self.swarms.tick()
+        self.retention.tick()
+        self.deletions.tick()
+        self.rotation.tick()
+        self.anti_entropy.tick()
+        self._state_debt()
+        self.repair.pump()
+        self.eviction.tick()
+        self.mates.tick()
+        self.sweep.tick(self.anti_entropy.is_fed())
+        self.drain.tick()
+        self._heal()
+        self._restore_the_rest()
+        self.shutdown.leave_if_done()
+
+    def _hold_nothing_more(self, stopping: bool, accept_puts: bool) -> None:
+        """This node will be gone: it takes nothing more for others, and, when it leaves now, nothing of its own."""
+        leaving = self.shutdown.is_leaving  # the end of a drain does not end a notice or a shutdown, nor the reverse
+        stopping = stopping or leaving or self.shutdown.has_notice or self.drain.active
+        accept_puts = accept_puts and not leaving
+        self.inbound.stopping, self.acceptance.stopping = stopping, not accept_puts
+        if stopping:
+            self.members.state(accepting=False)
+        if stopping and accept_puts:
+            self._state_debt()  # at once; who leaves now says it with its goodbye
+
+    def _state_debt(self) -> None:
+        own = [*(debt.record for debt in self.debts.own_open()), *self.repair.own_waiting()]
+        self.members.state(at_risk_count=len(own), at_risk_bytes=sum(record.size for record in own))
+        batch = self.members.restatement()
+        if batch is not None:
+            self.ctx.commit(batch, lambda: self.news.tell(batch.rows), lambda error: self.members.untold(batch))
+
+    # --- what was committed ---
+
+    def _tell(self, rows: Rows, knowing: Collection[NodeId] = ()) -> None:
+        self.news.tell(rows, knowing)
+
+    def _on_rows_committed(self, rows: Rows, backlog: bool) -> None:
+        """Rows are committed, ours or a peer's: everybody concerned looks at them."""
+        if any(map(self.members.has_lost_store, rows.members)):
+            self.sweep.hurry(self.ctx.now_ms)  # its copies stop counting, so repair begins
+        if sum(self.members.on_member(member) for member in rows.members):  # every one is heard
+            self.outbound.stop_barred()
+            self._replan()
+        self.sweep.on_records(len(rows.records))
+        for record in rows.records:
+            self.retention.on_record(record)
+            self._note_declaration(record)
+        concerned = [h for h in rows.holdings if self.debts.awaits(h.digest) or self.swarms.awaits(h.digest)]
+        self._expect_settled(concerned)
+        for holding in concerned:
+            self.swarms.on_holding(holding)
+            self.outbound.on_holding(holding)
+            for debt in self.debts.on_holding(holding):
+                self.outbound.plan(debt)
+                self.evacuation.on_more_copies(debt)
+        self.sync_requests.on_holdings(rows.holdings)
+        self.mates.on_holdings(rows.holdings)
+        self.retention.withdrawals.note(rows.holdings)
+        self._consider(rows, backlog)
+        self._refetch(rows)
+
+    def _expect_settled(self, holdings: Sequence[Holding]) -> None:
+        """Of what has enough copies now it is asked where it lies here, and under which names."""
+        owed = [debt.record for holding in holdings for debt in self.debts.of(holding.digest) if debt.own]
+        self.ctx.catalogue.expect([record.name for record in owed], placed=[record.digest for record in owed])
+
+    def _on_withdrawn(self, event: e.Withdrawn) -> None:
+        removed = self.acceptance.removed_names(event) if event.removed else []
+        self.acceptance.withdrawn(event)
+        self.deletions.on_withdrawn(event.place)
+        for name in removed:
+            self.acceptance.remove(e.Remove(0, name))
+        if event.damaged:
+            for record in self.ctx.catalogue.sharers(event.place.digest):
+                if record.state is State.LIVE:
+                    self.inbound.fetch_again(record, damaged=True)
+
+    def _on_backup_verified(self, event: e.BackupVerified) -> None:
+        """Only a node without peers deletes data on the strength of a backup."""
+        if self.debts.is_alone:
+            self.debts.backups.on_verified(event)
+
+    def _refetch(self, rows: Rows) -> None:
+        """Bytes of ours are gone or damaged: they are fetched again only where copies are too few without them."""
+        for holding in rows.holdings:
+            if holding.node == self.ctx.node and not holding.present:
+                for record in self.ctx.catalogue.sharers(holding.digest):
+                    if record.state is State.LIVE and not self.policy.enough(record):
+                        self.inbound.fetch_again(record)
+
+    def _consider(self, rows: Rows, backlog: bool) -> None:
+        """New records: should their bytes lie here too? (New holdings are found as sources when they are needed.)"""
+        self.inbound.on_records([r for r in rows.records if self.policy.concerns(r)], backlog)
+        if rows.holdings and len(self.inbound.wanted) <= PUMP_AT_ONCE_MAX:
+            self.inbound.pump()
+
+    def _note_declaration(self, record: Record) -> None:
+        """A node was removed or came back; or a name was pinned here, or broadcast: then its bytes are fetched."""
+        if self.removed_nodes.on_record(record):
+            self.sweep.hurry(self.ctx.now_ms)  # what a removed node held is no copy any more: repair begins
+            self._replan()
+        name = self.declarations.on_record(record)
+        if name and (wanted := self.ctx.current(name)) is not None:
+            self.inbound.consider(wanted)
+
+    def _owe_anew(self, record: Record, kept: bool) -> None:
+        """It was accepted just now, or may have been: a start finds what was logged and not released."""
+        self._owe(record, kept=kept, anew=True)
+
+    def _owe(self, record: Record, copies: int = 0, kept: bool = False, anew: bool = False) -> None:
+        debt = self.debts.add(record, self.ctx.accepted_here(record), kept, anew, copies)
+        if debt is not None:
+            self.outbound.plan(debt)
+            self.evacuation.owe(debt)
+
+    def _on_settled(self, debt: Debt) -> None:
+        """K receipts are committed: the artifact takes its final path here, and its WAL entry may go."""
+        if debt.own:
+            self.releases.on_settled(debt.record, debt.removed)
+        self.retention.committed(debt.record)
+
+    # --- durability of our own writes ---
+
+    def _on_durable(self, event: e.Durable) -> None:
+        self.ctx.durable(event.upto, event.refused)
+        if not self.acceptance.healthy:
+            self.acceptance.healthy = self.inbound.recording = True
+            self.policy.boot()
+            self.outbound.on_disk_recovered()
+            self.ctx.report("info", "disk_recovered", "the disk takes writes again")
+
+    def _on_durable_failed(self, event: e.DurableFailed) -> None:
+        """Nothing of the group was told. Accept nothing more until a probe reaches the disk."""
+        self.acceptance.healthy = self.inbound.recording = False
+        self._healing = False
+        self._heal_due_ms = self.ctx.now_ms + HEAL_MS
+        self.ctx.report(
+            "error", "disk_failed", f"the disk does not take writes: {event.error}; nothing is accepted until it does"
+        )
+        self.ctx.failed(event.first, event.upto, event.error)
+
+    def _heal(self) -> None:
+        if not self.acceptance.healthy and not self._healing and self.ctx.now_ms >= self._heal_due_ms:
+            self._healing = True
+            self.ctx.commit(Batch(), lambda: None)
+
+    def _on_disk_changed(self, event: e.DiskChanged) -> None:
+        self.acceptance.room = event.local
+        self.members.state(accepting=event.accepting and not self.inbound.stopping)
+        self.members.state_disk(event.capacity_bytes, event.used_bytes, event.trouble)
+        self.deletions.on_disk_changed(event, self.policy.series)
+        if self.eviction.on_room(event.excess_bytes):
+            self.sweep.hurry(self.ctx.now_ms)
+        self._state_debt()
+
+    def _on_fleet_changed(self, event: e.FleetChanged) -> None:
+        self.ctx.change_fleet(event.fleet)
+        self.members.on_fleet_changed()
+        self.outbound.stop_barred()
+        self.inbound.stop_barred()
+        self.eviction.stirred()
+        self.sweep.hurry(self.ctx.now_ms)
+        self._replan()
+        self._state_debt()
+
+    # --- peers ---
+
+    def _on_session_up(self, event: e.SessionUp) -> None:
+        lived = self.members.is_alive(event.peer)
+        self.members.session_up(event.peer, event.hello)
+        self.ctx.report("info", "peer_up", f"{event.peer} is connected")
+        self.news.session_up(event.peer, event.hello)
+        if name := self.abilities.met(event.peer, event.hello.folders):
+            self.acceptance.declare(e.Declare(0, name))
+        self.outbound.on_return(event.peer)
+        if lived:  # its row may say something else by now; whoever comes to life is looked at with all others who do
+            self._replan()
+
+    def _on_session_down(self, peer: NodeId, why: str) -> None:
+        self.members.session_down(peer, why)
+        self.outbound.session_down(peer)
+        self.inbound.session_down(peer)
+        self.audits.session_down(peer)
+
+    def _on_dial_failed(self, event: e.DialFailed) -> None:
+        self.members.on_dial_failed(event.peer)
+        self.outbound.session_down(event.peer)
+
+    def _follow_lives(self) -> None:
+        """Somebody came to life, or ceased to live: what counts, and what is owed to whom, is looked at anew."""
+        changes = self.members.take_changes()
+        for node in changes:
+            if not self.members.is_alive(node):
+                self.outbound.session_down(node)
+                self.sweep.on_lost(node)
+                self.swarms.on_gone(node)
+                self.shutdown.report_orphans(node)
+            else:
+                self.outbound.on_return(node)
+        if changes:
+            self.eviction.stirred()
+            self._replan()
+        if self.members.twin is not None:
+            self.shutdown.exit()
+
+    def _on_message(self, event: e.Received) -> None:
+        """Of a peer that said goodbye, or whose session has just ended, whatever was in flight is void."""
+        if event.peer in self.members.sessions:
+            self._readers[type(event.message)](event.peer, event.message)
+
+    def _on_receipt(self, peer: NodeId, receipt: m.Receipt) -> None:
+        self.news.on_rows(peer, Rows(holdings=receipt.holdings))
+        self.evacuation.on_receipt(peer, receipt)
+        self.outbound.on_receipt(peer, receipt)
+
+    def _on_confirmed(self, peer: NodeId, message: m.Confirmed) -> None:
+        """Older releases answer an audit as if it were an eviction."""
+        self.audits.on_confirmed(peer, message)
+        if not message.audit:
+            self.eviction.on_confirmed(peer, message)
+
+    def _on_goodbye(self, peer: NodeId, message: m.Goodbye) -> None:
+        self.members.goodbye(peer)
+        self._on_session_down(peer, "it said goodbye")
+        self.ctx.emit(Hangup(peer, "it said goodbye"))
+
+    def _on_cancel(self, event: e.Cancel) -> None:
+        self.acceptance.cancel(event.request)
+        self.sync_requests.cancel(event.request)
+        self.audits.cancel(event.request)
+
+    def _replan(self) -> None:
+        """Other stores count now, or may receive: what is owed to whom is looked at anew."""
+        self.members.count_holders()
+        self.debts.recount()
+        self.outbound.replan_all()
+
+    def _can_send(self, record: Record) -> bool:
+        return self.ctx.holds(record.digest) or bool(self.ctx.catalogue.places(record.digest))
+
+    # --- flushing and leaving ---
+
+    def _on_scanned(self, event: e.Scanned) -> None:
+        """A page for the sweep, or for a drain: their numbers never meet."""
+        if event.op > 0:
+            withdraw_former(self.ctx, self.members, (h for _, held in event.page for h in held), self._tell)
+        self.sweep.on_scanned(event)
+        self.drain.on_scanned(event)
+
+    def _depart(self, event: e.Flush | e.Notice) -> None:
+        """What of our own waits to be repaired is owed at once, whatever the reason."""
+        for record in self.repair.take_own():
+            self._owe(record)
+        if isinstance(event, e.Flush):
+            self.shutdown.flush(event)
+        else:
+            self.shutdown.notice(event)

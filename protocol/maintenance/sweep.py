@@ -1,0 +1,178 @@
+"""The sweep: reads every record, page by page, and finds what events missed or time has changed.
+
+Of each record it asks: is it owed, wanted here, left with too few copies, held here without need, or beyond retention?
+It begins at the start, each `auto_sync_interval_seconds`, and as soon as a node has left, or has been away for the
+grace of repair; with very many records less often, so that sweeps cost a tenth of the time at most.
+"""
+
+from __future__ import annotations
+
+from heapq import heappop, heappush
+
+from protocol.context import Context
+from protocol.effects import Scan
+from protocol.events import Scanned
+from protocol.fleet import RESERVED_KIND
+from protocol.gossip.members import REPAIR_GRACE_MS, Membership
+from protocol.maintenance.eviction import Eviction
+from protocol.replication.pending import Debts
+from protocol.replication.repair import Repair
+from protocol.replication.retention import Retention
+from protocol.transfers.inbound import Inbound
+from protocol.transfers.outbound import SMALL_BYTES
+from protocol.values import Digest, Holding, NodeId, Record, State
+
+PAGE = 500  # records looked at per event: 10 ms of work while all is in order
+PAGE_IN_DISORDER = 25  # what lacks copies costs ten times as much: for a node that lost all others that is every record
+FIRST_MS = 15_000  # after boot: peers have connected, and what they push has come
+SHARE = 5  # times as long as a sweep took the next one waits; half of it was rest, so they cost a tenth of the time
+BURST_MS_MAX = 30_000  # the regular sweep waits so long for the end of a burst, of which it would find nothing missed
+BURST_RECORDS, BURST_GAP_MS = 100, 3_000  # so many new ones from one tick to the next are a burst, which has such gaps
+HURRIES_MAX = 1_000  # beyond, the regular sweep finds it
+START = ("", 0, "")
+
+
+class Sweep:
+    """Drives the scan, and hands each record to whom it concerns."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        members: Membership,
+        debts: Debts,
+        retention: Retention,
+        inbound: Inbound,
+        repair: Repair,
+        eviction: Eviction,
+    ) -> None:
+        self.ctx = ctx
+        self.members = members
+        self.debts = debts
+        self.retention = retention
+        self.inbound = inbound
+        self.repair = repair
+        self.eviction = eviction
+        self.series = inbound.policy.series
+        self._running = 0  # the operation number of the running sweep, 0 when none runs
+        self._op = 0
+        self._began_ms = 0
+        self._due_ms = 0
+        self._hurried: list[int] = []  # moments at which there is something to find, the next one first
+        self._fed = False
+        self._new_records = 0  # since the last tick
+        self._calm_ms = 0  # from when on the last burst is over
+        self._before = ""  # the name of the last record looked at
+        self._page = PAGE
+        self._pushing: set[NodeId] = set()  # who sends us many small ones, as this page is looked at
+
+    def boot(self) -> None:
+        self._due_ms = self.ctx.now_ms + FIRST_MS
+        self.series.boot()
+
+    def hurry(self, at_ms: int) -> None:
+        """There is something to find at this time: a sweep that runs by then is followed by another."""
+        if len(self._hurried) < HURRIES_MAX:
+            heappush(self._hurried, at_ms)
+
+    def on_lost(self, node: NodeId) -> None:
+        """A node ceased to live: look at what it held, at once if it will not come back, else after the grace."""
+        left_ms = max(0, REPAIR_GRACE_MS - self.members.gone_ms(node))
+        self.hurry(self.ctx.now_ms + left_ms)
+
+    def tick(self, fed: bool) -> None:
+        """`fed`: a peer is sending all that we lack. The regular sweep waits for the end of that. What hurries does not
+        wait, and sees a part: another one follows the end."""
+        if self._fed and not fed:
+            self.hurry(self.ctx.now_ms)
+        self._fed = fed
+        if self._new_records >= BURST_RECORDS or len(self.debts.open) + len(self.inbound.arriving) >= PAGE:
+            self._calm_ms = self.ctx.now_ms + BURST_GAP_MS
+        self._new_records = 0
+        regular_ms = min(max(self._due_ms, self._calm_ms), self._due_ms + BURST_MS_MAX)
+        due_ms = self._hurried[:1] if fed else [regular_ms, *self._hurried[:1]]
+        if self._running or not due_ms or self.ctx.now_ms < min(due_ms):
+            return
+        while self._hurried and self._hurried[0] <= self.ctx.now_ms:
+            heappop(self._hurried)
+        self._op += 1
+        self._running = self._op
+        self._began_ms = self.ctx.now_ms
+        self._before = ""
+        self.eviction.begin()
+        self.series.begin()
+        self.debts.recount(at_once=False)  # whoever is away counts for less after the grace, which no event tells
+        self.ctx.emit(Scan(self._op, START, self._page, unhurried=True))
+
+    def on_records(self, count: int) -> None:
+        """So many new ones were committed."""
+        self._new_records += count
+
+    def on_scanned(self, event: Scanned) -> None:
+        if event.op != self._running:
+            return
+        self._pushing = self.inbound.pushing()
+        disorder = [(record, holdings) for record, holdings in event.page if not self._look_at(record, holdings)]
+        self.ctx.catalogue.expect([r.name for r, _ in disorder], [r.digest for r, _ in disorder])
+        for record, holdings in disorder:
+            self._examine(record, holdings)
+        self.repair.pump()
+        self._page = PAGE_IN_DISORDER if len(disorder) > PAGE_IN_DISORDER // 2 else PAGE
+        if not event.last and event.page:
+            self.ctx.emit(Scan(event.op, event.page[-1][0].key, self._page, unhurried=True))
+            return
+        self._running = 0
+        if not self._fed and self.series.end():  # else newer ones may still come
+            self.hurry(self.ctx.now_ms)
+        took_ms = self.ctx.now_ms - self._began_ms
+        interval_ms = int(self.ctx.routing.auto_sync_interval_seconds * 1000)
+        self._due_ms = self.ctx.now_ms + max(interval_ms, SHARE * took_ms)
+
+    def _look_at(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
+        """Whether it is in order, as far as the page alone tells."""
+        lost = not holdings and bool(record.sibling_of)
+        if record.name == self._before or record.state is not State.LIVE or self.ctx.expired(record) or lost:
+            self.retention.committed(record)  # a name of several versions: one may be too many
+        self._before = record.name
+        if record.state is State.LIVE and record.kind != RESERVED_KIND:
+            self.series.read(record, holdings)
+            self.eviction.consider(record, holdings)
+            return self._in_order(record, holdings)
+        return True
+
+    def _in_order(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
+        """The common case, told from the page alone: it is durable, not owed, and lies in our store or need not. What
+        is on its way, from here or to here, is in order as well: whoever sends it sees to it."""
+        here = any(holding.store == self.ctx.store for holding in holdings)
+        if record.key in self.debts.open:
+            return here and record.origin == self.ctx.node
+        if record.size <= SMALL_BYTES and record.origin in self._pushing:
+            return True
+        copies = self.series.copies_needed(record)
+        return self.debts.durable_by(record, holdings, copies) and (here or not self.inbound.policy.wants(record))
+
+    def _lies_here_unsaid(self, digest: Digest) -> bool:
+        """Whether a private file has these bytes, which nobody but us touches, and nobody of our store says so."""
+        if self.ctx.excluded or self.ctx.holds(digest):
+            return False
+        return any(place.private for place in self.ctx.places(digest))
+
+    def _is_adopted_without_copy(self, record: Record) -> bool:
+        """Whether another node's version is only in our log, because its publication failed or was interrupted."""
+        waiting = record.key in self.ctx.adopted and record.key in self.debts.open and record.origin != self.ctx.node
+        if not waiting or self.ctx.excluded:
+            return False
+        return not self.ctx.holds(record.digest) and not self.inbound.publications.is_due(record)
+
+    def _examine(self, record: Record, holdings: tuple[Holding, ...]) -> None:
+        """One committed record: is it owed, wanted here, or left with too few copies by an origin that is gone?"""
+        if self.retention.has_dropped(record) or self.retention.beyond(record):
+            return
+        if self._lies_here_unsaid(record.digest):
+            self.inbound.publications.answer_for(record.digest)
+            return
+        if self._is_adopted_without_copy(record):
+            self.inbound.publications.publish_later(record)
+        if record.key in self.debts.open or self.inbound.policy.enough(record) or not self.repair.is_ours(record):
+            self.inbound.consider(record)
+        else:
+            self.repair.add(record, holdings)

@@ -1,0 +1,485 @@
+"""Accepting what users make: puts, explicit deletes, and files that vanish or change.
+
+Write, then tell: the WAL entry and the manifest rows are on the disk before an answer, an offer or a row leaves. Old
+never beats new: a file found without knowledge of what it replaces becomes a version *below* whatever is known.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from protocol.clock import COUNTER_BITS, HLC_MAX, age_ms, scanned, stamp_ms
+from protocol.context import Context
+from protocol.effects import Answer, Entry, Inline, Referenced, Release
+from protocol.events import Await, Declare, Put, Remove, Withdrawn
+from protocol.fleet import RESERVED_KIND
+from protocol.names import NameRefused, called, check_name, check_publishable, name_apart, publication_path, publishable
+from protocol.replication.conflicts import apart_sentence, lacking, set_apart
+from protocol.replication.lineage import Lineages, lineage_fields
+from protocol.replication.pending import Debts, Wait
+from protocol.replication.removals import recorded_again, standing
+from protocol.replication.save_times import with_save_time
+from protocol.replication.series import Series
+from protocol.replication.user_files import IN_ROOT_MARK
+from protocol.values import (
+    COPIES_ASKED,
+    DELETED_BYTES,
+    DELETED_ORIGIN,
+    DELETED_STAMP,
+    MODIFIED,
+    NO_DIGEST,
+    Batch,
+    Digest,
+    Holding,
+    Place,
+    Record,
+    Rows,
+    State,
+    copies_asked,
+)
+
+AGAIN = 1 << (COUNTER_BITS - 1)  # in the stamps of what is recorded again
+
+
+class Acceptance:
+    """Turns puts into records, and records into debts."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        debts: Debts,
+        series: Series,
+        tell: Callable[[Rows], None],
+        owe: Callable[[Record, bool], None],
+    ) -> None:
+        self.ctx = ctx
+        self.debts = debts
+        self.series = series
+        self.tell = tell
+        self.owe = owe
+        self.room = True  # the local disk has room to accept
+        self.healthy = True  # the last group commit reached the disk
+        self.stopping = False
+        self.spare: Callable[[Digest], None] = lambda digest: None  # told of private copies that were made in vain
+        self._lineages = Lineages(ctx)
+        self._will_wait: set[int] = set()  # requests that wait for copies once their put is durable
+
+    # --- puts ---
+
+    def put(self, put: Put) -> None:
+        refusal = self._refusal(put)
+        if refusal:
+            self._refuse(put.request, refusal)
+            return
+        if put.request and put.wait_copies:
+            self._will_wait.add(put.request)
+        versions = self.ctx.versions(put.name)
+        current = versions[0] if versions else None
+        if current is not None and current.hlc >= HLC_MAX:
+            self._refuse(
+                put.request, f"{put.name}: no version can rank above the one of {current.origin}; use a new name"
+            )
+        elif current is not None and current.digest == put.digest and self._kept_already(put, current):
+            self._hold_again(put, current)
+        elif same := self._published_before(put, versions) or self._unchanged(put, versions):
+            self._hold_again(put, same)
+        elif not put.known:
+            self._put_scanned(put, versions)
+        else:
+            self._put_version(put, self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc if current else 0), versions)
+
+    def _refusal(self, put: Put) -> str:
+        kind = self.ctx.kind(put.name)
+        try:
+            check_name(put.name)
+            if kind is not None:
+                check_publishable(put.name, self.ctx.node, kind.namespace == "node")
+        except NameRefused as refused:
+            return str(refused)
+        if put.name.startswith(RESERVED_KIND + "/") or kind is None:
+            kinds = ", ".join(kind.name for kind in self.ctx.fleet.kinds)
+            return f"{put.name}: there is no such kind; use one of {kinds}, or add it to the hosts file"
+        if refusal := self.refuses():
+            return refusal
+        if not self.room and put.place is None:
+            return "the disk of this node is below min_free_bytes; free some room or put it on another node"
+        return ""
+
+    def refuses(self) -> str:
+        """Why nothing at all is accepted now, or nothing."""
+        if self.stopping:
+            return "this agent is stopping and accepts nothing more; put it on another node"
+        if not self.healthy:
+            return "the disk of this node does not take writes; see `spore status` and free or repair it"
+        return ""
+
+    def _kept_already(self, put: Put, current: Record) -> bool:
+        """Whether accepting the same bytes again needs no entry of our own: they are safe here, or durable elsewhere.
+
+        That another node has accepted them is not enough: it may die before it has sent them to anybody. Nor is our
+        own statement that we hold them: its file may just have gone, so a place or a log entry must answer for them.
+        """
+        if current.state is not State.LIVE or copies_asked(put.meta) > self.ctx.min_copies(current):
+            return False
+        stays = _lies_here(put) and not self.ctx.excluded
+        return stays or self._protected(put) or self.debts.enough(current, 0, 0)
+
+    def _protected(self, put: Put) -> bool:
+        """Whether our own store has these bytes, or our log answers for them under this very name.
+
+        An entry of another name goes when that name is deleted, and its bytes with it.
+        """
+        owed = any(debt.own and debt.record.name == put.name for debt in self.debts.of(put.digest))
+        return owed or bool(self.ctx.places(put.digest)) or self.ctx.logging(put.digest, put.name)
+
+    def _published_before(self, put: Put, versions: list[Record]) -> Record | None:
+        """The version that a scan has found again at a path of which the manifest knows nothing.
+
+        We published it and died before the manifest learned it. Were it taken for a user's, old would beat new.
+        """
+        if put.live or put.place is None or self.ctx.place(put.place.path) is not None:
+            return None
+        return next((v for v in versions if v.state is State.LIVE and v.digest == put.digest), None)
+
+    def _unchanged(self, put: Put, versions: list[Record]) -> Record | None:
+        """The version that a watched file has had all the time, when only its times are new: it does not outrank what
+        others have written since. What a mate has saved since lay at this very path, whatever our manifest says."""
+        before = self.ctx.place(put.place.path) if put.place and (put.watched or not put.request) else None
+        if before is None or before.digest != put.digest:
+            return None
+        if not versions or versions[0].state is not State.LIVE or versions[0].digest == put.digest:
+            return None
+        writer = self.ctx.writer(self.ctx.node)
+        mates = [v for v in versions if v.origin != self.ctx.node and self.ctx.writer(v.origin) == writer]
+        same = (v for v in self.ctx.catalogue.sharers(put.digest) if put.name in (v.name, v.sibling_of))
+        return next((v for v in same if v.state is State.LIVE and all(m.order <= v.order for m in mates)), None)
+
+    def _put_scanned(self, put: Put, versions: list[Record]) -> None:
+        """A file found without knowledge: known bytes become a holding, others a version below all that is known.
+
+        Under a name that was deleted nothing can rank below: a file that was changed since is a new version, any other
+        is left as it is. It may be what was deleted, or a user's that nobody else ever had.
+        """
+        mtime_s = put.place.mtime_ns // 1_000_000_000 if put.place else 0
+        if versions and versions[0].state is State.DELETED:
+            if mtime_s * 1000 > stamp_ms(versions[0].hlc) and not versions[0].deletes(put.digest):
+                self._put_version(put, self.ctx.clock.stamp(self.ctx.now_ms, above=versions[0].hlc), versions)
+            else:
+                self._leave_alone(put)
+            return
+        for version in versions:
+            if version.state is State.LIVE and version.digest == put.digest:
+                self._hold_again(put, version)
+                return
+        if versions:
+            self.ctx.report(
+                "warning",
+                "older_file_found",
+                f"{put.name}: a file without history was found beside newer versions; it is kept as an older version",
+            )
+        hlc = scanned(mtime_s)
+        if put.place and not versions and self._is_output(put.place):
+            hlc = max(hlc, min(put.place.mtime_ns // 1_000_000, self.ctx.now_ms) << COUNTER_BITS)
+        while any(version.key == (put.name, hlc, self.ctx.node) for version in versions):
+            hlc += 1  # two files found within one second of modification are two versions
+        self._put_version(put, hlc, versions)
+
+    def _is_output(self, place: Place) -> bool:
+        """Whether it lies in the folder of a bucket, on a node that is alone. Only earlier runs can have had its name,
+        and a job that began before the agent has written after them."""
+        folders = tuple(f"{each.folder}/" for each in self.ctx.routing.allowed_external_storage if each.folder)
+        return place.path.startswith(folders) and self.debts.is_alone
+
+    def _leave_alone(self, put: Put) -> None:
+        """Remember the file, so that it is not looked at again, and say what its user can do."""
+        why = (
+            f"{put.name} was deleted after this file was last changed: it stays where it is, and nobody gets it; "
+            "to have it back, `spore put` it"
+        )
+        places = (put.place.left_alone(),) if put.place else ()
+        self.ctx.commit(Batch(places=places), lambda: self._refuse(put.request, why), lambda error: None)
+
+    def _put_version(self, put: Put, hlc: int, versions: list[Record]) -> None:
+        modified = ((MODIFIED, put.place.mtime_ns), IN_ROOT_MARK) if put.place else ()
+        meta = tuple(sorted((*put.meta, *self._waited_for(put), *modified)))
+        record = Record(put.name, hlc, self.ctx.node, put.digest, put.blake3, put.size, put.mode, meta=meta)
+        record = self._lineages.marked(with_save_time(self.ctx, record), versions)
+        places = _places(put)
+        replaced = self._replaced(put)
+        held = () if self.ctx.states(put.digest) else self._holdings(put)
+        siblings = self._siblings(put, record, versions)
+        rows = Rows((*siblings, record), held + self._withdrawals(replaced))
+        self.ctx.commit(
+            Batch(rows, places),
+            lambda: self._accepted(put, record, rows, replaced),
+            lambda error: self._refuse(put.request, f"{put.name} was not accepted: {error}"),
+            Entry(record, put.source),
+        )
+
+    def _waited_for(self, put: Put) -> tuple[tuple[str, int], ...]:
+        """Whoever waits for copies means them to stay: newer ones of its series take the place of none."""
+        kind = self.ctx.kind(put.name)
+        stays = put.wait_copies and kind is not None and kind.newest_kept and not copies_asked(put.meta)
+        return ((COPIES_ASKED, put.wait_copies),) if stays else ()
+
+    def _siblings(self, put: Put, record: Record, versions: list[Record]) -> list[Record]:
+        """What goes on under a name of its own from now on: the last version of each other writer, and what this one
+        does not continue."""
+        if not (versions or put.apart):
+            return []
+        ranked = sorted([record, *versions], key=lambda version: version.order, reverse=True)
+        begun_anew = [set_apart(version, label) for version, label in put.apart]
+        return lacking(self.ctx, ranked) + [version for version in begun_anew if not self.ctx.knows_record(version)]
+
+    def _hold_again(self, put: Put, record: Record) -> None:
+        """The same bytes as a known version: no new version, but we hold them (again, or at another place).
+
+        Committed even when there is nothing to write: what is known of the bytes may itself be on its way to the disk.
+        """
+        places = _places(put)
+        held = () if self.ctx.holds(put.digest) else self._holdings(put)
+        replaced = self._replaced(put)
+        rows = Rows(holdings=held + self._withdrawals(replaced))
+        copied = len(places) > 1 and self.ctx.place(places[-1].path) is None  # beside its user's file, just now
+        self.ctx.commit(
+            Batch(rows, places),
+            lambda: self._held_again(put, record, rows, replaced, copied),
+            lambda error: self._refuse(put.request, f"{put.name} was not accepted: {error}"),
+        )
+
+    def _holdings(self, put: Put) -> tuple[Holding, ...]:
+        if self.ctx.excluded or not _lies_here(put):
+            return ()
+        return (self.ctx.holding(put.digest, True),)
+
+    def _replaced(self, put: Put) -> Place | None:
+        """What the user's file was until now, if that had other bytes, which lie nowhere else here."""
+        before = self.ctx.place(put.place.path) if put.place else None
+        if before is None or before.digest == put.digest:
+            return None
+        return None if any(place.path != before.path for place in self.ctx.places(before.digest)) else before
+
+    def _withdrawals(self, replaced: Place | None) -> tuple[Holding, ...]:
+        """An excluded node has stated nothing."""
+        return (self.ctx.holding(replaced.digest, False),) if replaced and self.ctx.holds(replaced.digest) else ()
+
+    def _accepted(self, put: Put, record: Record, rows: Rows, replaced: Place | None) -> None:
+        self._report_replaced(replaced)
+        self._report_siblings(rows)
+        self.tell(rows)
+        self.owe(record, not isinstance(put.source, Referenced))
+        self._answer(put, record)
+
+    def _held_again(self, put: Put, record: Record, rows: Rows, replaced: Place | None, copied: bool) -> None:
+        if copied and self.debts.enough(record, 0, 0):
+            self.spare(put.digest)
+        self._report_replaced(replaced)
+        self.tell(rows)
+        self._answer(put, record)
+
+    def _answer(self, put: Put, record: Record) -> None:
+        if not put.request:
+            return
+        if put.wait_copies:
+            if put.request in self._will_wait:
+                self._will_wait.remove(put.request)
+                self.debts.wait(Wait(put.request, record, put.wait_copies, put.wait_domains, put.deadline_ms))
+        else:
+            debt = self.debts.open.get(record.key)
+            receipts = self.debts.counting(debt.receipts) if debt else self.debts.receipts(record)
+            self.ctx.emit(Answer(put.request, "", record, copies=len(receipts)))
+
+    def cancel(self, request: int) -> None:
+        """Whoever asked is gone: there is nobody to wait, whether the put is durable by now or not."""
+        self._will_wait.discard(request)
+        self.debts.cancel(request)
+
+    def _refuse(self, request: int, why: str) -> None:
+        self._will_wait.discard(request)
+        if request:
+            self.ctx.emit(Answer(request, why))
+        else:
+            self.ctx.report("error", "not_accepted", why)
+
+    def await_copies(self, event: Await) -> None:
+        record = self.own_debt(event.name) or self.ctx.current(event.name)
+        if record is None or record.state is not State.LIVE:
+            self._refuse(event.request, f"there is no artifact {event.name}; `spore ls` shows what there is")
+            return
+        self.debts.wait(Wait(event.request, record, event.copies, event.domains, event.deadline_ms))
+
+    def own_debt(self, name: str) -> Record | None:
+        """What was written here under a name and is not safe yet, though others may have written it anew: whoever waits
+        for a name means what they made."""
+        own = name_apart(name, self.ctx.writer(self.ctx.node))
+        versions = [*self.ctx.versions(name), *(v for v in self.ctx.versions(own) if v.sibling_of == name)]
+        debts = (self.debts.open.get(version.key) for version in versions)
+        return next((debt.record for debt in debts if debt is not None and debt.own), None)
+
+    # --- deletes and declarations ---
+
+    def remove(self, event: Remove) -> None:
+        """An explicit delete: the only way in which a deletion ever spreads."""
+        current = self.ctx.current(event.name)
+        if current is None or current.state is not State.LIVE:
+            self._refuse(event.request, f"there is no artifact {event.name}; `spore ls` shows what there is")
+            return
+        if event.before_ms and age_ms(current.hlc, event.before_ms) < 0:
+            self._refuse(event.request, f"{event.name} has a newer version by now; it stays")
+            return
+        if event.before_ms and self.series.outlives_expiry(current):
+            why = "is the newest checkpoint of its series; to delete it, run `spore rm` without --expire"
+            self._refuse(event.request, f"{called(event.name)} {why}")
+            return
+        if not self._may_delete(current):
+            self._refuse(
+                event.request,
+                f"{event.name} may be removed by a persistent host or by {current.origin}; run this command there",
+            )
+            return
+        if current.hlc >= HLC_MAX:
+            self._refuse(event.request, f"{event.name}: nothing can rank above the version of {current.origin}")
+            return
+        if event.version:
+            self._remove_version(event)
+            return
+        self.delete(event.request, current)
+
+    def delete(self, request: int, current: Record, *marks: tuple[str, int]) -> None:
+        """Commit a tombstone for the newest version of a name, with these additional meta fields."""
+        hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc)
+        meant: tuple[tuple[str, str | int], ...] = (
+            (DELETED_BYTES, current.digest.hex()),
+            (DELETED_ORIGIN, current.origin),
+            (DELETED_STAMP, current.hlc),
+        )
+        meta = tuple(sorted([*lineage_fields(current), *meant, *marks]))
+        tombstone = Record(current.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, state=State.DELETED, meta=meta)
+        siblings = lacking(self.ctx, self.ctx.versions(current.name))  # what others wrote was not meant
+        self._commit_bare(request, tombstone, siblings)
+
+    def _remove_version(self, event: Remove) -> None:
+        """One version goes: the others are recorded again, above it."""
+        versions = self.ctx.versions(event.name)
+        there = standing(versions)
+        others = [version for version in there if version.digest != event.version]
+        if not others or len(others) == len(there):
+            why = "has no such version any more" if others else "has no other version; `spore rm` alone deletes it"
+            self._refuse(event.request, f"{event.name} {why}")
+            return
+        # No origin gives such stamps to this name, unless it accepts thousands of versions in this millisecond.
+        above = self.ctx.clock.stamp(self.ctx.now_ms, above=versions[0].hlc) | AGAIN
+        kind = self.ctx.kind(event.name)
+        *older, newest = recorded_again(others, event.version, above, kind.versions if kind else 1)
+        self._commit_bare(event.request, newest, older)
+
+    def _may_delete(self, record: Record) -> bool:
+        kind = self.ctx.kind(record.name)
+        own = kind is not None and kind.namespace == "node" and record.origin == self.ctx.node
+        return own or not self.ctx.host.ephemeral
+
+    def removed_names(self, event: Withdrawn) -> list[str]:
+        """Names that a user deleted with their watched file, where the kind says that this means all copies.
+
+        Only of a file that stood for the newest version, and that we stated to hold: what we removed ourselves was
+        withdrawn before, and what a mate of our store holds is for the mate to see.
+        """
+        digest, path = event.place.digest, event.place.path
+        if not any(holding.node == self.ctx.node for holding in self.ctx.catalogue.holdings(digest)):
+            return []
+        names = dict.fromkeys(r.name for r in self.ctx.catalogue.sharers(digest) if self._stands_for(r, path))
+        newest = {name: self.ctx.current(name) for name in names}
+        return [name for name, record in newest.items() if record is not None and record.digest == digest]
+
+    def _stands_for(self, record: Record, path: str) -> bool:
+        kind = self.ctx.kind(record.name)
+        if kind is None or kind.delete != "propagate":
+            return False
+        per_node = kind.namespace == "node"
+        if not publishable(record.name, record.origin, per_node):
+            return False
+        return publication_path(record.name, record.origin, self.ctx.node, per_node) == path
+
+    def declare(self, event: Declare) -> None:
+        """A record without bytes under our own kind: revocations and what else every node must know."""
+        current = self.ctx.current(event.name)
+        hlc = self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc if current else 0)
+        record = Record(event.name, hlc, self.ctx.node, NO_DIGEST, NO_DIGEST, 0, meta=tuple(sorted(event.meta)))
+        self._commit_bare(event.request, record)
+
+    def _commit_bare(self, request: int, record: Record, before: Iterable[Record] = ()) -> None:
+        rows = Rows((*before, record))
+
+        def done() -> None:
+            self.tell(rows)
+            if record.digest != NO_DIGEST and self.ctx.holds(record.digest):
+                self.owe(record, True)  # whoever has the bytes is asked: an older release gives them their path then
+            if request:
+                self.ctx.emit(Answer(request, "", record, durable=True))
+
+        self.ctx.commit(Batch(rows), done, lambda error: self._refuse(request, f"not done: {error}"))
+
+    # --- losses ---
+
+    def withdrawn(self, event: Withdrawn) -> None:
+        """A file of ours no longer holds its digest: say so, unless another copy of ours does."""
+        place = event.place
+        if event.aside is not None and event.aside.path == place.path and self.ctx.place(place.path) != place:
+            return  # other bytes were accepted there while these were read
+        aside = (event.aside,) if event.aside is not None else ()
+        others = [*(p for p in self.ctx.places(place.digest) if p.path != place.path), *aside]
+        held = self.ctx.holds(place.digest)
+        rows = Rows(holdings=() if others or not held else (self.ctx.holding(place.digest, False),))
+        known = self.ctx.place(place.path)
+        forget = (place.path,) if known is not None and known.digest == place.digest else ()
+        if not (rows or forget or aside):
+            return
+
+        def done() -> None:
+            self.tell(rows)
+            for debt in self.debts.of(place.digest) if not (event.damaged or place.private) else ():
+                debt.removed = place
+            if not others:
+                self._report_loss(place.digest, event.why)
+
+        self.ctx.commit(Batch(rows, aside, forget_places=forget), done)
+
+    def restored(self, record: Record) -> None:
+        """A start found it in the log, and it is owed. Its file may have been changed just before the node died."""
+        if not self.ctx.holds(record.digest) and not self.ctx.places(record.digest):
+            self._report_loss(record.digest, "its file was removed or changed")
+
+    def _report_replaced(self, replaced: Place | None) -> None:
+        if replaced is not None:
+            self._report_loss(replaced.digest, f"{replaced.path} was changed")
+
+    def _report_siblings(self, rows: Rows) -> None:
+        for record in rows.records:
+            if record.sibling_of and record.origin != self.ctx.node:
+                self.ctx.report("info", "set_apart", apart_sentence(record))
+
+    def _report_loss(self, digest: Digest, why: str) -> None:
+        """An artifact accepted by reference and changed before it was durable is lost; say which, in so many words.
+
+        What stands in the log or in a private file is not: no user changes that, and what cannot be read today may be
+        readable tomorrow, so its entry stays and it stays at risk. Nor is what rests in a bucket, or was sent.
+        """
+        for debt in self.debts.of(digest):
+            rests = debt.removed is not None and self.debts.rests_outside(debt.record)
+            if debt.own and not debt.receipts and (rests or not debt.kept):
+                said = f"{debt.record.name} ({digest.hex()[:12]}) was lost before it was sent: {why}"
+                if not (self.debts.rests_outside(debt.record) or self.debts.was_sent(debt.record)):
+                    self.ctx.report("error", "lost", said)
+                self.debts.drop(debt.record.key)
+                self.ctx.emit(Release(self.debts.released_with(debt.record)))
+
+
+def _lies_here(put: Put) -> bool:
+    """Whether a file has the bytes: a link has none of its own."""
+    return any(place.digest == put.digest for place in _places(put))
+
+
+def _places(put: Put) -> tuple[Place, ...]:
+    """Where the bytes lie: the user's file, and our private copy or second name."""
+    private = (put.source.place,) if not isinstance(put.source, Inline) and put.source.place.private else ()
+    return ((put.place,) if put.place else ()) + private

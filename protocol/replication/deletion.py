@@ -1,0 +1,290 @@
+"""The one gate through which the core deletes artifact data. No other module emits `Unlink`.
+
+The rules decide what is no longer needed: `retention` (version limits, expiry, tombstones), `rotation` (a full fleet),
+`upkeep.eviction` (surplus replicas) and `transfers` (spare copies). The gate deletes a file on one of five grounds:
+
+- Unreferenced: no kept version has its bytes. The bytes go to the trash.
+- Replicated: other stores have just confirmed their copies, and this node has not promised to keep its own.
+- Spare: it is a copy that spore made, and no pending replication depends on it.
+- Backed up: the node has no peers, the user removed the file, and a bucket has the version.
+- Disk full: free space is below `min_free_bytes`, and only spore's hard link keeps a file that its user removed.
+
+A user's own file is deleted only by an explicit delete of its name. The manifest changes first and the file is unlinked
+afterwards. The gate checks the ground again after the commit, because a put or a fetch may need the bytes by then.
+Only on a full disk is the file unlinked first, because the commit may need that space.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+
+from protocol.clock import SCANNED_MAX, stamp_ms
+from protocol.context import Context, Continuation, Failure
+from protocol.effects import Release, Unlink
+from protocol.events import DiskChanged
+from protocol.names import PEERS_FOLDER, called, folder_name, is_folder_path, is_held, publication_path, publishable
+from protocol.replication.pending import Debts
+from protocol.replication.removals import removed_of
+from protocol.replication.series import Series
+from protocol.values import NO_DIGEST, ROOM_MARK, Batch, Digest, Place, Record, RecordKey, Rows, State, StoreId
+
+BACKED_UP_MS = 2_000  # between checks for removed files that a bucket has: the trainer needs that disk space soon
+UNLINK_MS = 30_000  # on a full disk, an unlink that the driver has not confirmed by then has failed
+MEASURED_MS = 1_000  # a measurement that arrives this long after an unlink includes the freed space
+DISK_FULL = "its file had been removed, and the disk fell below min_free_bytes"
+
+
+class Deletions:
+    """Commits deletions, and unlinks the files that are still unneeded afterwards."""
+
+    def __init__(self, ctx: Context, debts: Debts, tell: Callable[[Rows], None]) -> None:
+        self.ctx = ctx
+        self.debts = debts
+        self.tell = tell
+        self.promised: dict[Digest, int] = {}  # copies that this node confirmed to a peer, and until when it keeps them
+        self.dropping: dict[RecordKey, None] = {}  # versions whose removal from the manifest is being committed
+        self._backed_up_due_ms = 0
+        self._freeing: set[str] = set()  # paths that are being unlinked because the disk is full
+        self._freeing_due_ms = 0
+
+    # --- unreferenced bytes ---
+
+    def drop_versions(self, drops: Sequence[Record], versions: Sequence[Record], failed: Failure) -> None:
+        """Remove `drops` from the manifest, and delete the bytes that no other version has.
+
+        `versions` lists all versions of their name, newest first.
+        """
+        dropped = {record.key: None for record in drops}
+        live = tuple(record for record in drops if record.state is State.LIVE)
+        digests = [digest for digest in dict.fromkeys(r.digest for r in live) if not self._is_shared(digest, dropped)]
+        gone = [place for digest in digests for place in self.ctx.catalogue.places(digest)]
+        rows = Rows(holdings=tuple(self.ctx.holding(digest, False) for digest in digests if self._is_stated(digest)))
+        grave = versions[0] if versions and versions[0].state is State.DELETED else None
+        removable = tuple(p for p in gone if is_ours(p) or (grave and self._is_meant(grave, p, drops)))
+        stayed = [place for place in gone if place not in removable]
+
+        def ended() -> None:
+            for key in dropped:
+                self.dropping.pop(key, None)
+
+        def done() -> None:
+            ended()
+            for key in dropped:  # a repair that began during the commit would otherwise never end
+                self.debts.drop(key)
+                self.debts.backups.forget(key)
+            self.tell(rows)
+            kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
+            unlinked = self.unlink_unreferenced(removable, live, [d for d in digests if d not in kept])
+            for record in live:
+                self._report(record, versions, [place for place in unlinked if place.digest == record.digest])
+
+        def not_done(error: str) -> None:
+            ended()
+            failed(error)
+
+        # A named file stays in the manifest until it is gone from the disk. Forgotten sooner, the next scan would take
+        # it for a new version, above what replaced it, or bring a deleted name back.
+        # But what was changed after the name was deleted is a user's new one, and the next scan shall find it.
+        stays = stayed if grave else []
+        news = [place.path for place in stays if grave and _is_news(grave, place)]
+        alone = tuple(place.left_alone() for place in stays if place.path not in news)
+        forget = (*(place.path for place in removable if place.private), *news)
+        self.dropping |= dropped
+        self.ctx.commit(Batch(rows, alone, tuple(dropped), forget), done, not_done)
+
+    def unlink_unreferenced(
+        self, places: Iterable[Place], trash: tuple[Record, ...] = (), replicas: Collection[Digest] = ()
+    ) -> tuple[Place, ...]:
+        """Unlink the places whose bytes no version has and no pending replication needs. Returns those places."""
+        unneeded = tuple(place for place in places if not self._is_referenced(place.digest))
+        freed = tuple(dict.fromkeys(place.digest for place in unneeded if place.digest in replicas))
+        self.ctx.emit(Unlink(unneeded, trash, freed))
+        return unneeded
+
+    def unlink_deleted(self, tombstone: Record) -> None:
+        """Unlink the file of a deleted name if a crash came between the commit and the unlink.
+
+        A user's file with other bytes than the tombstone names is kept.
+        """
+        kind = self.ctx.kind(tombstone.name)
+        if kind is None:
+            return
+        per_node = kind.namespace == "node"
+        origin = called(tombstone.name).split("/")[1] if per_node else tombstone.origin
+        if not publishable(tombstone.name, origin, per_node):
+            return
+        place = self.ctx.catalogue.place(publication_path(tombstone.name, origin, self.ctx.node, per_node))
+        if place is None or place.digest == NO_DIGEST or self._is_referenced(place.digest):
+            return
+        if is_ours(place) or (tombstone.deletes(place.digest) and ROOM_MARK not in tombstone.meta):
+            version = replace(
+                tombstone, state=State.LIVE, hlc=tombstone.hlc - 1, digest=place.digest, size=place.size, meta=()
+            )
+            self.unlink_unreferenced((place,), (version,))
+
+    def _is_shared(self, digest: Digest, dropped: Collection[RecordKey]) -> bool:
+        """Whether a version that is not being dropped has these bytes."""
+        staying = (r for r in self.ctx.catalogue.sharers(digest) if r.key not in self.dropping)
+        return self.ctx.coming(digest) or any(r.key not in dropped for r in staying)
+
+    def _is_referenced(self, digest: Digest) -> bool:
+        return self.ctx.coming(digest) or bool(self.ctx.catalogue.sharers(digest)) or self.debts.owes_for(digest)
+
+    def _is_stated(self, digest: Digest) -> bool:
+        return any(h.node == self.ctx.node for h in self.ctx.catalogue.holdings(digest))
+
+    def _is_meant(self, grave: Record, place: Place, drops: Sequence[Record]) -> bool:
+        """Whether a delete also covers the user's own file at this place.
+
+        It does not cover a file that a scan found after the delete, the file of a sibling, or a file whose own name
+        was never deleted.
+        """
+        digest = place.digest
+        if ROOM_MARK in grave.meta or not self._was_deleted(place.path):
+            return False
+        stated = next((h.seq for h in self.ctx.catalogue.holdings(digest) if h.node == self.ctx.node), grave.hlc)
+        meant = (r for r in drops if r.digest == digest and not r.sibling_of)
+        return any(r.hlc >= SCANNED_MAX or stated < grave.hlc for r in meant)
+
+    def _was_deleted(self, path: str) -> bool:
+        """Whether a name of any kind that maps to this path has a tombstone."""
+        own = {kind.name: f"{self.ctx.node}/" * (kind.namespace == "node") for kind in self.ctx.fleet.kinds}
+        names = [f"{kind}/{node}{path.removesuffix('/')}" for kind, node in own.items()]
+        newest = map(self.ctx.current, map(folder_name, names) if is_folder_path(path) else names)
+        return any(record is not None and record.state is State.DELETED for record in newest)
+
+    def _report(self, record: Record, versions: Sequence[Record], unlinked: Sequence[Place]) -> None:
+        """Log a deleted or expired version on each node that had its bytes. Superseded versions are routine."""
+        if not unlinked:
+            return
+        grave = next((v for v in versions if v.state is State.DELETED and v.order > record.order), None)
+        if grave is not None and ROOM_MARK in grave.meta:
+            event, why = "deleted", f"was deleted by {grave.origin} to make room for newer checkpoints"
+        elif grave is not None:
+            event, why = "deleted", f"was deleted on {grave.origin}"
+        elif record in removed_of(versions):
+            event, why = "deleted", "was deleted with `spore rm --version`"
+        elif self.ctx.expired(record):
+            event, why = "expired", f"is older than expire_after of the kind {record.kind}"
+        else:
+            return
+        own = [place.path for place in unlinked if not is_ours(place)]
+        removed = f"the original file {own[0]}" if own else "its copy"
+        message = f"{called(record.name)} ({record.digest.hex()[:12]}) {why}; this node removes {removed}"
+        self.ctx.report("warning" if own else "info", event, f"{message} (`spore undelete` lists the trash)")
+
+    # --- replicated bytes ---
+
+    def may_evict(self, digest: Digest) -> bool:
+        """Whether this node's copy is a replica that no promise, pending replication or running put depends on."""
+        if digest in self.promised or self.debts.of(digest) or self.debts.owes_for(digest):
+            return False
+        if self.ctx.coming(digest) or self.ctx.logging(digest):
+            return False
+        ours = [h.node for h in self.ctx.catalogue.holdings(digest) if h.store == self.ctx.store]
+        return ours == [self.ctx.node] and all(map(is_ours, self.ctx.places(digest)))
+
+    def evict(self, digest: Digest, confirmed: Collection[StoreId], then: Continuation) -> bool:
+        """Delete this node's replica, given the stores that have just confirmed theirs. Returns False if it is kept."""
+        if all(store == self.ctx.store for store in confirmed) or not self.may_evict(digest):
+            return False
+        self._withdraw(digest, then)
+        return True
+
+    def _withdraw(self, digest: Digest, then: Continuation) -> None:
+        """Retract this node's holding of bytes whose versions stay, then unlink the files and call `then`."""
+        places = tuple(self.ctx.places(digest))
+        rows = Rows(holdings=(self.ctx.holding(digest, False),) if self.ctx.states(digest) else ())
+        # A named file stays known until it is gone, or a scan would take it for a user's new one.
+        forget = tuple(place.path for place in places if place.private)
+
+        def done() -> None:
+            self.tell(rows)
+            if not (self.ctx.coming(digest) or self.ctx.holds(digest)):
+                own = any(record.origin == self.ctx.node for record in self.ctx.catalogue.sharers(digest))
+                self.ctx.emit(Unlink(places, replicas=() if own or not places else (digest,)))
+                then()
+
+        self.ctx.commit(Batch(rows, forget_places=forget), done)
+
+    # --- spare copies ---
+
+    def unlink_spare(self, places: Iterable[Place]) -> None:
+        """Unlink copies that spore made and that the manifest has forgotten, unless they are needed again."""
+        spare = (place for place in places if is_ours(place) and self.ctx.catalogue.place(place.path) is None)
+        self.ctx.emit(Unlink(tuple(place for place in spare if not (place.private and self.debts.of(place.digest)))))
+
+    # --- backed-up bytes ---
+
+    def tick(self) -> None:
+        """On a node without peers, delete the private copies of removed files once a bucket has them."""
+        if self.ctx.now_ms < self._backed_up_due_ms or not self.debts.is_alone:
+            return
+        self._backed_up_due_ms = self.ctx.now_ms + BACKED_UP_MS
+        for digest in dict.fromkeys(debt.record.digest for debt in self.debts.open.values() if debt.removed):
+            if self._is_backed_up(digest):
+                self._drop_backed_up(digest)
+
+    def _is_backed_up(self, digest: Digest) -> bool:
+        if self.ctx.coming(digest) or not all(place.private for place in self.ctx.places(digest)):
+            return False
+        return all(debt.removed and self.debts.rests_outside(debt.record) for debt in self.debts.of(digest))
+
+    def _drop_backed_up(self, digest: Digest) -> None:
+        records = [debt.record for debt in self.debts.of(digest)]
+
+        def release() -> None:
+            for record in records:
+                self.debts.drop(record.key)
+                self.ctx.emit(Release(self.debts.released_with(record)))
+
+        self._withdraw(digest, release)
+
+    # --- a full disk ---
+
+    def on_disk_changed(self, disk: DiskChanged, series: Series) -> None:
+        """Below `min_free_bytes`, unlink pending files that their user removed, so that the trainer can still write.
+
+        Files that another store has are unlinked first, then the oldest. The newest checkpoint of a series is unlinked
+        only if a later measurement is still too low and no other such file is left.
+        """
+        missing_bytes = self.ctx.routing.min_free_bytes - (disk.capacity_bytes - disk.used_bytes)
+        if disk.trouble or not disk.sole_links or missing_bytes <= 0 or self.ctx.now_ms < self._freeing_due_ms:
+            return
+        removed = self._removed_files(frozenset(disk.sole_links))
+        newest = {place for record, place in removed if series.is_newest_checkpoint(record)}
+        places = list(dict.fromkeys(place for _, place in removed))
+        chosen: list[Place] = []
+        for place in [place for place in places if place not in newest] or places:
+            if missing_bytes > 0:
+                chosen.append(place)
+                missing_bytes -= place.size
+        if chosen:
+            self._freeing, self._freeing_due_ms = {place.path for place in chosen}, self.ctx.now_ms + UNLINK_MS
+            self.ctx.emit(Unlink(tuple(chosen), why=DISK_FULL))
+
+    def on_withdrawn(self, place: Place) -> None:
+        """Act on measurements of the disk again once the driver has unlinked all chosen files."""
+        if self._freeing == {place.path}:
+            self._freeing_due_ms = self.ctx.now_ms + MEASURED_MS
+        self._freeing.discard(place.path)
+
+    def _removed_files(self, sole_links: Collection[str]) -> list[tuple[Record, Place]]:
+        """Return the pending versions that only a hard link keeps on this node, in the order of deletion."""
+        found: list[tuple[Record, Place]] = []
+        for debt in sorted(self.debts.own_open(), key=lambda d: (not self.debts.counting(d.receipts), d.record.hlc)):
+            places = [] if debt.kept or self.ctx.coming(debt.record.digest) else self.ctx.places(debt.record.digest)
+            if all(is_held(place.path) for place in places):
+                found += [(debt.record, place) for place in places if place.path in sole_links]
+        return found
+
+
+def is_ours(place: Place) -> bool:
+    """Whether spore made this file, as a private copy or as a replica. Any other file is a user's own."""
+    return place.private or place.published or place.path.startswith(f"{PEERS_FOLDER}/")
+
+
+def _is_news(grave: Record, place: Place) -> bool:
+    """Whether a user wrote this file after its name was deleted."""
+    return place.mtime_ns > stamp_ms(grave.hlc) * 1_000_000 and not grave.deletes(place.digest)

@@ -1,0 +1,262 @@
+"""Which versions a name keeps, and what becomes of the bytes of those it does not.
+
+By rule, without tombstones: a version is dropped once at least `versions` newer ones of its name exist and the newest
+of all is durable, if its own writer has a newer one or it has a name of its own (see siblings.py); once it is older
+than `expire_after`, unless it is the newest checkpoint of its series; and when a user removes it (see removals.py). A
+tombstone drops every version below it, and goes itself after 120 days: by then whoever has not heard of it has lost its
+certificate, and joins anew without its rows. Each node applies the rule to what it has committed, so that all end with
+the same rows. `deletion` removes the rows and the bytes.
+
+A file whose version has been dropped looks like a user's new one. So nothing is dropped while its bytes take their
+name, nor after a start before the root was read: a crash may have come between a rename and its commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from protocol.catalog import SHARERS_MAX
+from protocol.clock import stamp_ms
+from protocol.context import Context
+from protocol.effects import Release
+from protocol.fleet import RESERVED_KIND
+from protocol.gossip.members import REPAIR_GRACE_MS, Membership
+from protocol.replication.conflicts import Siblings, are_kept, continues, is_void, outranked, sibling_of
+from protocol.replication.deletion import Deletions
+from protocol.replication.pending import Debts
+from protocol.replication.removals import removed_of
+from protocol.replication.series import Series
+from protocol.replication.withdrawals import Withdrawals
+from protocol.values import Record, Rows, State
+
+TOMBSTONE_MS = 120 * 24 * 3600 * 1000  # tombstones outlive every certificate (at most 90 days)
+ROOT_KNOWN_MS_MAX = 10 * 60 * 1000  # a scan that does not end must not keep every version for ever
+NAMES_PER_TICK = 500  # names looked at each second: the rest waits a second longer
+
+
+class Retention:
+    """Keeps a list of names whose versions may be too many, and drops what the rule says."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        members: Membership,
+        debts: Debts,
+        series: Series,
+        deletions: Deletions,
+        tell: Callable[[Rows], None],
+        owe: Callable[[Record, bool], None],
+        name_held: Callable[[Record], None],
+    ) -> None:
+        """`name_held` gives the newest version the path of its name, if what lies there turned out to be a copy."""
+        self.ctx = ctx
+        self.members = members
+        self.debts = debts
+        self.series = series
+        self.deletions = deletions
+        self.owe = owe
+        self._name_held = name_held
+        self.siblings = Siblings(ctx, members, tell)
+        self.withdrawals = Withdrawals(ctx)
+        self._names: dict[str, None] = {}
+        self._dropping = deletions.dropping
+        self._from_ms = 0  # nothing is dropped before
+
+    def boot(self) -> None:
+        self._from_ms = self.ctx.now_ms + ROOT_KNOWN_MS_MAX
+
+    def root_known(self) -> None:
+        self._from_ms = 0
+
+    def on_record(self, record: Record) -> None:
+        """A record was committed that was not known before."""
+        self.siblings.on_record(record)
+        self.committed(record)
+
+    def committed(self, record: Record) -> None:
+        """A record was committed: its name may now have a version too many. One that stands alone is not remembered: a
+        newcomer hears of a million such."""
+        alone = len(self.ctx.versions(record.name)) == 1 and not record.sibling_of
+        if record.state is not State.LIVE or self.ctx.expired(record) or not alone:
+            self._names[record.name] = None
+
+    def beyond(self, record: Record, versions: list[Record] | None = None, by_age: bool = True) -> bool:
+        """Whether the rule has dropped (or would drop) this record: then hearing of it again changes nothing."""
+        if by_age and self._goes_alone(record):
+            return True
+        if versions is None:
+            versions = self.ctx.versions(record.name)
+        if not versions:
+            return self._outlived(record)
+        return any(v.key == record.key for v in self._to_drop([*versions, record]))
+
+    def has_dropped(self, record: Record) -> bool:
+        """Whether a record that was read a while ago has been dropped since, or is about to be."""
+        return record.key in self._dropping or not self.ctx.knows_record(record)
+
+    def tick(self) -> None:
+        self.withdrawals.tick()
+        if self.ctx.now_ms < self._from_ms:
+            return
+        names = list(self._names)[:NAMES_PER_TICK]
+        self.ctx.catalogue.expect(names)
+        for name in names:
+            del self._names[name]
+            versions = list(self.ctx.catalogue.versions(name))
+            if len(versions) <= 1 and not any(
+                self._outlived(v) or self._goes_alone(v) for v in versions
+            ):  # the common case
+                if versions and versions[0].state is State.DELETED:
+                    self.deletions.unlink_deleted(versions[0])
+                continue
+            all_named = self.siblings.complete(versions)
+            drops = [version for version in self._to_drop(versions) if not self._is_under_way(version)]
+            if versions[0].state is State.LIVE and versions[0] not in drops:
+                self._name_held(versions[0])
+            moving = drops and self.ctx.is_naming(versions[0])  # what makes room for it is about to lie elsewhere
+            if moving or any(self._hides_sharers(version, drops) for version in drops):
+                self._names[name] = None
+                continue
+            if drops:
+                self._drop(drops, versions)
+            if not all_named or self._may_drop_later(name, len(versions) - len(drops)):
+                self._names[name] = None
+
+    def _is_under_way(self, version: Record) -> bool:
+        """A version may stand in the manifest before its `Durable` was handled, and its bytes under their name before
+        the manifest knows of it; and what it is called from now on may not be on the disk yet. That comes first."""
+        apart = sibling_of(self.ctx, version)
+        return self.ctx.under_way(version) or (apart is not None and self.ctx.under_way(apart))
+
+    def _hides_sharers(self, version: Record, drops: list[Record]) -> bool:
+        """Whether more versions may have its bytes than one look shows, and all that it shows are going: whether any
+        stays is seen once those drops are written."""
+        sharers = self.ctx.catalogue.sharers(version.digest) if self._dropping else ()
+        return len(sharers) >= SHARERS_MAX and all(r.key in self._dropping or r in drops for r in sharers)
+
+    def _may_drop_later(self, name: str, left: int) -> bool:
+        kind = self.ctx.kind(name)
+        return left > (kind.versions if kind else 1)
+
+    def _goes_alone(self, version: Record) -> bool:
+        """Whether it goes however many versions there are."""
+        return self._is_aged(version) or is_void(self.ctx, version)
+
+    def _is_aged(self, version: Record) -> bool:
+        """Whether it goes for its age: not while the nodes go by different hosts files, nor while it is at risk here,
+        for what was accepted and is nowhere else yet is dropped by nobody but its user."""
+        if not self._has_expired(version):
+            return False
+        # A repair does not count: the peers refuse an expired version, so it would never end.
+        return not self.debts.is_unsent(version)
+
+    def _has_expired(self, version: Record) -> bool:
+        return version.state is State.LIVE and self.series.expired(version) and self.members.policies_agree()
+
+    def _to_drop(self, versions: list[Record]) -> list[Record]:
+        removed = removed_of(versions)
+        gone = [version for version in versions if version in removed or self._goes_alone(version)]
+        left = [version for version in versions if version not in gone] if gone else versions
+        # An expired version that is still left is at risk here. The peers refuse it, so it must not decide about the
+        # other versions: this node would drop one that the peers keep, or keep one that they drop.
+        refused = [version for version in left if self._has_expired(version)]
+        if not refused:
+            return gone + self._too_many(left)
+        shared = [version for version in left if version not in refused]
+        return gone + self._too_many(shared) + [version for version in self._too_many(left) if version in refused]
+
+    def _too_many(self, versions: list[Record]) -> list[Record]:
+        ranked = sorted({v.key: v for v in versions}.values(), key=lambda v: v.order, reverse=True)
+        for index, version in enumerate(ranked):
+            if version.state is State.DELETED:
+                unnamed = outranked(self.ctx, ranked)  # its deleter had not heard of them
+                below = [v for v in ranked[index + 1 :] if v not in unnamed or self._is_nowhere(v)]
+                outlived = index == len(ranked) - 1 and self._outlived(version)  # what it deletes goes first, then it
+                return below + self._superseded(ranked[:index]) + [version] * outlived
+        return self._superseded(ranked)
+
+    def _outlived(self, record: Record) -> bool:
+        return record.state is State.DELETED and self.ctx.now_ms - stamp_ms(record.hlc) > TOMBSTONE_MS
+
+    def _superseded(self, ranked: list[Record]) -> list[Record]:
+        """Versions beyond the kind's count, if the newest is durable (records without bytes always are), and each has a
+        successor of its own writer's, or a name of its own. A node that is alone drops those that a bucket has.
+
+        None while the nodes go by different hosts files: the other file may keep more.
+        """
+        if not ranked or not self.members.policies_agree():
+            return []
+        kind = self.ctx.kind(ranked[0].name)
+        if kind is None and ranked[0].kind != RESERVED_KIND:
+            return []  # a kind of a hosts file that we have not got yet: its policy is not ours to guess
+        keep = kind.versions if kind else 1
+        newest = ranked[0]
+        if resting := [version for version in ranked[keep:] if self.debts.rests_outside(version)]:
+            return resting
+        if len(ranked) <= keep or (kind is not None and not self.debts.enough(newest, 0, 0)):
+            return []
+        return [version for index, version in enumerate(ranked) if index >= keep and self._is_succeeded(ranked, index)]
+
+    def _is_succeeded(self, ranked: list[Record], index: int) -> bool:
+        """Whether a version may go without a writer's last one being lost with it."""
+        version, newer = ranked[index], ranked[:index]
+        if not are_kept(self.ctx, version.name) or ranked[0].digest == version.digest:
+            return True
+        if any(continues(self.ctx, v, version) and self.debts.enough(v, 0, 0) for v in newer):
+            return True
+        apart = sibling_of(self.ctx, version)
+        if apart is not None and (apart.state is State.DELETED or apart.digest == version.digest):
+            return True  # the bytes stay for that name, and are owed under it
+        if apart is not None and self.debts.enough(apart, 0, 0):
+            return True
+        return self._is_nowhere(version)
+
+    def _is_nowhere(self, version: Record) -> bool:
+        """Whether nobody has its bytes any more, and our log does not answer for them: an older release drops them by
+        the count alone. Who has just written it may not have said so yet; to a clock that is behind nothing is new."""
+        fresh = 0 <= self.ctx.now_ms - stamp_ms(version.hlc) < REPAIR_GRACE_MS
+        owed = any(debt.own for debt in self.debts.of(version.digest))
+        return not (fresh or owed or self.ctx.catalogue.holdings(version.digest))
+
+    def _drop(self, drops: list[Record], versions: list[Record]) -> None:
+        def failed(error: str) -> None:
+            self.ctx.report("error", "commit_failed", f"older versions are not dropped yet: {error}")
+            for record in drops:
+                self.committed(record)
+
+        for record in drops:
+            debt = self.debts.open.get(record.key)
+            here = debt is not None or self.ctx.holds(record.digest)  # a machine that was set back forgot what it had
+            unsent = debt is not None and not self.debts.rests_outside(record)
+            if self.let_go(record, debt is not None and debt.kept, here) and unsent:
+                self.ctx.report("info", "superseded", f"{record.name}: an older version is dropped before it was sent")
+        self.deletions.drop_versions(drops, versions, failed)
+
+    def let_go(self, record: Record, kept: bool, here: bool = True, owed: bool = False) -> bool:
+        """Nothing is owed for a version any more, and its log entry may go; whether that is so. What stays under a name
+        of its own, and is not safe yet, is owed under that name, and the entry answers for its bytes until then. So it
+        is `owed` after a start: who has the bytes may have them for another name, and not know of this one."""
+        unsent = owed or self.debts.is_unsent(record)
+        owed = owed or record.key in self.debts.open
+        self.debts.drop(record.key)
+        apart = self._named_apart(record) if self.ctx.accepted_here(record) else None
+        if apart is not None and apart.key in self._dropping:
+            apart = None  # its user has removed that name, and nobody would take it
+        if apart is not None and here and (owed or not (self.debts.enough(apart, 0, 0) or self._is_aged(apart))):
+            if record.key in self.ctx.adopted:
+                self.ctx.adopted[apart.key] = None
+            self.owe(apart, kept)
+            if apart.key in self.debts.open:
+                self.debts.open[apart.key].was_durable = not unsent
+            return False
+        if self.ctx.accepted_here(record):
+            self.ctx.emit(Release(self.debts.released_with(record)))
+        return True
+
+    def _named_apart(self, record: Record) -> Record | None:
+        """This version under a name of its own: that of its writer, or of a database that was begun anew."""
+        apart = sibling_of(self.ctx, record)
+        if apart is not None and apart.digest == record.digest:
+            return apart
+        known = (r for r in self.ctx.catalogue.sharers(record.digest) if r.sibling_of == record.name)
+        return next((r for r in known if (r.hlc, r.origin) == (record.hlc, record.origin)), None)

@@ -1,0 +1,275 @@
+"""Makes room for a new checkpoint when the fleet is full, by deleting old ones that the trainer has deleted already.
+
+The origin of a checkpoint acts when the checkpoint is pending and stores have no room for it. It deletes an older
+checkpoint of the same series only if all of these hold:
+
+- The trainer deleted it at its origin, and still keeps a newer one on the same disk.
+- `keep` newer checkpoints of the same writer are durable now.
+- No user pinned it, broadcast it, undeleted it or asked for its copies.
+
+The oldest are deleted first, and only as many as the pending checkpoints need. A deletion is a tombstone with
+`ROOM_MARK`. The origin then waits until the holders have freed the space before it deletes more. An older release
+applies such a tombstone only from a persistent node, and otherwise keeps its copy until it is upgraded.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from protocol.context import Context
+from protocol.gossip.members import Membership
+from protocol.names import called
+from protocol.replication.acceptance import Acceptance
+from protocol.replication.conflicts import are_kept
+from protocol.replication.deletion import is_ours
+from protocol.replication.lineage import LINEAGE
+from protocol.replication.pending import Debt, Debts
+from protocol.replication.series import Series, series_of
+from protocol.replication.undeletion import UNDELETED_MARK
+from protocol.replication.user_files import IN_ROOT_MARK
+from protocol.values import (
+    LINK_MARK,
+    OPEN_MARK,
+    ROOM_MARK,
+    ROTATED_MARK,
+    SNAPSHOT_MARK,
+    Digest,
+    NodeId,
+    Record,
+    State,
+    text_in,
+)
+
+ON_DISK = "on_disk"  # a meta field of a rotated put: the numbers in the names beside the original, joined by commas
+LISTED_DIRECTORY = "listed_dir"  # a meta field beside `ON_DISK`: a hash of the path of the directory that was listed
+ON_DISK_MAX = 400  # bytes of `ON_DISK`; the record's other fields need the rest
+FREED_MS = 2_000  # after a holder has retracted its copy, it has unlinked the file within this time
+REPORTED_MS = 6_000  # a holder that accepts nothing measures its disk and tells its peers within this time
+STUCK_MS = 600_000  # a holder that still has a deleted checkpoint by then needs the bytes for another name
+CHECK_MS = 1_000  # between checks of the pending checkpoints, at least
+DEBTS_PER_MS = 5  # a long backlog is checked less often, so that the check takes about 1% of the time
+RESUME_POINTS = 2.0  # a full disk accepts again this far below its cap
+# Every release refuses an offer that does not fit with one of these phrases; the wire format has no code for it.
+_NO_ROOM = re.compile(r"used and its cap is|less than min_free_bytes|holds its limit of")
+
+
+@dataclass(slots=True)
+class Round:
+    """The checkpoints of one series that were just deleted, and the full nodes that are freeing their space."""
+
+    deleted: list[Digest]
+    nodes: list[NodeId]
+    since_ms: int
+    freed_ms: int = 0  # when the last of these nodes had retracted its copies
+
+
+class Rotation:
+    """Deletes rotated checkpoints on behalf of this node's pending ones."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        members: Membership,
+        debts: Debts,
+        series: Series,
+        acceptance: Acceptance,
+        offer: Callable[[Debt], None],
+    ) -> None:
+        """`offer` plans the replication of a pending version again."""
+        self.ctx = ctx
+        self.members = members
+        self.debts = debts
+        self.series = series
+        self.acceptance = acceptance
+        self.offer = offer
+        self._rounds: dict[str, Round] = {}  # by series; at most one for each pending checkpoint
+        self._due_ms = 0
+
+    def tick(self) -> None:
+        if self.ctx.now_ms < self._due_ms or not self.members.policies_agree() or not self.acceptance.healthy:
+            return
+        self._due_ms = self.ctx.now_ms + max(CHECK_MS, len(self.debts.open) // DEBTS_PER_MS)
+        waiting = self._waiting()
+        self._rounds = {series: each for series, each in self._rounds.items() if series in waiting}
+        for series, debts in waiting.items():
+            if series in self._rounds:
+                self._await_room(series, debts)
+            else:
+                self._make_room(series, debts)
+
+    def _waiting(self) -> dict[str, list[Debt]]:
+        """Return this node's pending checkpoints that some store refuses, by series."""
+        closed = any(not (row.accepting or row.excluded) for row in self.members.alive.values())
+        waiting: dict[str, list[Debt]] = {}
+        for debt in self.debts.open.values():
+            kind = self.ctx.kind(debt.record.name) if debt.own and (closed or debt.refused) else None
+            if kind is not None and kind.newest_kept and (found := series_of(debt.record.name)):
+                waiting.setdefault(found[0], []).append(debt)
+        return waiting
+
+    # --- which nodes are full ---
+
+    def _full_nodes(self, debt: Debt, checkpoints: Sequence[Record]) -> list[NodeId]:
+        """Return the nodes that could store a pending checkpoint if they had room. Empty while it is being sent."""
+        if debt.asked:
+            return []
+        nodes = [
+            node
+            for node, row in sorted(self.members.alive.items())
+            if row.store != self.ctx.store and row.store not in debt.receipts and not row.excluded
+        ]
+        allowed = (node for node in nodes if self.ctx.fleet.receives(node, debt.record.kind))
+        return [node for node in allowed if self._is_full(node, debt, checkpoints)]
+
+    def _is_full(self, node: NodeId, debt: Debt, checkpoints: Sequence[Record]) -> bool:
+        """Whether a node lacks room. A node that is draining or has failed also accepts nothing, but is not full."""
+        row, routing = self.members.alive[node], self.ctx.fleet.routing_for(node)
+        if row.accepting:
+            return bool(_NO_ROOM.search(debt.refused.get(node, (0, ""))[1]))
+        if not row.capacity_bytes:
+            return False
+        if 100 * row.used_bytes >= (routing.disk_cap_percent - RESUME_POINTS) * row.capacity_bytes:
+            return True
+        if row.capacity_bytes - row.used_bytes - debt.record.size < routing.min_free_bytes:
+            return True
+        held = (record.size for record in checkpoints if self._holds(node, record.digest))
+        return routing.max_bytes is not None and sum(held) + debt.record.size > routing.max_bytes
+
+    def _holds(self, node: NodeId, digest: Digest) -> bool:
+        row = self.members.alive.get(node)
+        return row is not None and any(holding.store == row.store for holding in self.ctx.catalogue.holdings(digest))
+
+    # --- deleting ---
+
+    def _make_room(self, series: str, debts: Sequence[Debt]) -> None:
+        if all(debt.asked for debt in debts):
+            return
+        checkpoints = self.series.members(debts[0].record.name)
+        missing_bytes: dict[NodeId, int] = {}
+        wanted: list[Record] = []
+        for debt in debts:
+            full = self._full_nodes(debt, checkpoints)
+            if full and self._is_expendable(debt.record):
+                self._abandon(debt)
+            elif full:
+                wanted.append(debt.record)
+                for node in full:
+                    missing_bytes[node] = missing_bytes.get(node, 0) + debt.record.size
+        newest = next((index for index, record in enumerate(checkpoints) if record in wanted), len(checkpoints))
+        made = Round([], sorted(missing_bytes), self.ctx.now_ms)
+        for record in reversed(checkpoints[newest + 1 :]):
+            if all(size <= 0 for size in missing_bytes.values()):
+                break
+            holders = [node for node in missing_bytes if self._holds(node, record.digest)]
+            if any(missing_bytes[node] > 0 for node in holders) and self._is_expendable(record):
+                self._delete(record, f"to make room for {called(checkpoints[newest].name)}")
+                made.deleted.append(record.digest)
+                for node in holders:
+                    missing_bytes[node] -= record.size
+        if made.deleted:
+            self._rounds[series] = made
+
+    def _abandon(self, debt: Debt) -> None:
+        """Stop replicating a pending checkpoint that newer ones have overtaken. One remote copy of it is kept."""
+        if self.debts.counting(debt.receipts):
+            debt.copies = 1
+            self.debts.settle_if_durable(debt)
+        else:
+            self._delete(debt.record, "before it was replicated, to leave the room to newer checkpoints")
+
+    def _delete(self, record: Record, purpose: str) -> None:
+        """Delete every name of these bytes: a run whose directory was renamed has two."""
+        for sharer in self.ctx.catalogue.sharers(record.digest):
+            why = f"the trainer had deleted it, and {self.series.kept(sharer)} newer checkpoints are durable"
+            self.ctx.report(
+                "warning", "made_room", f"the fleet is full: deleted {called(sharer.name)} {purpose}; {why}"
+            )
+            self.acceptance.delete(0, sharer, ROOM_MARK)
+
+    def _await_room(self, series: str, debts: Sequence[Debt]) -> None:
+        """Offer the pending checkpoints again, newest first, once the holders have deleted their copies."""
+        made, now = self._rounds[series], self.ctx.now_ms
+        if any(self._holds(node, digest) for node in made.nodes for digest in made.deleted):
+            if now - made.since_ms >= STUCK_MS:
+                del self._rounds[series]
+            return
+        made.freed_ms = made.freed_ms or now
+        closed = any(node in self.members.alive and not self.members.alive[node].accepting for node in made.nodes)
+        if now - made.freed_ms < (REPORTED_MS if closed else FREED_MS):
+            return
+        del self._rounds[series]
+        for debt in sorted(debts, key=lambda debt: debt.record.hlc, reverse=True):
+            for node in made.nodes:
+                debt.refused.pop(node, None)
+            self.offer(debt)
+
+    # --- which checkpoints may be deleted ---
+
+    def _is_expendable(self, record: Record) -> bool:
+        """Whether these bytes may be deleted under every name that they have."""
+        sharers = self.ctx.catalogue.sharers(record.digest)
+        return bool(sharers) and not self.ctx.coming(record.digest) and all(map(self._is_rotated_out, sharers))
+
+    def _is_rotated_out(self, record: Record) -> bool:
+        versions, keep = self.ctx.versions(record.name), self.series.kept(record)
+        if UNDELETED_MARK in record.meta:
+            return False
+        if not keep or record.sibling_of or not versions or versions[0].key != record.key:
+            return False
+        ephemeral = self.members.own.ephemeral or self.members.is_ephemeral(self.ctx.node)
+        covered = [record] if are_kept(self.ctx, record.name) else versions  # a handover keeps no siblings
+        writers = (each.origin for each in covered if each.state is State.LIVE and each.origin != self.ctx.node)
+        if ephemeral and not all(map(self.members.is_ephemeral, writers)):
+            return False  # it must not delete what a persistent node wrote (see gossip/news.py)
+        if any(self.series.is_requested(version) for version in versions if version.state is State.LIVE):
+            return False
+        if not self._was_deleted_by_trainer(record):
+            return False
+        durable = self._durable_successors(record)
+        return len(list(islice(durable, keep))) == keep
+
+    def _durable_successors(self, record: Record) -> Iterator[str]:
+        """Yield the name of each newer durable checkpoint once: several versions of a name are one checkpoint."""
+        names: set[str] = set()
+        for newer in self.series.successors(record):
+            if newer.name not in names and self.debts.enough(newer, 0, 0):
+                names.add(newer.name)
+                yield newer.name
+
+    def _was_deleted_by_trainer(self, record: Record) -> bool:
+        """Whether the original is gone while a newer one is still there. If all are gone, the disk may have failed."""
+        if any(mark in record.meta for mark in (SNAPSHOT_MARK, LINK_MARK, OPEN_MARK)):
+            return False
+        # A replacement machine has the node's name and none of its files, so its saves say nothing about those files.
+        lineage = text_in(record.meta, LINEAGE)
+        if not lineage:  # an older release did not record which machine wrote it
+            return False
+        newer = (each for each in self.series.successors(record) if each.origin == record.origin)
+        same_disk = (each for each in newer if text_in(each.meta, LINEAGE) == lineage)
+        if ROTATED_MARK in record.meta:  # the original is outside the root, so only a later put can tell
+            directory = text_in(record.meta, LISTED_DIRECTORY)
+            beside = (each for each in same_disk if directory and text_in(each.meta, LISTED_DIRECTORY) == directory)
+            listed = next((text_in(each.meta, ON_DISK) for each in beside), "")
+            _, number = series_of(record.name) or ("", 0)
+            return bool(listed) and str(number) not in listed.split(",")
+        if record.origin != self.ctx.node:
+            return self._origin_says(record) is False and any(map(self._origin_says, same_disk))
+        on_disk = next((each for each in same_disk if self._has_original(each)), None)
+        if on_disk is None or self._has_original(record):
+            return False
+        if debt := self.debts.open.get(record.key):
+            return debt.removed is not None or IN_ROOT_MARK in record.meta
+        if self.ctx.excluded:  # it states no holdings
+            return True
+        return self._origin_says(record) is False
+
+    def _has_original(self, record: Record) -> bool:
+        return not all(map(is_ours, self.ctx.places(record.digest)))
+
+    def _origin_says(self, record: Record) -> bool | None:
+        """Return whether the origin states that it has the bytes, or None if it never had them."""
+        said = [h.present for h in self.ctx.catalogue.statements(record.digest) if h.node == record.origin]
+        return any(said) if said else None

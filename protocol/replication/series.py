@@ -1,0 +1,268 @@
+"""Series: what a program saves again and again under names that differ only in their last number.
+
+`checkpoint-500`, `checkpoint-1000`, … of one folder and one writer are successors, as the versions of one name are.
+They are ordered by save time (see save_times.py), so a run restarted at step 0 is newer than an old one at 10,000.
+A checkpoint that a first scan found may be a fresh copy of an old one, so it supersedes lower numbers only. A kind
+that has `keep: N` needs one copy elsewhere, not K, of what has N newer ones that
+are durable: `eviction` gives up the others, and nobody makes them again.
+
+The manifest has no index for this. Each sweep reads all records anyhow, and remembers the newest members of each
+series. Two questions are asked of that:
+
+- May copies go (`is_outgrown`)? Only if N newer ones are durable at this moment.
+- Is one copy enough (`copies_needed`)? If N newer ones had copies elsewhere when they were last read. Were it asked
+  as strictly, the death of a node that held the newest ones would have every older one copied again.
+
+After a start nobody knows before the first sweep has ended: until then nothing goes, and nothing old is copied again.
+
+Expiry and `rotation` can delete the last copy of a checkpoint, so they read the series from the manifest instead.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from typing import NamedTuple
+
+from protocol.clock import SCANNED_MAX, modified_ns, saved_stamp, stamp_ms
+from protocol.context import Context
+from protocol.fleet import Kind
+from protocol.names import RESERVED_KIND, is_folder, kind_in
+from protocol.replication.control_records import Declarations
+from protocol.replication.pending import Debts
+from protocol.values import OPEN_MARK, Holding, NodeId, Record, RecordKey, State
+
+MEMBERS_MAX = 50_000  # remembered of all series, some 15 MB; what does not fit has no successor, and keeps its copies
+SPARE = 2  # times `keep` newest ones are remembered: the very newest may still be on their way
+LISTING_MAX = 50_000  # records read from one directory: 0.3 s of work; an unread checkpoint supersedes nothing
+LISTING_MS = 1_000  # the last listing is reused this long: expiry asks about every checkpoint of a directory in turn
+WHOLE_SHARE = 2  # what has less than half of the bytes was cut off, or is something else: it succeeds nothing
+# The last number of a file's name, but for endings that have one themselves.
+_LAST_NUMBER = re.compile(r"(.*?)([0-9]+)([^0-9]*(?:\.(?:h5|hdf5|pt2|bz2|lz4))?)", re.DOTALL)
+# What stands before a number that counts no steps: parts of one save, and results that lie side by side.
+_SIDE_BY_SIDE = re.compile(
+    r"(?:rank|shard|part|process|proc|worker|states?|layer|expert|of|seed|fold|split"
+    r"|exp|experiment|run|trial|try|attempt|job|task|config|variant)[-_.=]*$",
+    re.IGNORECASE,
+)
+_EPOCH = re.compile(r"epoch=[0-9]+(?=-step=$)")  # Lightning's default name counts twice: `epoch=3-step=100.ckpt`
+_CHECKPOINT = re.compile(r"checkpoint|ckpt|model|weights|step|epoch|iter|\.(?:pth?|safetensors)$", re.IGNORECASE)
+_OVERWRITTEN = re.compile(r"(?:last|latest|checkpoint|ckpt)[^0-9~]*", re.IGNORECASE)  # a series with a single name
+_PARTS_ENDING = ".distcp"  # torch.distributed.checkpoint: `__0_0.distcp`, `__0_1.distcp`, … are one checkpoint
+
+Order = tuple[int, int, int, int]  # save time, modification time, number, stamp
+SeriesKey = tuple[str, NodeId]
+
+
+class SeriesEntry(NamedTuple):
+    """The newest version of one name of a series."""
+
+    order: Order
+    size: int
+    key: RecordKey
+
+
+@lru_cache(maxsize=1024)  # a sweep asks several times of each record
+def series_of(name: str) -> tuple[str, int] | None:
+    """The series that a name belongs to, and its number there. None where it has no number or counts no steps, for
+    versions with a name of their own (`NAME~label`), and for our own records."""
+    folder, _, last = name.rpartition("/")
+    found = _LAST_NUMBER.fullmatch(last)
+    if found is None or "~" in last or kind_in(name) == RESERVED_KIND:
+        return None
+    before, number, after = found.groups()
+    if after == _PARTS_ENDING or _SIDE_BY_SIDE.search(before):
+        return None
+    before = _EPOCH.sub("epoch=", before)
+    return f"{folder}/{before}\0{after}", int(number)
+
+
+class Series:
+    """Knows the newest members of each series, as the last whole sweep read them."""
+
+    def __init__(self, ctx: Context, debts: Debts, declarations: Declarations) -> None:
+        self.ctx = ctx
+        self.debts = debts
+        self.declarations = declarations
+        self._newest: dict[SeriesKey, dict[str, SeriesEntry]] = {}
+        self._read: dict[SeriesKey, dict[str, SeriesEntry]] = {}  # by the sweep that runs
+        self._members = 0  # in it
+        self._is_full = False
+        self.is_known = False
+        self._from_ms = 0  # what was written since the start is new: it succeeds, and is succeeded by nothing yet
+        self._listed: dict[str, list[Record]] = {}  # the series of one directory
+        self._listed_at = ("", 0)
+
+    # --- reading ---
+
+    def boot(self) -> None:
+        self._from_ms = self.ctx.now_ms
+
+    def begin(self) -> None:
+        """A sweep begins."""
+        self._read, self._members, self._is_full = {}, 0, False
+
+    def read(self, record: Record, holdings: Iterable[Holding]) -> None:
+        """A live record with its present holdings. What nobody else has, or was still being written, succeeds none."""
+        place = self._place_of(record)
+        if place is None or self._is_full or OPEN_MARK in record.meta:
+            return
+        own = self.debts.origin_store(record)
+        if all(holding.node == record.origin or holding.store == own for holding in holdings):
+            return
+        series, order = place
+        members = self._read.setdefault(series, {})
+        known = members.get(record.name)
+        if known is not None and (known.order, known.key) >= (order, record.key):
+            return
+        members[record.name] = SeriesEntry(order, record.size, record.key)
+        self._members += known is None
+        if len(members) > SPARE * self.kept(record):
+            del members[min(members, key=lambda name: members[name].order)]
+            self._members -= 1
+        if self._members >= MEMBERS_MAX:
+            self._forget_lone_ones()
+            self._is_full = self._members > MEMBERS_MAX // 2  # else it is worth while to go on
+
+    def end(self) -> bool:
+        """All records were read; whether it is known only now what was left alone until then."""
+        self._forget_lone_ones()
+        news = not self.is_known and bool(self._read)
+        self._newest, self._read, self.is_known = self._read, {}, True
+        return news
+
+    def _forget_lone_ones(self) -> None:
+        self._read = {series: members for series, members in self._read.items() if len(members) > 1}
+        self._members = sum(map(len, self._read.values()))
+
+    # --- asking ---
+
+    def copies_needed(self, record: Record) -> int:
+        """Of a version that was durable: 1 where newer ones of its series have taken its place, else 0, which stands
+        for what policy and its user ask for."""
+        place = self._place_of(record)
+        if place is None or self.is_requested(record):
+            return 0
+        if not self.is_known:
+            return int(stamp_ms(record.hlc) < self._from_ms)
+        return int(len(self._newer(record, *place)) >= self.kept(record))
+
+    def is_outgrown(self, record: Record) -> bool:
+        """Whether as many newer ones as its kind keeps are durable now."""
+        place = self._place_of(record)
+        if place is None or self.is_requested(record) or not self.is_known:
+            return False
+        newer = self._newer(record, *place)
+        return len(newer) >= self.kept(record) and sum(map(self._is_durable, newer)) >= self.kept(record)
+
+    def _newer(self, record: Record, series: SeriesKey, order: Order) -> list[SeriesEntry]:
+        return [member for member in self._newest.get(series, {}).values() if _supersedes(member, record, order)]
+
+    def _is_durable(self, member: SeriesEntry) -> bool:
+        record = self.ctx.catalogue.record(member.key)
+        if record is None or record.state is not State.LIVE or self.ctx.deleted(record):
+            return False
+        return self.debts.stays_durable(record)
+
+    def _place_of(self, record: Record) -> tuple[SeriesKey, Order] | None:
+        """Its series, and what sorts it there; None where its kind keeps all."""
+        found = series_of(record.name) if self.kept(record) else None
+        if found is None:
+            return None
+        return (found[0], self.ctx.writer(record.origin)), _order(record, found[1])
+
+    def kept(self, record: Record) -> int:
+        """Return `keep` of the record's kind, or 0 if the kind keeps all copies."""
+        kind = self.ctx.kind(record.name)
+        return kind.newest_kept if kind else 0
+
+    def is_requested(self, record: Record) -> bool:
+        """Whether a user has asked for its copies: by a number, a pin, or a broadcast."""
+        return bool(record.copies_asked) or self.declarations.is_declared(record.name)
+
+    # --- questions that decide about the last copy ---
+
+    def members(self, name: str) -> list[Record]:
+        """Return the live versions of all writers in the series of a name, newest first.
+
+        The answer comes from the manifest, not from the last sweep. It may be `LISTING_MS` old, and it is incomplete in
+        a directory of more than `LISTING_MAX` records.
+        """
+        found, folder = series_of(name), name.rpartition("/")[0]
+        if found is None:
+            return []
+        if self._listed_at != (folder, self.ctx.now_ms // LISTING_MS):
+            self._listed_at, self._listed = (folder, self.ctx.now_ms // LISTING_MS), self._list(folder)
+        return self._listed.get(found[0], [])
+
+    def _list(self, folder: str) -> dict[str, list[Record]]:
+        found: dict[str, list[tuple[Order, Record]]] = {}
+        for record in self.ctx.catalogue.below(folder, LISTING_MAX):
+            if record.state is State.LIVE and (member := series_of(record.name)):
+                found.setdefault(member[0], []).append((_order(record, member[1]), record))
+        ranked = {series: sorted(members, key=lambda each: each[0], reverse=True) for series, members in found.items()}
+        return {series: [record for _, record in members] for series, members in ranked.items()}
+
+    def successors(self, record: Record) -> Iterator[Record]:
+        """Yield the complete, undeleted checkpoints that the same writer saved after this one, newest first."""
+        name, kind = record.sibling_of or record.name, self.ctx.kind(record.name)
+        order, writer = _order(record, _number(name)), self.ctx.writer(record.origin)
+        for member in self.members(name) if series_of(name) else self.ctx.catalogue.versions(name):
+            entry = SeriesEntry(_order(member, _number(member.name)), member.size, member.key)
+            if entry.order <= order:
+                return
+            same_run = self.ctx.writer(member.origin) == writer or (kind is not None and kind.handover)
+            complete = member.state is State.LIVE and OPEN_MARK not in member.meta
+            if same_run and complete and _supersedes(entry, record, order) and self._exists(member):
+                yield member
+
+    def _exists(self, record: Record) -> bool:
+        return self.ctx.knows_record(record) and not self.ctx.deleted(record)
+
+    def expired(self, record: Record) -> bool:
+        """Whether a version is older than `expire_after` and is not kept as the newest checkpoint of its series."""
+        return self.ctx.expired(record) and not self.outlives_expiry(record)
+
+    def outlives_expiry(self, record: Record) -> bool:
+        """Whether this is the checkpoint that its run would resume from: no newer one has a copy."""
+        kind = self.ctx.kind(record.name)
+        if kind is None or kind.expire_newest or not _is_checkpoint(kind, record.sibling_of or record.name):
+            return False
+        return not any(map(self._has_copy, self.successors(record)))
+
+    def is_newest_checkpoint(self, record: Record) -> bool:
+        """Whether this is a checkpoint, and no newer one of its series exists on this node or elsewhere."""
+        kind = self.ctx.kind(record.name)
+        if kind is None or not _is_checkpoint(kind, record.sibling_of or record.name):
+            return False
+        return not any(self.ctx.places(newer.digest) or self._has_copy(newer) for newer in self.successors(record))
+
+    def _has_copy(self, record: Record) -> bool:
+        if self.debts.is_alone:
+            return self.ctx.holds(record.digest) or self.debts.rests_outside(record)
+        return bool(self.debts.receipts(record))
+
+
+def _order(record: Record, number: int) -> Order:
+    saved = saved_stamp(record)
+    times = (saved, modified_ns(record)) if saved >= SCANNED_MAX else (0, 0)  # older releases stated none in a scan
+    return (*times, number, record.hlc)
+
+
+def _number(name: str) -> int:
+    found = series_of(name)
+    return found[1] if found else 0
+
+
+def _supersedes(member: SeriesEntry, record: Record, order: Order) -> bool:
+    later = member.order > order and member.size * WHOLE_SHARE >= record.size
+    return later and (member.key.hlc >= SCANNED_MAX or member.order[2] > order[2])
+
+
+def _is_checkpoint(kind: Kind, name: str) -> bool:
+    """Whether a run could resume from this name. Numbered games, logs and data files are not checkpoints."""
+    last = name.rpartition("/")[2]
+    if not (series_of(name) or _OVERWRITTEN.fullmatch(last)):
+        return False
+    return bool(kind.newest_kept) or is_folder(name) or bool(_CHECKPOINT.search(f"{kind.name} {last}"))

@@ -1,0 +1,62 @@
+"""Which record a version from the trash gets when a user restores it.
+
+A name that has no live version comes back under that name, stamped above its tombstone. If the name has a live
+version, the restored one becomes the sibling `NAME~restored-<digest>`, unless the user asks to replace the live one.
+The driver submits the record like an adopted one (see transfers/adoption.py), so older releases see nothing new.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from protocol.clock import COUNTER_BITS, modified_ns, saved_stamp
+from protocol.context import Context
+from protocol.names import name_apart
+from protocol.replication.acceptance import AGAIN
+from protocol.replication.conflicts import set_apart
+from protocol.replication.removals import standing
+from protocol.values import DELETED_BYTES, LINK_MARK, MODIFIED, OPEN_MARK, SAVED, Hlc, Record
+
+LABEL_DIGITS = 8  # of the digest, in the name of a restored sibling
+UNDELETED_MARK = ("undeleted", 1)  # in a record's meta: a user restored it, so a full fleet must not delete it again
+
+
+def is_restored(ctx: Context, version: Record) -> bool:
+    """Whether these bytes are the newest version of their name, or have been restored as its sibling."""
+    names = (version.name, name_apart(version.name, _label(version)))
+    return any(live.digest == version.digest for name in names for live in standing(ctx.versions(name))[:1])
+
+
+def restored_record(ctx: Context, version: Record, replace_newest: bool) -> Record:
+    """The record to submit for a version from the trash.
+
+    It keeps the modification time and the save time, so an old checkpoint does not become the newest of its run.
+    """
+    meta = {key: value for key, value in version.meta if key != DELETED_BYTES}
+    meta |= {MODIFIED: modified_ns(version), SAVED: saved_stamp(version)}
+    record = replace(version, meta=tuple(sorted(meta.items())))
+    if standing(ctx.versions(version.name)) and not replace_newest:
+        sibling = set_apart(record, _label(version))
+        keeps_stamp = not (ctx.versions(sibling.name) or ctx.expired(sibling) or _was_deleted(ctx, sibling))
+        return sibling if keeps_stamp else replace(sibling, hlc=_new_stamp(ctx, sibling.name))
+    record = replace(record, meta=tuple(sorted({*record.meta, UNDELETED_MARK})))
+    kind = ctx.kind(version.name)
+    if kind is not None and kind.namespace != "node" and not version.sibling_of and version.origin != ctx.node:
+        # An origin does not fetch its own versions. With this node as the origin, the writer gets a replica again.
+        marks_of_writer = (LINK_MARK, OPEN_MARK)
+        record = replace(record, origin=ctx.node, meta=tuple(m for m in record.meta if m not in marks_of_writer))
+    return replace(record, hlc=_new_stamp(ctx, version.name))
+
+
+def _was_deleted(ctx: Context, sibling: Record) -> bool:
+    """Whether a tombstone of the original name covers these bytes: other nodes would discard such a sibling."""
+    return any(version.deletes(sibling.digest) for version in ctx.versions(sibling.sibling_of))
+
+
+def _label(version: Record) -> str:
+    return f"restored-{version.digest.hex()[:LABEL_DIGITS]}"
+
+
+def _new_stamp(ctx: Context, name: str) -> Hlc:
+    """A stamp above all records of a name, with a counter that no origin's own clock reaches in practice."""
+    return max([ctx.now_ms << COUNTER_BITS, *(version.hlc + 1 for version in ctx.versions(name))]) | AGAIN

@@ -1,0 +1,422 @@
+"""An audit: the proof that everything this node stores would outlive it.
+
+The audit lists every kept version whose bytes are here, whoever wrote it, and asks its other holders to check their
+files. A recorded holding only says whom to ask; a copy counts once its holder has confirmed it during this audit.
+Where the confirmed copies are too few, the audit sends a copy to another node and asks that node.
+
+Every version needs one confirmed copy, on a persistent node if the fleet has one (`verdict.survives`). A version that
+was written here must also have finished its replication, and is confirmed on `min_copies` nodes where that many
+answer and have room.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from protocol.catalog import Holders
+from protocol.events import Audit
+from protocol.fleet import RESERVED_KIND, ExternalStorage, matches_any
+from protocol.messages import BUSY, HAVE, Confirmed
+from protocol.placement.backup import path_in
+from protocol.placement.ranking import Seat, seat_of, weight
+from protocol.replication.policy import Policy
+from protocol.replication.retention import Retention
+from protocol.shutdown.bulk_checks import BulkChecks
+from protocol.shutdown.confirmations import Confirmations
+from protocol.transfers.outbound import Outbound
+from protocol.values import Digest, Holding, NodeId, Record, State, StoreId
+from protocol.verdict import CopyReport, Shortfall, survives
+
+PAGE = 1_000  # contents listed per timer event: one full question to each holder
+REVIEWS_MAX = 500  # unconfirmed contents examined per timer event: about 20 ms of work
+RETRY_MS = 2_000  # a node that denied or refused a copy is tried again after this
+FRESH_MS = 2_000  # when the audit ends, every node that it counts on must have answered this recently
+EXPLAINED_MAX = 1_000  # shortfalls with a reason of their own; a reason costs a ranking of all stores
+ENDING_MAX = 1_000  # nodes named in a question: the limit of the wire format
+UNEXPLAINED = "too few copies were confirmed; `spore risk --cluster` has details"
+
+
+class Failure(NamedTuple):
+    """A node denied having a copy, or refused to take one."""
+
+    at_ms: int
+    why: str
+    refused: bool
+
+
+@dataclass(slots=True)
+class Item:
+    """One content that is not proven yet, under the name with the highest demands."""
+
+    record: Record
+    wanted: int  # copies to confirm where possible
+    confirmed: dict[StoreId, Seat] = field(default_factory=dict)
+    asked: tuple[NodeId, ...] = ()  # the nodes whose answer is outstanding
+    sending_to: NodeId = ""
+    failures: dict[NodeId, Failure] | None = None
+
+
+class AuditRun:
+    """One attempt at an audit. `Audits` feeds it answers and timer events."""
+
+    def __init__(self, event: Audit, number: int, policy: Policy, retention: Retention, outbound: Outbound) -> None:
+        self.event, self.policy, self.retention, self.outbound = event, policy, retention, outbound
+        self.ctx, self.members, self.debts = policy.ctx, policy.members, policy.debts
+        group = [node for node in self.members.peers if event.ending and matches_any(event.ending, node)]
+        self.ending = {self.ctx.node, *group}
+        named = () if event.brief else (self.ctx.node, *sorted(group))[:ENDING_MAX]
+        self.questions = Confirmations(self.ctx, self.members, number, named)
+        self.listed = False  # all pages were added
+        self.void = False  # a node that it counted on has gone: the audit must start again
+        self._items: dict[Digest, Item] = {}
+        self._turns: deque[Digest] = deque()
+        self._bulk = BulkChecks(self.questions)
+        self._proven = self._bulk.proven
+        self._listed_upto = b""
+        self._represented = dict.fromkeys(event.represented)
+        self._for_bucket: list[Shortfall] = []
+        self._witnesses: dict[NodeId, tuple[Digest, int]] = {}  # the last content that each node confirmed, and when
+        self._closing: dict[NodeId, Digest] | None = None  # the nodes that are asked once more at the end
+        self._persistent: dict[str, bool] = {}  # by kind: whether the fleet has a persistent node for it
+        self._ending_stores = {row.store for node in group if (row := self.members.row(node))} | {self.ctx.store}
+
+    # --- scope ---
+
+    def begin_listing(self) -> None:
+        """Take into scope what the store does not list, and then its first page."""
+        for debt in self.debts.own_open():  # small artifacts exist only in the log
+            self.add(debt.record, ())
+        self._add_contents(self._represented)
+        self.list_page()
+
+    def list_page(self) -> None:
+        """Take the next contents of our store into scope. Those with the same origin, kind and holders go together."""
+        page = self.ctx.catalogue.stored(self._listed_upto, PAGE)
+        self.listed = page.last is None
+        self._listed_upto = page.last or b""
+        rows = Counter(row[0] for row in page.rows)
+        alike: dict[tuple[NodeId, str, Holders], list[Digest]] = {}
+        special: dict[Digest, None] = {}
+        for digest, origin, kind, holders in page.rows:
+            if rows[digest] > 1 or digest in self._items or self.debts.awaits(digest):
+                special[digest] = None
+            else:
+                alike.setdefault((origin, kind, holders), []).append(digest)
+        for (_, _, holders), digests in alike.items():
+            if seats := self._sufficient(digests[0], holders):
+                self._bulk.add(digests, seats)
+            else:
+                special |= dict.fromkeys(digests)
+        self._add_contents(special)
+
+    def _sufficient(self, sample: Digest, holders: Holders) -> list[Seat]:
+        """The holders whose confirmations would prove contents like this one; none if the recorded ones are too few."""
+        record = next(iter(self.ctx.catalogue.sharers(sample)), None)  # a commit may just have dropped it
+        if record is None or record.kind == RESERVED_KIND or (self.event.drain and self.members.has_mates()):
+            return []
+        wanted = self.event.copies or (self.ctx.min_copies(record) if record.origin == self.ctx.node else 1)
+        seats = self._ranked(Holding(node, store, sample, 0) for node, store in holders)
+        chosen = [seat for seat in seats if not self.questions.is_silent(seat.node)][:wanted]
+        needs_persistent = self._needs_persistent(record) or bool(self._buckets())
+        return chosen if len(chosen) == wanted and survives(chosen, needs_persistent) else []
+
+    def _add_contents(self, digests: Collection[Digest]) -> None:
+        catalogue = self.ctx.catalogue
+        catalogue.expect(digests=digests)
+        for digest in digests:
+            for record in catalogue.sharers(digest):
+                self.add(record, catalogue.holdings(digest))
+
+    def add(self, record: Record, holdings: Iterable[Holding]) -> None:
+        """Take a version into scope if its bytes are here, and ask its holders."""
+        if record.state is not State.LIVE or record.kind == RESERVED_KIND:
+            return
+        debt, own = self.debts.open.get(record.key), self.ctx.accepted_here(record)
+        if not any(holding.store == self.ctx.store for holding in holdings):
+            if not self._is_here(record):
+                return
+        elif self.event.drain and self.members.has_mates() and not (debt and own):
+            return  # a node that shares the root goes on serving it
+        if record.digest in self._proven and not (debt and own):
+            return
+        wanted = self.event.copies or (self.policy.copies_needed(record) if own else 1)
+        known = self._items.get(record.digest)
+        if known is not None:
+            if (debt and own) or wanted > known.wanted:
+                known.record, known.wanted = record, max(wanted, known.wanted)
+            return
+        item = self._items[record.digest] = Item(record, wanted)
+        self._turns.append(record.digest)
+        if not self._is_replicating(item):
+            self._ask_holders(item, holdings)
+
+    def _is_here(self, record: Record) -> bool:
+        return record.digest in self._represented or self._can_send(record)
+
+    def _can_send(self, record: Record) -> bool:
+        return bool(self.ctx.places(record.digest)) or self.debts.owes_for(record.digest)
+
+    def _is_replicating(self, item: Item) -> bool:
+        """Whether ordinary replication of a version written here is still in progress."""
+        return not self.event.copies and self.debts.owes_for(item.record.digest)
+
+    def _is_obsolete(self, item: Item) -> bool:
+        """Whether the version was dropped or its bytes have left this node. Its successor then takes its place."""
+        record, ctx = item.record, self.ctx
+        if self.debts.owes_for(record.digest):
+            return False
+        kept = (r for r in ctx.catalogue.sharers(record.digest) if not self.retention.beyond(r))
+        other = record if ctx.knows_record(record) and not self.retention.beyond(record) else next(kept, None)
+        if other is not None and self._is_here(other):
+            item.record = other
+            return False
+        del self._items[record.digest]
+        successor = ctx.current(record.name)
+        if successor is not None and successor.digest != record.digest:
+            if record.digest in self._represented:
+                self._represented[successor.digest] = None
+            self.add(successor, ctx.catalogue.holdings(successor.digest))
+        return True
+
+    # --- requirements ---
+
+    def _needs_persistent(self, record: Record) -> bool:
+        if self.event.copies:  # a short stop: this node's own disk survives
+            return False
+        kind = record.kind
+        if kind not in self._persistent:
+            self._persistent[kind] = bool(self._persistent_nodes(kind))
+        return self._persistent[kind]
+
+    def _persistent_nodes(self, kind: str) -> list[NodeId]:
+        """The fleet's other persistent nodes that may hold a kind, whether or not they are up."""
+        members, fleet = self.members, self.ctx.fleet
+        shared = fleet.nfs_members(self.ctx.node)
+        others = (node for node in members.peers if not (node in self.ending or node in members.removed))
+        rows = {node: members.row(node) for node in others if not members.is_ephemeral(node)}
+        apart = (n for n, row in rows.items() if (row.store not in self._ending_stores if row else n not in shared))
+        return sorted(node for node in apart if fleet.receives(node, kind))
+
+    def _needs_bucket(self, record: Record) -> bool:
+        kind = self.ctx.kind(record.name)
+        if kind is None or self.event.drain or self._needs_persistent(record):
+            return False
+        return any(path_in(each, record, kind.namespace == "node") is not None for each in self._buckets())
+
+    def _buckets(self) -> list[ExternalStorage]:
+        return [storage for storage in self.ctx.routing.allowed_external_storage if storage.url]
+
+    def _counts(self, node: NodeId) -> Seat | None:
+        """The store of a node whose confirmation would count."""
+        row = self.members.alive.get(node)
+        if row is None or node in self.ending or row.store in self._ending_stores:
+            return None
+        seat = seat_of(row)
+        return seat if seat.ephemeral or not self.ctx.fleet.host(node).ephemeral else seat._replace(ephemeral=True)
+
+    def _lacks(self, item: Item, seats: Iterable[Seat]) -> tuple[int, bool]:
+        """How many more copies are wanted beside these, and whether the minimum is still missing."""
+        stores = {seat.store: seat for seat in seats}
+        return item.wanted - len(stores), not survives(stores.values(), self._needs_persistent(item.record))
+
+    # --- asking ---
+
+    def _expected(self, item: Item) -> list[Seat]:
+        """The confirmed copies, and those whose holders are expected to answer."""
+        waiting = (self._counts(node) for node in item.asked if not self.questions.is_silent(node))
+        return [*item.confirmed.values(), *(seat for seat in waiting if seat is not None)]
+
+    def _ask_holders(self, item: Item, holdings: Iterable[Holding]) -> None:
+        """Ask just enough of the recorded holders."""
+        expected = self._expected(item)
+        for seat in self._ranked(holdings):
+            if seat.node in item.asked or not self._may_retry(item, seat.node) or seat in expected:
+                continue
+            count, minimum = self._lacks(item, expected)
+            if count > 0 or (minimum and not seat.ephemeral):
+                self._ask(item, seat.node)
+                expected += [] if self.questions.is_silent(seat.node) else [seat]
+
+    def _ranked(self, holdings: Iterable[Holding]) -> list[Seat]:
+        """One node to ask for each store that counts: persistent and connected ones first."""
+        seats = {seat.store: seat for holding in holdings if (seat := self._holder(holding)) is not None}
+        return sorted(seats.values(), key=lambda seat: (seat.ephemeral, seat.node not in self.members.sessions))
+
+    def _holder(self, holding: Holding) -> Seat | None:
+        """The node to ask about a holding: its author or, if that is down, a node that shares its root."""
+        if holding.store in self._ending_stores:
+            return None
+        seat = self._counts(holding.node)
+        if seat is not None and seat.store == holding.store:
+            return seat
+        mates = (node for node, row in self.members.alive.items() if row.store == holding.store)
+        return next(filter(None, map(self._counts, mates)), None)
+
+    def _may_retry(self, item: Item, node: NodeId) -> bool:
+        failure = item.failures.get(node) if item.failures else None
+        return failure is None or self.ctx.now_ms - failure.at_ms >= RETRY_MS
+
+    def _ask(self, item: Item, node: NodeId) -> None:
+        item.asked += (node,)
+        self.questions.ask(node, item.record.digest)
+
+    def on_confirmed(self, node: NodeId, answer: Confirmed) -> None:
+        if not self.questions.accept(node, answer):
+            return
+        seat = self._counts(node)
+        held = set(answer.held) if seat is not None else set()
+        if answer.held and seat is not None:
+            self._witnesses[node] = (answer.held[-1], self.ctx.now_ms)
+        if self._closing and self._closing.get(node) in answer.asked:
+            self.void |= self._closing.pop(node) not in held
+        self._add_contents(self._bulk.on_answer(node, answer.asked, held))
+        for digest in answer.asked if self._items else ():
+            item = self._items.get(digest)
+            if item is None or node not in item.asked:
+                continue
+            item.asked = tuple([other for other in item.asked if other != node])
+            if seat is None or digest not in held:
+                self._fail(item, node, "it does not confirm its copy", refused=False)
+                continue
+            item.confirmed[seat.store] = seat
+            if len(item.confirmed) >= item.wanted:
+                self._finish_if_proven(item)
+
+    def _fail(self, item: Item, node: NodeId, why: str, *, refused: bool) -> None:
+        item.failures = item.failures or {}
+        again = node in item.failures  # a node that fails twice is not waited for, as if it had refused
+        item.failures[node] = Failure(self.ctx.now_ms, why, refused or again)
+
+    def _finish_if_proven(self, item: Item) -> bool:
+        record, seats = item.record, item.confirmed.values()
+        if self._is_replicating(item) or not survives(seats, self._needs_persistent(record)):
+            return False
+        del self._items[record.digest]
+        lasting = survives(seats, needs_persistent=True)
+        if not lasting and self._needs_bucket(record):
+            self._for_bucket.append(Shortfall(record, "only ephemeral nodes hold it", needs_bucket=True))
+        else:
+            self._proven[record.digest] = lasting
+        return True
+
+    # --- sending copies ---
+
+    def review(self) -> None:
+        """Examine some of the unconfirmed contents: ask further holders, or send a copy."""
+        self._add_contents(self._bulk.take_unanswered(REVIEWS_MAX, only_silent=True))
+        offered = self.outbound.open_offers()
+        offers: dict[NodeId, list[Record]] = {}
+        for _ in range(min(REVIEWS_MAX, len(self._items))):
+            while self._turns and self._turns[0] not in self._items:
+                self._turns.popleft()
+            if not self._turns:
+                break
+            item = self._items[self._turns[0]]
+            self._turns.rotate(-1)
+            if (item.sending_to, item.record.digest) not in offered and (target := self._review(item)):
+                offers.setdefault(target, []).append(item.record)
+        for node, records in offers.items():
+            for record in self.outbound.offer_to(node, list(dict.fromkeys(records))):
+                if record.digest in self._items:
+                    self._items[record.digest].sending_to = node
+
+    def _review(self, item: Item) -> NodeId:
+        """Returns the node that should be offered a copy, if any."""
+        if item.sending_to:  # the transfer has ended
+            self._ask(item, item.sending_to)
+            item.sending_to = ""
+        if len(item.confirmed) >= item.wanted and self._finish_if_proven(item):
+            return ""
+        if self._is_replicating(item) or self._is_covered(item) or self._is_obsolete(item):
+            return ""
+        self._ask_holders(item, self.debts.copies_of(item.record.digest))
+        if self._is_covered(item):
+            return ""
+        _, minimum = self._lacks(item, expected := self._expected(item))
+        targets = [seat.node for seat in self._targets(item, expected, minimum)]
+        if not targets and len(expected) == len(item.confirmed):
+            self._finish_if_proven(item)  # fewer copies than wanted, and no other node can take one
+        if not targets or (self.outbound.held and self.debts.own_open()):  # new data has the uplink first
+            return ""
+        if self.members.connect(targets[0]):
+            return targets[0]
+        self._ask(item, targets[0])  # the question dials the node, or shows that it is unreachable
+        return ""
+
+    def _is_covered(self, item: Item) -> bool:
+        count, minimum = self._lacks(item, self._expected(item))
+        return count <= 0 and not minimum
+
+    def _targets(self, item: Item, expected: list[Seat], minimum: bool) -> list[Seat]:
+        """The stores that could take a copy now, best first. The version's origin is the last resort."""
+        record, failures = item.record, item.failures or {}
+        if (self.outbound.held and not minimum) or not self._can_send(record):
+            return []
+        persistent = minimum and self._needs_persistent(record)
+        found = []
+        for seat in filter(None, (self._counts(each.node) for each in self.members.seats(b"", record.kind))):
+            failure = failures.get(seat.node)
+            if seat in expected or seat.node in item.asked or self.questions.is_silent(seat.node):
+                continue
+            if (persistent and seat.ephemeral) or (seat.node == record.origin and not minimum):
+                continue
+            if failure is None or not failure.refused or (minimum and self._may_retry(item, seat.node)):
+                rank = (bool(failure and failure.refused), seat.node == record.origin, seat.ephemeral)
+                found.append((*rank, weight(record.ranked_by, seat.store), seat))
+        return [each[-1] for each in sorted(found)]
+
+    def on_refused(self, node: NodeId, record: Record, why: str) -> None:
+        item = self._items.get(record.digest)
+        if item is not None and item.sending_to == node and why != HAVE:
+            item.sending_to = ""
+            if why != BUSY:
+                self._fail(item, node, why, refused=True)
+
+    # --- the result ---
+
+    def is_finished(self) -> bool:
+        """Whether everything is proven. If that took long, the holders are first asked once more: a node may have died
+        or received a preemption notice since it answered."""
+        if not self.listed or self._items or self._bulk:
+            return False
+        if self._closing is None:
+            stale = {n: digest for n, (digest, ms) in self._witnesses.items() if self.ctx.now_ms - ms > FRESH_MS}
+            self._closing = stale
+            for node, digest in stale.items():
+                self.questions.ask(node, digest)
+        self.void |= any(map(self.questions.is_silent, self._closing))
+        self.void |= not all(node in self.members.alive for node in self._witnesses)
+        return not (self._closing or self.void)
+
+    def report(self, finished: bool) -> CopyReport:
+        """What is known now. Unless `finished`, the report never amounts to a yes."""
+        self._add_contents(self._bulk.take_unanswered(EXPLAINED_MAX, only_silent=False))
+        shortfalls = (*self._shortfalls(), *self._for_bucket)
+        complete = finished or (self.listed and bool(self._items) and not (self._bulk or self.void))
+        return CopyReport(complete, len(self._proven), len(self._proven) - sum(self._proven.values()), shortfalls)
+
+    def _shortfalls(self) -> Iterator[Shortfall]:
+        for index, item in enumerate(self._items.values()):
+            why = self._why(item) if index < EXPLAINED_MAX else UNEXPLAINED
+            owed = [debt.record for debt in self.debts.of(item.record.digest) if debt.own]
+            for record in owed or [item.record]:
+                yield Shortfall(record, why, self._needs_bucket(record))
+
+    def _why(self, item: Item) -> str:
+        record = item.record
+        if self._is_replicating(item):
+            debt = next((debt for debt in self.debts.of(record.digest) if debt.own), None)
+            return self.debts.why(debt, self.debts.pool_of(debt.record)) if debt else "the disk has not recorded it"
+        details = [f"{node}: {failure.why}" for node, failure in sorted((item.failures or {}).items())]
+        details += [f"{node} has not answered" for node in item.asked]
+        details += [f"being sent to {item.sending_to}"] * bool(item.sending_to)
+        said = f" ({'; '.join(details[:3])})" if details else ""
+        if not item.confirmed:
+            return f"no other node confirms a copy{said}; start one of its holders, or add a node with free space"
+        if survives(item.confirmed.values(), self._needs_persistent(record)):
+            return f"{len(item.confirmed)} of {item.wanted} copies are confirmed{said}; ask again"
+        nodes = ", ".join(self._persistent_nodes(record.kind)[:3])
+        return f"only ephemeral nodes confirm a copy{said}; start a persistent node ({nodes}) or free space on it"

@@ -1,0 +1,121 @@
+"""Runs this node's audits (see audit.py), and answers the audits of other nodes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from protocol.effects import Answer, CheckHeld, SetTimer
+from protocol.events import Audit, HeldChecked
+from protocol.messages import Confirm, Confirmed
+from protocol.replication.policy import Policy
+from protocol.replication.retention import Retention
+from protocol.shutdown.audit import AuditRun
+from protocol.transfers.inbound import Inbound
+from protocol.transfers.outbound import Outbound
+from protocol.values import NodeId, Record
+
+AUDIT = "audit"  # the token of the timer
+REVIEW_MS = 50  # between reviews of what is not confirmed yet
+AUDITS_MAX = 32  # at a time; each holds a few hundred bytes per artifact on this node
+
+
+@dataclass(slots=True)
+class _Running:
+    run: AuditRun
+    after_commit: int | None  # the listing starts once this commit is on disk; None when it has started
+
+
+class Audits:
+    """Starts, restarts and answers audits."""
+
+    def __init__(self, policy: Policy, retention: Retention, outbound: Outbound, inbound: Inbound) -> None:
+        self.ctx, self.members, self.debts = policy.ctx, policy.members, policy.debts
+        self.policy, self.retention, self.outbound, self.inbound = policy, retention, outbound, inbound
+        self._running: dict[int, _Running] = {}  # by request
+        self._count = 0
+        self._timer_set = False
+        outbound.when_refused(self._on_refused)
+
+    # --- our own audits ---
+
+    def start(self, event: Audit) -> None:
+        if len(self._running) >= AUDITS_MAX and event.request not in self._running:
+            self.ctx.emit(Answer(event.request, f"{AUDITS_MAX} checks are running already; ask again later"))
+            return
+        self._count += 1
+        number = self.ctx.now_ms + self._count  # differs from the numbers of an earlier process
+        run = AuditRun(event, number, self.policy, self.retention, self.outbound)
+        self._running[event.request] = _Running(run, self.ctx.last_commit)
+        self.members.expect_end(run.ending, run.event.brief)
+        self.outbound.replan_all()
+
+    def cancel(self, request: int) -> None:
+        self._running.pop(request, None)
+
+    def on_confirmed(self, peer: NodeId, message: Confirmed) -> None:
+        for running in self._running.values():
+            running.run.on_confirmed(peer, message)
+
+    def session_down(self, peer: NodeId) -> None:
+        for running in self._running.values():
+            running.run.questions.session_down(peer)
+
+    def _on_refused(self, peer: NodeId, record: Record, why: str, final: bool) -> None:
+        for running in self._running.values():
+            running.run.on_refused(peer, record, why)
+
+    def on_timer(self) -> None:
+        self._timer_set = False
+        for request, running in list(self._running.items()):
+            run = running.run
+            if running.after_commit is None and not run.listed:
+                run.list_page()
+            else:
+                run.review()
+            alone = run.listed and not (self.members.sessions or self.members.alive)
+            if (alone or self.ctx.now_ms >= run.event.deadline_ms) and not run.is_finished():
+                self._answer(request, finished=False)
+
+    def step(self) -> None:
+        """Called after each event."""
+        if not self._running:
+            return
+        for request, running in list(self._running.items()):
+            run = running.run
+            if running.after_commit is not None and not self.ctx.is_committing(running.after_commit):
+                running.after_commit = None
+                run.begin_listing()
+            if run.is_finished():
+                self._answer(request, finished=True)
+            elif run.void:
+                self.start(run.event)
+            else:
+                run.questions.send()
+        if self._running and not self._timer_set:
+            listing = any(each.after_commit is None and not each.run.listed for each in self._running.values())
+            due_ms = self.ctx.now_ms + (1 if listing else REVIEW_MS)
+            self._timer_set = True
+            self.ctx.emit(SetTimer(AUDIT, due_ms))
+
+    def _answer(self, request: int, *, finished: bool) -> None:
+        run = self._running.pop(request).run
+        report = run.report(finished)
+        self.members.expect_end(run.ending, run.event.brief)
+        self.ctx.emit(Answer(request, durable=report.complete and not report.shortfalls, audit=report))
+
+    # --- the audits of other nodes ---
+
+    def on_confirm(self, peer: NodeId, message: Confirm) -> None:
+        """Have the driver check our files, and stop relying on the nodes that may be destroyed after the answer."""
+        self.members.expect_end(message.ending)
+        held = self.ctx.held_among(message.digests) if self._is_reliable() else ()
+        self.ctx.emit(CheckHeld(peer, message.digests, held, message.audit))
+
+    def on_held_checked(self, event: HeldChecked) -> None:
+        if event.peer in self.members.sessions:
+            held = event.held if self._is_reliable() else ()
+            self.ctx.send(event.peer, Confirmed(event.asked, held, audit=event.audit))
+
+    def _is_reliable(self) -> bool:
+        """False while this node is stopping, draining or under a preemption notice, or while its disk fails."""
+        return self.inbound.recording and not (self.inbound.stopping or self.members.own.failed)

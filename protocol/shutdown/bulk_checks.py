@@ -1,0 +1,65 @@
+"""The fast path of an audit: contents whose recorded holders are enough if all of them confirm.
+
+Nearly everything is of this sort, so it is tracked by digest alone, without reading its records. A content that is
+denied, or whose holder stays silent, is handed back to the audit's detailed path.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from itertools import islice
+
+from protocol.placement.ranking import Seat
+from protocol.shutdown.confirmations import Confirmations
+from protocol.values import Digest, NodeId
+
+
+class BulkChecks:
+    """Counts the confirmations that each content still needs."""
+
+    def __init__(self, questions: Confirmations) -> None:
+        self.questions = questions
+        self.proven: dict[Digest, bool] = {}  # whether a persistent node is among those that confirmed it
+        self._missing: dict[Digest, int] = {}
+        self._lasting: dict[Digest, None] = {}
+        self._asked: dict[NodeId, dict[Digest, None]] = {}
+
+    def __len__(self) -> int:
+        return len(self._missing)
+
+    def add(self, digests: Sequence[Digest], holders: Sequence[Seat]) -> None:
+        self._missing |= dict.fromkeys(digests, len(holders))
+        if not all(seat.ephemeral for seat in holders):
+            self._lasting |= dict.fromkeys(digests)
+        for seat in holders:
+            self._asked.setdefault(seat.node, {}).update(dict.fromkeys(digests))
+            self.questions.ask(seat.node, *digests)
+
+    def on_answer(self, node: NodeId, asked: Iterable[Digest], held: Collection[Digest]) -> list[Digest]:
+        """Returns the contents that the node has denied."""
+        waiting, missing, denied = self._asked.get(node, {}), self._missing, []
+        for digest in asked:
+            if digest not in waiting:
+                continue
+            del waiting[digest]
+            if digest not in missing:
+                continue
+            if digest not in held:
+                del missing[digest]
+                denied.append(digest)
+            elif missing[digest] > 1:
+                missing[digest] -= 1
+            else:
+                del missing[digest]
+                self.proven[digest] = digest in self._lasting
+        return denied
+
+    def take_unanswered(self, limit: int, *, only_silent: bool) -> list[Digest]:
+        """Give up on at most `limit` contents, and return them."""
+        taken: list[Digest] = []
+        for node, waiting in self._asked.items():
+            if not only_silent or self.questions.is_silent(node):
+                for digest in list(islice(waiting, limit - len(taken))):
+                    del waiting[digest]
+                    taken += [digest] if self._missing.pop(digest, 0) else []
+        return taken

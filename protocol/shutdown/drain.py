@@ -1,0 +1,225 @@
+"""Draining: before a node is stopped, whatever depends on it is made independent of it.
+
+The node takes nothing more for others, and its own store is no copy any more in its own accounts. Then it reads all its
+records, a page at a time: those that have too few copies without it are owed like any artifact at risk and pushed to
+others; the next page is read once they are safe. A pass in which nothing was missing ends it: the node may be stopped.
+Nothing of this is remembered: an agent that starts anew takes copies again.
+
+Its own users may go on writing: what they make is accepted and pushed as ever, and waited for like the rest. Only what
+was accepted a moment ago is left to the last flush, or a node at which somebody writes all the time could never go.
+
+Where the fleet has too few other nodes for that, no waiting helps: the drain ends at once and says so, and the node
+takes copies as before.
+
+Mates of a shared store keep its copies: there, only what this node has not delivered yet depends on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from protocol.context import Context
+from protocol.effects import Answer, Scan
+from protocol.events import Drain, Scanned
+from protocol.fleet import RESERVED_KIND
+from protocol.gossip.members import Membership
+from protocol.placement.ranking import durable, unranked
+from protocol.replication.pending import Debts
+from protocol.values import Holding, Record, RecordKey, State
+
+PAGE = 500  # records looked at per event, as in the sweep: 20 ms of work; also the most that is owed at one time
+START = ("", 0, "")
+NEWS_MS = 2_000  # an artifact has its receipts by then where nothing is wrong; what is owed for longer is waited for
+
+
+class NodeDrain:
+    """`hold_nothing_more(stopping, accept_puts)`: see `shutdown`.
+
+    One drain at a time; a second one replaces the first, whose request is answered."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        members: Membership,
+        debts: Debts,
+        hold_nothing_more: Callable[[bool, bool], None],
+        owe: Callable[[Record], None],
+    ) -> None:
+        self.ctx = ctx
+        self.members = members
+        self.debts = debts
+        self.hold_nothing_more = hold_nothing_more
+        self.owe = owe
+        self.drain: Drain | None = None
+        self.safe = False  # a pass found nothing that depends on this node
+        self._op = 0  # of the page that is being read, negative: the sweep counts upwards
+        self._short: dict[RecordKey, Record] = {}  # of one page: what still has too few copies
+        self._found_any = False  # in this pass
+        self._upto: int | None = None  # the last commit begun before the question: no page may have it before its end
+        self._asked_ms = 0  # for this drain: what was accepted before is waited for, however new it is
+        self._began_ms = 0  # this pass
+        self._after: tuple[str, int, str] = START
+
+    @property
+    def active(self) -> bool:
+        return self.drain is not None
+
+    def start(self, event: Drain) -> None:
+        """Begin, or end it again and take copies as before (`undo`)."""
+        if self.drain is not None and self.drain.request:
+            self._answer("another drain took its place")
+        self._short.clear()
+        self.safe = False
+        if event.undo:
+            self._end()
+            self.ctx.emit(Answer(event.request))
+            return
+        self.drain, self._asked_ms, self._upto = event, self.ctx.now_ms, self.ctx.last_commit
+        self.debts.without = b"" if self.members.has_mates() else self.ctx.store
+        for debt in self.debts.open.values():
+            debt.receipts.pop(self.debts.without, None)
+        self.hold_nothing_more(True, True)
+
+    def step(self) -> None:
+        """After each event: begin to read once everything accepted before the question can be read."""
+        if self._upto is not None and not self.ctx.is_committing(self._upto):
+            self._upto = None
+            self._begin_pass()
+
+    def tick(self) -> None:
+        """Look again at what is owed; go on when it is safe; answer when the time is over."""
+        if self.drain is None or self.safe:
+            return
+        for record in list(self._short.values()):
+            if not self._depends_on_us(record, self.ctx.catalogue.holdings(record.digest)):
+                del self._short[record.key]
+                if not self.ctx.knows_record(record):  # it was dropped while its page was read
+                    self.debts.drop(record.key)
+        if not self._short and not self._op and self._upto is None:
+            self._go_on()
+        if self.drain.request and self.ctx.now_ms >= self.drain.deadline_ms:
+            self._answer(self.why())
+
+    def on_scanned(self, event: Scanned) -> None:
+        """A page was read."""
+        if self.drain is None or event.op != self._op or self._upto is not None:
+            return
+        self._op = 0
+        for record, holdings in event.page:
+            if self._depends_on_us(record, holdings):
+                self._short[record.key] = record
+                self._found_any |= not self._is_news(record)
+                self.owe(record)
+        self._after = START if event.last or not event.page else event.page[-1][0].key
+        if self.drain.request and (impossible := self._impossible()):
+            self._answer(impossible)
+            self._end()
+        elif not self._short:
+            self._go_on()
+
+    def why(self) -> str:
+        """What stands in the way, in one sentence; nothing where this node may be stopped, or is not drained."""
+        if self.drain is None or self.safe:
+            return ""
+        count = len(self._short)
+        if not count:
+            return "the records of this node are still being read; give it more time"
+        first = next(iter(self._short.values()))
+        around = self.debts.pool_of(first, self._copies())
+        debt = self.debts.open.get(first.key)
+        why = self.debts.why(debt, around) if debt else "too few copies elsewhere"
+        return f"{count} artifacts or more depend on this node, such as {first.name} ({why})"
+
+    def _end(self) -> None:
+        """Take copies as before."""
+        self.drain = self._upto = None
+        self._short.clear()
+        self.debts.without = b""
+        for digest in dict.fromkeys(debt.record.digest for debt in self.debts.open.values()):
+            for holding in self.ctx.catalogue.holdings(digest):
+                if holding.store == self.ctx.store:  # our own copy counts again
+                    self.debts.on_holding(holding)
+        self.hold_nothing_more(False, True)
+
+    def _impossible(self) -> str:
+        """Why no waiting helps, and what does; nothing while all copies could be made, if every node came back."""
+        too_few = [
+            (most, needed, r.name) for r in self._short.values() for most, needed in [self._most(r)] if most < needed
+        ]
+        if not too_few:
+            return ""
+        most, needed, name = min(too_few)
+        short = f"`spore drain --copies {most}`" if most else "stop the agent, which first sends what only it has"
+        return (
+            f"{name} needs {needed} copies beside this node's and its origin's, and there are nodes for {most}. "
+            f"For a short stop: {short}. To take this node away for good, let another one join first"
+        )
+
+    def _most(self, record: Record) -> tuple[int, int]:
+        """How many stores could ever have a receipt for it without this node, counted up to how many must."""
+        members, needed = self.members, self._copies() or self.ctx.min_copies(record)
+        stores = dict.fromkeys(self.debts.receipts(record))
+        for node in members.peers:
+            if len(stores) >= needed:
+                break
+            row = members.row(node)
+            store = row.store if row else node.encode()  # it is listed, and was never heard of
+            theirs = node == record.origin or store in (self.ctx.store, self.debts.origin_store(record))
+            if not theirs and not members.has_left(node) and self.ctx.fleet.receives(node, record.kind):
+                stores[store] = None
+        return len(stores), needed
+
+    def _go_on(self) -> None:
+        """The next page; after the last one a pass that found nothing ends the drain, another begins a new one."""
+        if self._after != START:
+            self._read(self._after)
+        elif self._found_any or self._left_behind():
+            self._begin_pass()
+        else:
+            self.safe = True
+            self.ctx.report("info", "drained", "nothing depends on this node any more: it may be stopped")
+            self._answer("")
+
+    def _is_news(self, record: Record) -> bool:
+        """Whether it was accepted here just before this pass, or since: it is pushed as ever, and asks for no other."""
+        debt = self.debts.open.get(record.key)
+        return debt is not None and debt.own and debt.since_ms > max(self._asked_ms, self._began_ms - NEWS_MS)
+
+    def _left_behind(self) -> bool:
+        """Whether something is owed that this pass may have missed: it was accepted meanwhile, and not just now."""
+        until_ms = self.ctx.now_ms - NEWS_MS
+        return any(self._began_ms <= debt.since_ms <= until_ms for debt in self.debts.own_open())
+
+    def _begin_pass(self) -> None:
+        self._found_any = False
+        self._began_ms = self.ctx.now_ms
+        self._read(START)
+
+    def _read(self, after: tuple[str, int, str]) -> None:
+        self._op = -1 if not self._op else self._op - 1
+        self.ctx.emit(Scan(self._op, after, PAGE))
+
+    def _depends_on_us(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
+        """Whether fewer copies than needed remain without this node."""
+        if record.state is not State.LIVE or record.kind == RESERVED_KIND or not self.ctx.knows_record(record):
+            return False
+        ours = any(holding.store == self.ctx.store for holding in holdings)
+        if not (ours or self.ctx.accepted_here(record)):
+            return False
+        seats = self.debts.seats_of(record)
+        needed = unranked(seats, self._copies() or self.ctx.min_copies(record))
+        return not durable(self.debts.receipts(record), needed, seats) and not self._only_origin(record, holdings)
+
+    def _only_origin(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
+        """One of two nodes stops for a while: what the other has made lies there, and can lie nowhere else."""
+        keeps = any(held.node == record.origin and held.present for held in holdings)
+        alone = self._copies() == 1 and record.origin != self.ctx.node and self.members.is_alive(record.origin)
+        return keeps and alone and self._most(record)[0] == 0
+
+    def _copies(self) -> int:
+        return self.drain.copies if self.drain is not None else 0
+
+    def _answer(self, error: str) -> None:
+        if self.drain is not None and self.drain.request:
+            request, self.drain = self.drain.request, Drain(0, self.drain.copies, 0)
+            self.ctx.emit(Answer(request, error, copies=len(self._short), durable=not error))

@@ -1,0 +1,166 @@
+"""Going away: flushes that a user asks for, notices, the last flush of all, and what leaving peers report.
+
+A *notice* says that this node will be gone at a moment: from then on it takes nothing more for others, and its own
+debts go by the plan (see evacuation.py), while it goes on accepting what training writes until the end. A *flush with
+leave* is the end: nothing is accepted any more, and the node goes as soon as all is safe, when nobody can be reached,
+or when the time is over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from protocol.context import Context
+from protocol.effects import Answer, Exit, SetTimer
+from protocol.events import Flush, Notice
+from protocol.gossip.members import Membership
+from protocol.messages import Farewell, Goodbye, Unsafe
+from protocol.replication.pending import Debts
+from protocol.shutdown.evacuation import Evacuation
+from protocol.values import Digest, NodeId, Presence
+
+LOOK_MS = 50  # between looks whether all is safe
+NAMED_MAX = 50  # of what a leaving peer names, in our log; `spore risk --cluster` has all
+
+
+@dataclass(slots=True)
+class Awaited:
+    """A flush that somebody waits for: `owed` is what was at risk when it was asked for, and may still be."""
+
+    event: Flush
+    owed: dict[Digest, None]
+
+
+class Shutdown:
+    """`hold_nothing_more(stopping, accept_puts)`: what is taken for others stops, and what is ours goes on or not."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        members: Membership,
+        debts: Debts,
+        evacuation: Evacuation,
+        hold_nothing_more: Callable[[bool, bool], None],
+    ) -> None:
+        self.ctx = ctx
+        self.members = members
+        self.debts = debts
+        self.evacuation = evacuation
+        self.hold_nothing_more = hold_nothing_more
+        self._last: Flush | None = None
+        self._flushes: dict[int, Awaited] = {}  # by request
+        self._exited = False
+        self.has_notice = False
+
+    @property
+    def is_leaving(self) -> bool:
+        return self._last is not None
+
+    def notice(self, event: Notice) -> None:
+        """The provider will take this machine away, or will not after all."""
+        if event.why:
+            self.ctx.report("warning" if event.deadline_ms else "info", "notice", event.why)
+        if self._last is not None:
+            return
+        self.has_notice = bool(event.deadline_ms)
+        self.hold_nothing_more(bool(event.deadline_ms), True)
+        if event.deadline_ms:
+            self.evacuation.begin(event.deadline_ms)
+        else:
+            self.evacuation.end()
+
+    def flush(self, event: Flush) -> None:
+        """Push what is at risk now; with `leave`, this is the last thing this node does."""
+        if event.leave:
+            self._last = event
+            self.hold_nothing_more(True, False)
+            self.evacuation.begin(event.deadline_ms)
+        else:
+            owed = [*(debt.record.digest for debt in self.debts.own_open()), *self.ctx.accepted_now()]
+            self._flushes[event.request] = Awaited(event, dict.fromkeys(owed))
+            self.evacuation.outbound.replan_all()
+        self.leave_if_done()
+        if event.leave and not self._exited:
+            self._look_again(event.deadline_ms)
+
+    def step(self) -> None:
+        """After each event: who waits for a flush hears at once that what he meant is safe."""
+        for flush in list(self._flushes.values()):
+            self._answer_if_done(flush)
+
+    def _answer_if_done(self, flush: Awaited) -> None:
+        """What is written while it waits holds up no flush."""
+        while flush.owed and not self._is_owed(next(iter(flush.owed))):
+            del flush.owed[next(iter(flush.owed))]
+        if flush.owed and self.members.sessions and self.ctx.now_ms < flush.event.deadline_ms:
+            return
+        del self._flushes[flush.event.request]
+        count = sum(self._is_owed(digest) for digest in flush.owed)
+        left = f"{count} artifacts are still at risk; `spore risk` says why" if count else ""
+        self.ctx.emit(Answer(flush.event.request, left, copies=count, durable=not count))
+
+    def _is_owed(self, digest: Digest) -> bool:
+        return self.ctx.logging(digest) or self.debts.owes_for(digest)
+
+    def leave_if_done(self) -> None:
+        own = self.debts.own_open()
+        hopeless = not self.members.sessions
+        if self._last is None or self._exited:
+            return
+        working = self.ctx.has_unlogged_puts or (own and not hopeless)
+        if working and self.ctx.now_ms < self._last.deadline_ms:
+            self._look_again(self._last.deadline_ms)
+        else:
+            self._leave()
+
+    def _look_again(self, deadline_ms: int) -> None:
+        self.ctx.emit(SetTimer("flush", min(deadline_ms, self.ctx.now_ms + LOOK_MS)))
+
+    def _leave(self) -> None:
+        """Say what is safe and what is not, say goodbye, and go."""
+        own = self.debts.own_open()
+        farewell = self.evacuation.farewell()
+        self.members.state(presence=Presence.LEFT)
+        self.members.leave()
+        for peer in sorted(self.members.sessions):
+            if farewell is not None:
+                self.ctx.send(peer, farewell)
+            self.ctx.send(peer, Goodbye(f"{len(own)} artifacts at risk" if own else "nothing at risk"))
+        self.exit(farewell)
+
+    def exit(self, farewell: Farewell | None = None) -> None:
+        if not self._exited:
+            self._exited = True
+            self.ctx.emit(Exit(tuple(debt.record for debt in self.debts.own_open()), farewell))
+
+    def report_orphans(self, node: NodeId) -> None:
+        """It is gone with what it had not yet sent: said at once, by what it last said of itself."""
+        member = self.members.row(node)
+        if member is not None and member.at_risk_count:
+            debt = f"{member.at_risk_count} artifacts ({member.at_risk_bytes} bytes) at risk as it last said"
+            what = f"{node} is gone with {debt}; `spore risk --cluster` lists what nobody else has"
+            self.ctx.report("warning", "orphans", what)
+
+    def on_farewell(self, peer: NodeId, message: Farewell) -> None:
+        """What a leaving peer could not save is said where people look once it is gone: on those that stay."""
+        level = "error" if message.lost else "warning" if message.unsafe else "info"
+        self.ctx.report(level, "farewell", f"{peer} leaves: {farewell_sentence(message)}")
+        for unsafe in message.named[:NAMED_MAX]:
+            self.ctx.report("warning", "farewell", f"{peer} leaves: {unsafe_sentence(unsafe)}")
+
+
+def farewell_sentence(report: Farewell) -> str:
+    """What was at risk, who has it, and what is not safe: one line."""
+    begun = f"{report.artifacts} artifacts ({report.bytes} bytes) were at risk"
+    where = ", ".join(f"{saved.node} took {saved.artifacts} ({saved.bytes} bytes)" for saved in report.saved)
+    left = f"{report.unsafe} ({report.unsafe_bytes} bytes) are not durable" if report.unsafe else "all are durable"
+    lost = f", {report.lost} of them ({report.lost_bytes} bytes) are nowhere else" if report.lost else ""
+    return "; ".join(part for part in (begun, where, left + lost) if part)
+
+
+def unsafe_sentence(unsafe: Unsafe) -> str:
+    """One artifact that is not durable."""
+    copies = f"{unsafe.copies} {'copy' if unsafe.copies == 1 else 'copies'}"
+    fate = f"has {copies} elsewhere and is not durable" if unsafe.copies else "is on this disk alone"
+    return f"{unsafe.key.name} ({unsafe.size} bytes, {unsafe.digest.hex()[:12]}) {fate}: {unsafe.why}"

@@ -1,0 +1,93 @@
+"""Bytes that somebody here waits for and that only a holder whom we cannot dial has: asked for over the session.
+
+A user's `get`, or a peer for whom we are a relay, wants the bytes in staging. When no holder can be dialled, or those
+that can did not bring them, one that has a session with us is asked to upload them. They are answered from staging, and
+become a holding only where policy places them here anyway.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from protocol.context import Context
+from protocol.effects import Answer
+from protocol.gossip.members import Membership
+from protocol.messages import BUSY, HAVE, UploadRequest
+from protocol.replication.policy import Policy
+from protocol.transfers.holders import holders
+from protocol.transfers.inbound_state import Incoming
+from protocol.transfers.outbound import RECEIPT_MS_MAX, UPLOAD_BYTES_PER_SECOND_MIN
+from protocol.values import Digest, NodeId, Record
+
+ERRANDS_MAX = 64  # as many as transfers that are received at once
+
+
+@dataclass(frozen=True, slots=True)
+class Errand:
+    """One artifact that is asked for. `until_ms`: an upload that has not come by then does not come."""
+
+    request: int
+    record: Record
+    source: NodeId
+    until_ms: int
+
+
+class Errands:
+    """What is asked for, by digest."""
+
+    def __init__(self, ctx: Context, members: Membership, policy: Policy) -> None:
+        self.ctx = ctx
+        self.members = members
+        self.policy = policy
+        self.open: dict[Digest, Errand] = {}
+
+    def begin(self, request: int, record: Record, any_holder: bool = False) -> bool:
+        """Ask a holder with a session for an upload; False when there is none, or nobody can dial us either.
+        `any_holder`: one that has an address will do, too."""
+        source = self._source(record.digest, any_holder)
+        busy = record.digest in self.open or len(self.open) >= ERRANDS_MAX
+        if source is None or busy or not self.members.own.address:
+            return False
+        until_ms = self.ctx.now_ms + RECEIPT_MS_MAX + record.size * 1000 // UPLOAD_BYTES_PER_SECOND_MIN
+        self.open[record.digest] = Errand(request, record, source, until_ms)
+        self.ctx.send(source, UploadRequest(len(self.open), (record.digest,)))
+        return True
+
+    def _source(self, digest: Digest, any_holder: bool) -> NodeId | None:
+        """Who states the holding comes before its mates: a cloned disk has the UUID of a store, and not its files."""
+        stating = {holding.node for holding in self.ctx.catalogue.holdings(digest)}
+        connected = (node for node in holders(self.ctx, self.members, digest) if node in self.members.sessions)
+        able = (node for node in connected if any_holder or not self.members.peers[node].address)
+        return min(able, key=lambda node: node not in stating, default=None)
+
+    def on_transfer_ended(self, complete: list[Record], incoming: Incoming) -> list[Record]:
+        """A transfer ended: whoever waits for something of it is answered. What of it is to be published."""
+        for digest, why in incoming.failed if incoming.peer != self.ctx.node else ():
+            self.failed(digest, why)
+        return [record for record in complete if not self._came(record) or self.policy.wants(record)]
+
+    def on_judged(self, incoming: Incoming) -> None:
+        """Fail the errands whose upload this node has refused itself: the holder does not offer it again."""
+        for record, verdict in zip(incoming.offered, incoming.verdicts, strict=True):
+            errand = self.open.get(record.digest)
+            if errand is not None and errand.source == incoming.peer and verdict not in ("", BUSY, HAVE):
+                self.failed(record.digest, verdict)
+
+    def _came(self, record: Record) -> bool:
+        errand = self.open.pop(record.digest, None)
+        if errand is not None:
+            self.ctx.emit(Answer(errand.request, "", errand.record))
+        return errand is not None
+
+    def failed(self, digest: Digest, why: str) -> None:
+        errand = self.open.pop(digest, None)
+        if errand is not None:
+            self.ctx.emit(Answer(errand.request, f"{errand.record.name} could not be fetched: {why}", errand.record))
+
+    def session_down(self, peer: NodeId) -> None:
+        for errand in [e for e in self.open.values() if e.source == peer]:
+            self.failed(errand.record.digest, f"the session with {peer} ended")
+
+    def tick(self) -> None:
+        for errand in [e for e in self.open.values() if e.until_ms <= self.ctx.now_ms]:
+            self.failed(errand.record.digest, f"{errand.source} did not upload it in time")

@@ -1,0 +1,1 @@
+"""The oracle and the invariants that every simulation must satisfy. Start at `oracle`."""

@@ -1,0 +1,340 @@
+"""The verdict: what must be true once everything is healed, and what must be true in the end."""
+
+from __future__ import annotations
+
+from protocol.clock import stamp_ms
+from protocol.names import publication_path, publishable
+from protocol.replication.retention import TOMBSTONE_MS
+from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, NodeId, Record, RecordKey, State, StoreId
+from simulations.checks.oracle import Promise
+from simulations.checks.retention import has_expired, is_outgrown
+from simulations.fakes.environment import Surroundings
+from simulations.fakes.node import SimNode
+
+
+class Verdict:
+    """Looks at all nodes at once, as no node can."""
+
+    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode]) -> None:
+        self.around = around
+        self.oracle = around.oracle
+        self.nodes = nodes
+        self.lost: list[str] = []
+
+    def living(self) -> list[SimNode]:
+        return [self.nodes[name] for name in sorted(self.nodes) if self.nodes[name].up]
+
+    # --- liveness ---
+
+    def open_matters(self) -> list[str]:
+        """What is not settled yet, cheapest questions first; empty when all is well."""
+        absent = [f"{node.name} has not come back yet" for node in self.nodes.values() if node.away]
+        absent += [f"{node.name} has no root yet" for node in self.nodes.values() if node.store.gone and not node.gone]
+        if absent:
+            return absent
+        living = self.living()
+        folds = {node.disk.catalogue.sketch().fold(): node.name for node in living}
+        if len(folds) > 1 and not (self.may_differ() and len({self._prints(node) for node in living}) == 1):
+            return [f"{' and '.join(sorted(folds.values()))} do not have the same rows"]
+        matters = [matter for node in living for matter in self._open_in(node)]
+        return matters or (self._few_copies() + self._undeleted(living[0]) if living else [])
+
+    def _undeleted(self, node: SimNode) -> list[str]:
+        """After a restart, only the next sweep finds the deletes that a crash interrupted."""
+        catalogue = node.disk.catalogue
+        named = [list(catalogue.versions(name)) for name, keys in catalogue.tables.names.items() if len(keys) > 1]
+        risen = [version for versions in named for version in versions if self._is_risen(version, versions)]
+        return [f"on {node.name} a deleted version of {version.name} is still listed" for version in risen]
+
+    def may_differ(self) -> bool:
+        """Whether the manifests of this fleet can end with the differences that `is_left_over` describes."""
+        return bool(self.oracle.old_nodes) or any(kind.expire_after_seconds for kind in self.oracle.fleet.kinds)
+
+    def offers_in_vain(self) -> bool:
+        """Whether an origin still offers a version that expired, or was lost with a root, before it was replicated."""
+        pending = (entry.record for node in self.living() for entry in node.disk.pending())
+        return bool(self._futile_digests()) or any(has_expired(self.oracle, record) for record in pending)
+
+    def _prints(self, node: SimNode) -> frozenset[int]:
+        rows = node.disk.catalogue.tables.prints.items()
+        return frozenset(key for key, row in rows if not (isinstance(row, Record) and self.is_left_over(node, row)))
+
+    def is_left_over(self, node: SimNode, record: Record) -> bool:
+        """The released core does not know that a sibling can be void, and lists it until its node is upgraded.
+
+        A version that expires before it is replicated stays on its origin alone: the peers refuse it.
+        """
+        if node.disk.protects(record.digest) and has_expired(self.oracle, record):
+            return True
+        return node.name in self.oracle.old_nodes and bool(record.sibling_of) and self._is_void(record)
+
+    def _open_in(self, node: SimNode) -> list[str]:
+        replica = node.replica
+        futile = self._futile_digests() | self._unfitting_digests(node)
+        futile |= {entry.record.digest for entry in node.disk.pending() if has_expired(self.oracle, entry.record)}
+        incoming = [each for each in replica.inbound.incoming.values() if not _only(each.offered, futile)]
+        offers = [offer for lane in replica.outbound.lanes.values() for offer in lane.offers.values()]
+        counts = (
+            ("unsettled debts", len([d for d in replica.debts.open.values() if not self._hopeless(d.record)])),
+            ("transfers coming in", len(incoming)),
+            ("artifacts being pulled", len(replica.swarms.under_way.keys() - futile)),
+            ("digests arriving", len(replica.inbound.arriving.keys() - futile)),
+            ("offers open", sum(not _only(offer.records, futile) for offer in offers)),
+            ("commits under way", len(replica.ctx._started)),
+            ("rows shown before they are durable", len(replica.ctx._records) + len(replica.ctx._holdings)),
+            ("entries in its WAL", len([e for e in node.disk.pending() if not self._hopeless(e.record)])),
+            ("holdings of a former store", self._former_holdings(node)),
+            ("requests waiting", replica.debts.waiting()),
+        )
+        matters = [f"{node.name} still has {count} {what}" for what, count in counts if count]
+        return matters + self.around.shortcuts.left_behind(node)
+
+    def _futile_digests(self) -> set[Digest]:
+        """The pending bytes that were lost with a root. Their origin keeps offering them, in case the root returns."""
+        pending = (
+            (name, entry.record.digest) for name in self.oracle.former for entry in self.nodes[name].disk.pending()
+        )
+        return {digest for name, digest in pending if self.oracle.lost_with_root(name, digest)}
+
+    def _unfitting_digests(self, node: SimNode) -> set[Digest]:
+        """The bytes that a node offers or fetches again and again, because too few stores have room for them."""
+        offered = [
+            record
+            for lane in node.replica.outbound.lanes.values()
+            for o in lane.offers.values()
+            for record in o.records
+        ]
+        offered += [record for each in node.replica.inbound.incoming.values() for record in each.offered]
+        stores = self.living()
+        full = (r for r in offered if any(not (n.store.holds(r.digest) or n.depot.has_room(r.size)) for n in stores))
+        return {record.digest for record in full if self._hopeless(record)}
+
+    def _former_holdings(self, node: SimNode) -> int:
+        """How many holdings of a lost store the node still states for versions that exist."""
+        former = [store.store for store in self.oracle.former.get(node.name, ()) if self._is_unused(store.store)]
+        tables = node.disk.catalogue.tables
+        stated = (h for h in tables.holdings.values() if h.node == node.name and h.present) if former else ()
+        return sum(holding.store in former and holding.digest in tables.sharers for holding in stated)
+
+    def _is_unused(self, store: StoreId) -> bool:
+        return all(node.store.store != store for node in self.living())
+
+    def _hopeless(self, record: Record) -> bool:
+        """Fewer stores or domains have room for it than it needs receipts from: it stays at risk, and says so.
+
+        So does a version whose only copy was lost with a root, or that has expired before it was replicated.
+        """
+        if self.oracle.lost_with_root(record.origin, record.digest) or has_expired(self.oracle, record):
+            return True
+        taking, eligible, needed = self._taking(record), self._eligible(record), self._needed(record)
+        domains = {node.store.store: self.around.fleet.domain(node.name) for node in self.living()}
+        domains_needed = min(needed, len({domains[store] for store in taking}))
+        return len(eligible) < needed or len({domains[store] for store in eligible}) < domains_needed
+
+    def _needed(self, record: Record) -> int:
+        """The copies that the latest hosts file asks for. Promises go by the first one, which asks for no more."""
+        kind, fleet = self.oracle.kind(record.name), self.around.fleet
+        stated = fleet.min_copies(kind, record.origin) if kind and fleet.min_copies_stated else 0
+        return max(self.oracle.needed(record), stated)
+
+    def _eligible(self, record: Record) -> list[StoreId]:
+        return [store for store, room in self._taking(record).items() if room]
+
+    def _taking(self, record: Record) -> dict[StoreId, bool]:
+        """Stores that take anything, and whether they have room for it; ephemeral ones where the others are too few."""
+        own = self.oracle.stores[record.origin].store
+        persistent: dict[StoreId, bool] = {}  # whether it has room
+        ephemeral: dict[StoreId, bool] = {}
+        taking = [n for n in self.living() if n.depot.accepting and not self.around.fleet.host(n.name).excluded]
+        holding = {node.store.store for node in taking if node.store.holds(record.digest)}
+        # Cloned disks have one UUID, and the core offers to only one of them: it may be the full one.
+        full = {node.store.store for node in taking if not node.depot.has_room(record.size)}
+        for node in taking:
+            store = node.store.store
+            if store != own:
+                table = ephemeral if self.around.fleet.host(node.name).ephemeral else persistent
+                table[store] = store in holding or store not in full
+        return persistent if len(persistent) >= self._needed(record) else persistent | ephemeral
+
+    def _few_copies(self) -> list[str]:
+        """Every live version has its receipts, on disks and not only in rows."""
+        matters = []
+        for record in self._live_records():
+            own = self.oracle.stores[record.origin].store
+            holders = [s for s in self.oracle.distinct_stores() if s.store != own and s.holds(record.digest)]
+            kept = 1 if is_outgrown(self.oracle, record) else self._needed(record)
+            needed = min(kept, len(self._eligible(record)))
+            if len(holders) < needed and self._can_be_found(record.digest):
+                matters.append(f"{record.name} of {record.origin} has {len(holders)} copies elsewhere, not {needed}")
+        return matters
+
+    def _can_be_found(self, digest: Digest) -> bool:
+        """Whether a node that is up knows where it has these bytes: a file whose commit failed is known to nobody."""
+        return any(
+            any(node.store.stands(place) for place in node.disk.catalogue.places(digest)) or node.disk.inline(digest)
+            for node in self.living()
+        )
+
+    def _live_records(self) -> list[Record]:
+        """What the nodes agree on, versions that retention keeps only."""
+        catalogue = self.living()[0].disk.catalogue
+        names = dict.fromkeys(key.name for key in sorted(self.oracle.records))
+        live = []
+        for name in names:
+            kind = self.oracle.kind(name)
+            versions = [r for r in catalogue.versions(name) if r.state is State.LIVE and r.digest != NO_DIGEST]
+            live += versions[: kind.versions if kind else 1]
+        return [record for record in live if not has_expired(self.oracle, record)]
+
+    # --- safety, seen at the end ---
+
+    def judge(self) -> None:
+        if not self.living():
+            self.oracle.violation("no node is alive at the end: the run proves nothing")
+            return
+        for (name, _), promise in sorted(self.oracle.promises.items()):
+            self._judge_promise(name, promise)
+        for name in sorted(self.oracle.by_name):
+            self._judge_name(name)
+        for node in self.living():
+            self._judge_node(node)
+        for request in self.oracle.requests.values():
+            if self.around.schedule.now_ms > request.deadline_ms + 5_000:
+                self.oracle.violation(f"{request.node} never answered a {request.what} of {request.name}")
+
+    def _judge_promise(self, name: str, promise: Promise) -> None:
+        """What was accepted is not lost while the disk of anybody who accepted it lives."""
+        record = self.oracle.newest_with(promise)
+        if self.oracle.superseded(record) or self.oracle.elsewhere(record.digest):
+            return
+        self.oracle.excuse(promise)
+        alive = [node for node in sorted(promise.guarantors) if node not in self.oracle.gone]
+        keepers = [n for n in alive if not (self._handed_on(n, record) or self._taken_away(n, record))]
+        broken = promise.referenced and any(record.digest in self.oracle.stores[n].by_user for n in keepers)
+        outlives = (promise.outlives or alive) and self._once_held(record)
+        # Of what newer ones took the place of, one copy was left beside that of its user, who may have removed it.
+        if (keepers and not broken) or (not keepers and outlives and not is_outgrown(self.oracle, record)):
+            self.lost.append(name)
+            who = ", ".join(promise.guarantors)
+            self.oracle.violation(f"{name} ({record.digest.hex()[:12]}) was accepted by {who} and is lost")
+
+    def _handed_on(self, node: NodeId, record: Record) -> bool:
+        """An excluded node keeps nothing once an artifact is durable, and no origin a rotated one that is outgrown:
+        from then on its holders answer for it."""
+        rotated = ROTATED_MARK in record.meta and is_outgrown(self.oracle, record)
+        return (rotated or self.around.fleet.host(node).excluded) and self.oracle.copies(record) >= self.oracle.needed(
+            record
+        )
+
+    def _taken_away(self, node: NodeId, record: Record) -> bool:
+        """Once it is durable its file is its user's again: who removes it counts on the other copies, and they may die.
+        What still stood in the log was not removed with the file."""
+        disk = self.oracle.disks[node]
+        answers = record.key in disk.wal and record.key not in disk.released
+        return not answers and record.digest in self.oracle.stores[node].by_user
+
+    def _once_held(self, record: Record) -> bool:
+        """Whether a disk that is still there has held these bytes, and no user took them away."""
+        keeping = [n for n in sorted(self.oracle.stores) if not self.around.fleet.host(n).excluded]
+        stores = [self.oracle.stores[node] for node in keeping]
+        return any(record.digest in s.held_since and record.digest not in s.by_user and not s.gone for s in stores)
+
+    def _judge_name(self, name: str) -> None:
+        """All agree on the newest version; nothing below a tombstone lives."""
+        known = [r for r in self.oracle.by_name[name].values() if self._reached_somebody(r.key)]
+        known.sort(key=lambda record: record.order)
+        for node in self.living():
+            versions = node.disk.catalogue.versions(name)
+            if any(self._is_risen(version, known) for version in versions):
+                self.oracle.violation(f"on {node.name} a deleted version of {name} lives again")
+            gone = [v for v in known if self._outlived(node, v) or self._is_void(v) or has_expired(self.oracle, v)]
+            expected = [version for version in known if version in versions or version not in gone]
+            if expected and (not versions or versions[0] != expected[-1]):
+                found = f"{versions[0].hlc} of {versions[0].origin}" if versions else "none"
+                newest = f"{expected[-1].hlc} of {expected[-1].origin}"
+                self.oracle.violation(f"{node.name} has {found} as newest {name}, not {newest}")
+
+    def _is_risen(self, version: Record, known: list[Record]) -> bool:
+        """Whether it lives although it was deleted, and nobody brought it along who was away for months."""
+        brought = (version.origin, version.digest) in self.oracle.brought
+        return version.state is State.LIVE and not brought and self.oracle.deleted(version, known)
+
+    def _is_void(self, version: Record) -> bool:
+        """Whether it got a name of its own while a user deleted those bytes, and nobody has them any more."""
+        named = self.oracle.by_name.get(version.sibling_of, {}).values()
+        stated = any(node.disk.catalogue.holdings(version.digest) for node in self.living())
+        return not stated and any(grave.deletes(version.digest) for grave in named)
+
+    def _outlived(self, node: SimNode, record: Record) -> bool:
+        """Whether it is a tombstone that may have gone by now, or was deleted by one."""
+        graves = [r for r in self.oracle.by_name[record.name].values() if r.state is State.DELETED]
+        return any(r.order >= record.order and node.clock_ms() - stamp_ms(r.hlc) > TOMBSTONE_MS for r in graves)
+
+    def _reached_somebody(self, key: RecordKey) -> bool:
+        """A record whose every disk has gone is not expected anywhere."""
+        return any(node.disk.catalogue.record(key) or key in node.disk.wal for node in self.living()) or any(
+            key in self.oracle.committed_by(node.name) for node in self.living()
+        )
+
+    def _judge_node(self, node: SimNode) -> None:
+        host = self.around.fleet.host(node.name)
+        catalogue = node.disk.catalogue
+        for path in sorted(node.store.files):
+            self._judge_path(node, path)
+        held = [p for p in catalogue.tables.holdings.values() if p.node == node.name and p.present]
+        held = [holding for holding in held if holding.store == node.store.store]
+        if host.excluded and held:
+            self.oracle.violation(f"{node.name} is excluded from sync and holds {len(held)} artifacts")
+        for digest in (holding.digest for holding in held if node.is_recent and not node.store.shared):
+            if not catalogue.places(digest):
+                self.oracle.violation(f"{node.name} goes on stating {digest.hex()[:12]}, and knows no file with it")
+
+    def _judge_path(self, node: SimNode, path: str) -> None:
+        """A copy under its name is of the newest version of all, if this store has it; what its own user made stays.
+
+        Not asked of NFS groups, whose members take turns at a path, nor of bytes that several names or versions share,
+        or once did.
+        """
+        catalogue = node.disk.catalogue
+        place = catalogue.place(path)
+        if place is None or place.private or not node.store.stands(place) or not place.published:
+            return
+        for name in dict.fromkeys(record.name for record in catalogue.sharers(place.digest)):
+            versions = [v for v in catalogue.versions(name) if v.state is State.LIVE]
+            shown = max(v.order for v in versions if v.digest == place.digest)
+            alone = self.oracle.names_with(versions[0].digest) == [name]
+            again = sum(r.digest == versions[0].digest for r in self.oracle.by_name[name].values()) > 1
+            promise = self.oracle.promises.get((name, versions[0].digest))
+            put_here = promise is not None and node.name in promise.guarantors  # by hand, over nothing
+            newer = versions[0].order > shown and self._has_place(node, versions[0]) and alone
+            if (
+                newer
+                and not again
+                and not put_here
+                and not node.store.shared
+                and self._names_of(path, node.name) == [name]
+            ):
+                self.oracle.violation(f"{node.name} shows an older version of {name} at {path}")
+
+    def _has_place(self, node: SimNode, record: Record) -> bool:
+        return any(node.store.stands(place) for place in node.disk.catalogue.places(record.digest))
+
+    def _names_of(self, path: str, node: NodeId) -> list[str]:
+        """The names that are published at this path: those of two kinds may share one, and the first keeps it."""
+        return [
+            name
+            for name, records in sorted(self.oracle.by_name.items())
+            if any(
+                publishable(name, r.origin, self._per_node(name))
+                and publication_path(name, r.origin, node, self._per_node(name)) == path
+                for r in records.values()
+            )
+        ]
+
+    def _per_node(self, name: str) -> bool:
+        kind = self.oracle.kind(name)
+        return kind is not None and kind.namespace == "node"
+
+
+def _only(records: list[Record], digests: set[Digest]) -> bool:
+    return bool(records) and all(record.digest in digests for record in records)

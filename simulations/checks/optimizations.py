@@ -1,0 +1,54 @@
+"""The oracle's rules for the two shortcuts, guesses and differences: they may save time and bytes, and change nothing.
+
+1. No chunk that a wrong guess or a wrong older version made is published, so none gets a receipt.
+2. A file that is never finished leaves nothing behind.
+3. Neither takes room or rate from real work.
+4. Guesses go only to nodes that know them and may hold something.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from protocol.effects import Publication
+from simulations.checks.oracle import Oracle
+
+if TYPE_CHECKING:
+    from simulations.fakes.node import SimNode
+
+
+class Shortcuts:
+    """Looks at disks and wires, and tells the oracle."""
+
+    def __init__(self, oracle: Oracle) -> None:
+        self.oracle = oracle
+
+    def publishing(self, node: SimNode, items: Iterable[Publication]) -> None:
+        for record in (item.record for item in items):
+            staged, chunks = node.depot.staged.get(record.digest), node.around.chunks.get(record.digest, ())
+            if staged is not None and staged.complete and any(chunks[at] != made for at, made in staged.made.items()):
+                self.oracle.violation(f"{node.name} publishes {record.name} with wrong bytes, and sends a receipt")
+
+    def left_behind(self, node: SimNode) -> list[str]:
+        """Once the writers have ended. What has become an artifact may wait until that is durable."""
+        nodes, left = node.around.streams.nodes, []
+        for (origin, number), guess in node.store.guesses.items():
+            file = nodes[origin].guessing.files.get(number) if nodes[origin].up else None
+            if file is None or not file.became:
+                left.append(f"{node.name} still keeps a guess of {guess.name}, which {origin} never finished")
+        return left
+
+    def short_of_room(self, node: SimNode) -> None:
+        """A node refuses bytes for their size, stops taking any, or gives up copies."""
+        if spare_bytes := node.store.spare_bytes():
+            self.oracle.violation(f"{node.name} is short of room, and keeps {spare_bytes} bytes that nobody needs")
+
+    def sending(self, node: SimNode, busy: bool) -> None:
+        """A guessed chunk begins to leave."""
+        if busy:
+            self.oracle.violation(f"{node.name} sends a guess while real bytes wait for its uplink")
+
+    def guessing(self, node: SimNode, peer: SimNode) -> None:
+        if peer.name in self.oracle.old_nodes or self.oracle.fleet.host(peer.name).excluded:
+            self.oracle.violation(f"{node.name} guesses at {peer.name}, which knows no guesses or holds nothing")

@@ -1,0 +1,646 @@
+"""The oracle: stands outside the nodes, notes what was promised, and says which promise was broken.
+
+It sees what a user and a peer see (answers, messages) and what is really on the disks, never what a node believes. Most
+rules are checked at the moment when a node says or does something; `simulations.checks.final` checks the rest at the
+end.
+Convergence alone would pass vacuously: the oracle also counts what was accepted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from protocol import messages as m
+from protocol.clock import SCANNED_MAX
+from protocol.effects import Answer, Entry, Inline, Publish, Report
+from protocol.fleet import Fleet, Kind
+from protocol.gossip.members import REPAIR_GRACE_MS
+from protocol.messages import Message
+from protocol.names import OWN_FOLDER
+from protocol.values import (
+    NO_DIGEST,
+    ROOM_MARK,
+    ROTATED_MARK,
+    Batch,
+    Digest,
+    Holding,
+    HoldingKey,
+    NodeId,
+    Place,
+    Record,
+    RecordKey,
+    Rows,
+    State,
+    StoreId,
+)
+from simulations.checks import retention
+from simulations.engine.disks import LocalDisk, SimFile, StoreDisk, is_users
+from simulations.engine.schedule import Schedule
+
+DECIDED_MS = 13_000  # from the decision to delete until the unlink: a commit, during which the process may stall
+VIOLATIONS_MAX = 50  # more say nothing new about a seed
+
+
+@dataclass(slots=True)
+class Promise:
+    """Bytes were accepted under a name; whoever said so answers for them while its disk lives."""
+
+    record: Record
+    guarantors: dict[NodeId, Record] = field(default_factory=dict)  # each with the version that it accepted
+    referenced: bool = False
+    outlives: bool = False  # when its last guarantor vanished, another disk had it and knew its name
+
+
+@dataclass(slots=True)
+class Request:
+    """A client that waits for an answer."""
+
+    node: NodeId
+    what: str
+    name: str
+    digest: Digest | None
+    copies: int = 0
+    deadline_ms: int = 0
+    then: Callable[[Answer], None] | None = None  # checks the answer, and may go on with the next request
+
+
+class Oracle:
+    """What was promised, by whom, and whether it was kept so far."""
+
+    def __init__(self, schedule: Schedule, fleet: Fleet) -> None:
+        self.schedule = schedule
+        self.fleet = fleet
+        self.stores: dict[NodeId, StoreDisk] = {}
+        self.disks: dict[NodeId, LocalDisk] = {}
+        self.violations: list[str] = []
+        self.promises: dict[tuple[str, Digest], Promise] = {}
+        self.records: dict[RecordKey, Record] = {}  # every record that any disk ever had
+        self.by_name: dict[str, dict[RecordKey, Record]] = {}
+        self.siblings: dict[RecordKey, Record] = {}  # versions under names of their own, by what they were
+        self.requests: dict[int, Request] = {}
+        self.reports: dict[str, int] = {}
+        self.answers: dict[str, int] = {}
+        self.accepted_at_ms: dict[RecordKey, int] = {}
+        self.depth: dict[tuple[NodeId, RecordKey], int] = {}  # messages a record took to a node
+        self._hop: dict[RecordKey, dict[NodeId, int]] = {}
+        self._committed: dict[NodeId, dict[RecordKey, None]] = {}
+        self._stated: dict[tuple[HoldingKey, int], bool] = {}
+        self._authored: dict[tuple[HoldingKey, int], None] = {}
+        self.gone: dict[NodeId, int] = {}  # machines that will not come back, since when
+        self.unknown_files: dict[tuple[NodeId, str], None] = {}  # private ones that an old image's manifest lacks
+        self.delays_ms: Counter[int] = Counter()  # from a record's first commit to its commit at each other node
+        self.first_ms: dict[RecordKey, int] = {}
+        self.were_set_back: dict[NodeId, None] = {}  # machines that run from an old image
+        self.forgotten: dict[NodeId, dict[Digest, None]] = {}  # what those held, until they speak of it again
+        self.on_commit: Callable[[NodeId, Batch], None] = lambda node, batch: None
+        self.on_sending: Callable[[NodeId, NodeId, Message], None] = lambda node, peer, message: None
+        self.old_nodes: dict[NodeId, None] = {}  # that run the released core
+        self.brought: dict[tuple[NodeId, Digest], None] = {}  # by origin: what came back after months with no history
+        self.closed: dict[NodeId, dict[str, None]] = {}  # why a running node must accept no copies for others
+        self.salvage: list[
+            list[Record]
+        ] = []  # the artifacts on each disk whose machine is gone, until they are adopted
+        self.former: dict[NodeId, list[StoreDisk]] = {}  # the stores that a node had before it was replaced
+        self.bucket: dict[RecordKey, Record] = {}  # the versions that the fleet's bucket has now
+        self.lost_backups: dict[Digest, int] = {}  # when somebody last deleted these bytes from the bucket
+        self._salvaged: dict[tuple[int, NodeId], None] = {}  # the stamps and origins of everything in `salvage`
+        self._destroyed: dict[Digest, list[tuple[int, StoreDisk]]] = {}  # when a fault took these bytes from a store
+        self._written_on: dict[tuple[int, NodeId], StoreDisk] = {}  # by stamp and origin, which a sibling shares
+        self._request = 0
+        self._promised: dict[Digest, list[tuple[str, Digest]]] = {}  # the keys of `promises`, by digest
+        self._distinct: list[StoreDisk] = []
+        self._checked: tuple[NodeId, Rows, int] | None = None  # whose news was looked at last, and when
+
+    def join(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
+        self.stores[node] = store
+        self.disks[node] = disk
+        self._committed.setdefault(node, {})
+        if all(known is not store for known in self._distinct):  # a copied root has the UUID of another
+            self._distinct.append(store)
+
+    def violation(self, sentence: str) -> None:
+        line = f"at {self.schedule.now_ms} ms: {sentence}"
+        if len(self.violations) < VIOLATIONS_MAX and line not in self.violations:
+            self.violations.append(line)
+
+    # --- what is accepted ---
+
+    def ask(self, request: Request) -> int:
+        number = self.next_request()
+        self.requests[number] = request
+        return number
+
+    def next_request(self) -> int:
+        self._request += 1
+        return self._request
+
+    def logging(self, node: NodeId, record: Record) -> None:
+        """A version written with knowledge ranks above all that its node knows: no clock may put it below."""
+        versions = self.disks[node].catalogue.versions(record.name)
+        adopted = (record.hlc, record.origin) in self._salvaged  # it keeps its stamp
+        if not adopted and record.hlc >= SCANNED_MAX and versions and versions[0].order > record.order:
+            self.violation(f"{node} stamped a new version of {record.name} below the one it replaces")
+
+    def published_file_found(self, node: NodeId, name: str, digest: Digest) -> None:
+        """Old never beats new: what we published ourselves must not come back as a user's new version."""
+        versions = self.disks[node].catalogue.versions(name)
+        if versions and versions[0].digest != digest:
+            self.violation(f"{node} takes a file of {name} that it published for a new version")
+
+    def logged(self, node: NodeId, entry: Entry) -> None:
+        """The WAL entry is on the disk and the node has been told so: from now on it answers for the bytes."""
+        self._know(entry.record)
+        self.accepted_at_ms.setdefault(entry.record.key, self.schedule.now_ms)
+        self._hop.setdefault(entry.record.key, {})[node] = 0
+        self._promise(node, entry.record, is_users(entry.source))
+
+    def _promise(self, node: NodeId, record: Record, referenced: bool) -> None:
+        key = (record.name, record.digest)
+        if key not in self.promises:
+            self.promises[key] = Promise(record)
+            self._promised.setdefault(record.digest, []).append(key)
+        promise = self.promises[key]
+        promise.referenced = (promise.referenced or not promise.guarantors) and referenced
+        promise.guarantors[node] = record
+
+    def booted(self, node: NodeId, pending: Iterable[Entry]) -> None:
+        for entry in pending:
+            self._know(entry.record)
+            self._hop.setdefault(entry.record.key, {})[node] = 0
+
+    def committed(self, node: NodeId, batch: Batch) -> None:
+        """A group of this node reached its manifest."""
+        self.on_commit(node, batch)
+        for record in batch.rows.records:
+            self._know(record)
+            if record.key not in self._committed[node]:
+                self._committed[node][record.key] = None
+                first_ms = self.first_ms.setdefault(record.key, self.schedule.now_ms)
+                self.delays_ms[self.schedule.now_ms - first_ms] += 1
+        for holding in batch.rows.holdings:
+            if holding.node == node:
+                self._state(holding)
+
+    def committed_by(self, node: NodeId) -> dict[RecordKey, None]:
+        """Every record that this node's manifest ever had."""
+        return self._committed[node]
+
+    def _know(self, record: Record) -> None:
+        if ROOM_MARK in record.meta and record.key not in self.records:
+            self._making_room(record)
+        known = self.records.setdefault(record.key, record)
+        self._written_on.setdefault((record.hlc, record.origin), self.stores[record.origin])
+        self.by_name.setdefault(record.name, {})[record.key] = record
+        if record.sibling_of:
+            self.siblings[RecordKey(record.sibling_of, record.hlc, record.origin)] = record
+        if known.digest != record.digest:
+            self.violation(f"the stamp {record.hlc} of {record.origin} stands for two digests of {record.name}")
+
+    def written_on(self, record: Record) -> StoreDisk:
+        """The store that the origin of a version had when it accepted that version."""
+        return self._written_on.get((record.hlc, record.origin)) or self.stores[record.origin]
+
+    def _making_room(self, tombstone: Record) -> None:
+        """A node deletes a checkpoint by itself only if its trainer did so, and enough newer ones are durable."""
+        for record in [r for r in self.by_name[tombstone.name].values() if tombstone.deletes(r.digest)][-1:]:
+            store = self.stores[record.origin]
+            if not retention.is_outgrown(self, record):
+                self.violation(f"{tombstone.origin} deleted {record.name} to make room, and too few newer are durable")
+            if any(store.files[path].users for path in store.paths_of(record.digest)):
+                self.violation(f"{tombstone.origin} deleted {record.name} to make room, and its trainer still has it")
+
+    def _state(self, holding: Holding) -> None:
+        self._authored[holding.key, holding.seq] = None
+        self.forgotten.get(holding.node, {}).pop(holding.digest, None)
+        before = self._stated.setdefault((holding.key, holding.seq), holding.present)
+        if before != holding.present:
+            self.violation(f"{holding.node} stated two things under the number {holding.seq}")
+
+    # --- what is said ---
+
+    def sending(self, node: NodeId, peer: NodeId, message: Message) -> None:
+        self.on_sending(node, peer, message)
+        if isinstance(message, m.RowsMessage):
+            self._told_rows(node, peer, message.rows)
+        elif isinstance(message, m.Receipt):
+            for holding in message.holdings:
+                self._told_holding(node, holding)
+        elif isinstance(message, m.Offer):
+            for parcel in message.parcels:
+                self._told_record(node, peer, parcel.record)
+            if self.fleet.host(peer).excluded and not message.answers:
+                self.violation(f"{node} offered artifacts to {peer}, which is excluded from sync")
+
+    def _told_rows(self, node: NodeId, peer: NodeId, rows: Rows) -> None:
+        """What goes to many peers in one moment is looked at once; how far each record came is noted for each."""
+        for record in rows.records:
+            self._told_record(node, peer, record)
+        said = self._checked
+        if said is None or said[1] is not rows or said[0] != node or said[2] != self.schedule.now_ms:
+            self._checked = (node, rows, self.schedule.now_ms)
+            for holding in rows.holdings:
+                self._told_holding(node, holding)
+
+    def _told_record(self, node: NodeId, peer: NodeId, record: Record) -> None:
+        if record.key not in self._committed[node]:
+            self.violation(f"{node} told {peer} of {record.name} before it was on its disk")
+        hops = self._hop.setdefault(record.key, {})
+        if node in hops and peer not in hops:
+            hops[peer] = hops[node] + 1
+
+    def _told_holding(self, node: NodeId, holding: Holding) -> None:
+        if (holding.key, holding.seq) not in self._authored:
+            self.violation(f"{node} told a holding of {holding.node} that {holding.node} never committed")
+        if self.fleet.host(holding.node).excluded and holding.present:
+            self.violation(f"{holding.node} is excluded from sync and states that it holds something")
+        store = self.stores[node]
+        current = holding.node == node and holding.store == store.store and not store.gone
+        if current and holding.present and self._is_newest(node, holding):
+            unaware = holding.digest in store.by_user or (
+                store.shared and store.by_mate.get(holding.digest, node) != node
+            )
+            if not store.holds(holding.digest) and not unaware:
+                self.violation(f"{node} stated that it holds {_short(holding.digest)}, and its disk does not")
+
+    def _is_newest(self, node: NodeId, holding: Holding) -> bool:
+        current = self.disks[node].catalogue.holding(holding.key)
+        return current is None or current.seq <= holding.seq
+
+    def hops(self) -> int:
+        return max((hop for hops in self._hop.values() for hop in hops.values()), default=0)
+
+    # --- what is answered ---
+
+    def answered(self, node: NodeId, answer: Answer) -> None:
+        request = self.requests.pop(answer.request, None)
+        if request is None:
+            self.violation(f"{node} answered request {answer.request}, which nobody waits for")
+            return
+        outcome = f"{request.what}:{'error' if answer.error else 'ok'}"
+        self.answers[outcome] = self.answers.get(outcome, 0) + 1
+        if request.then is not None:
+            request.then(answer)
+        if answer.error or answer.record is None:
+            return
+        if request.what == "put":
+            self._put_answered(node, request, answer.record)
+        if request.copies:
+            self._wait_answered(node, request, answer.record)
+
+    def _put_answered(self, node: NodeId, request: Request, record: Record) -> None:
+        if request.digest is not None and record.digest != request.digest:
+            self.violation(f"{node} accepted {request.name} and answered with other bytes")
+        disk, store = self.disks[node], self.stores[node]
+        safe = record.key in disk.wal or store.holds(record.digest) or self.copies(record) >= self.needed(record)
+        if not safe and record.digest not in store.by_user and not self.superseded(record):  # while somebody waited
+            self.violation(f"{node} answered that {request.name} is accepted, and its disk does not have it")
+        self._promise(node, record, False)
+
+    def _wait_answered(self, node: NodeId, request: Request, record: Record) -> None:
+        have = self.copies(record)
+        if have < request.copies:
+            self.violation(
+                f"{node} answered that {request.name} has {request.copies} receipts, and {have} other stores have it"
+            )
+
+    def needed(self, record: Record) -> int:
+        kind = self.kind(record.name)
+        policy = self.fleet.min_copies(kind, record.origin) if kind else self.fleet.routing.min_copies
+        pair = len(self.stores) == 2 and not self.fleet.states_min_copies(kind, record.origin)
+        return max(1 if pair else policy, record.copies_asked)
+
+    def kind(self, name: str) -> Kind | None:
+        return self.fleet.kind_of(name)
+
+    def copies(self, record: Record) -> int:
+        """Distinct stores, the origin's left out, that have or once had these bytes verified and synced."""
+        own = self.stores[record.origin].store
+        former = self.former.get(record.origin, ())
+        return sum(record.digest in s.held_since for s in self._distinct if s.store != own and s not in former)
+
+    def in_bucket(self, digest: Digest) -> bool:
+        return any(record.digest == digest for record in self.bucket.values())
+
+    def rests_in_bucket(self, digest: Digest) -> bool:
+        """Whether a node without peers may delete these bytes: the bucket has them, or had them a moment ago."""
+        just_lost = self.schedule.now_ms - self.lost_backups.get(digest, -DECIDED_MS) < DECIDED_MS
+        return len(self.stores) == 1 and (self.in_bucket(digest) or just_lost)
+
+    def lose_backup(self, key: RecordKey) -> Record:
+        """Somebody deletes a version from the bucket. Nobody answers for it if no disk has it any more."""
+        record = self.bucket.pop(key)
+        self.lost_backups[record.digest] = self.schedule.now_ms
+        self._excuse_lost_backup(record.digest)
+        return record
+
+    def _excuse_lost_backup(self, digest: Digest, but: StoreDisk | None = None) -> None:
+        for promise in () if self.elsewhere(digest, but) else self.promised(digest):
+            promise.guarantors.clear()
+            promise.outlives = False
+
+    def has_forgotten(self, node: NodeId) -> bool:
+        """Whether this node was restored from an old image or replaced, and so lacks part of its own history."""
+        return node in self.were_set_back or node in self.former
+
+    def stores_of(self, node: NodeId) -> list[StoreDisk]:
+        """The store of this node, and those that it had before it was replaced."""
+        return [self.stores[node], *self.former.get(node, ())]
+
+    def ever_held(self, node: NodeId, digest: Digest) -> bool:
+        """Whether a store that this node has or had, or one with the same UUID, ever had these bytes."""
+        uuids = [store.store for store in self.stores_of(node)]
+        return any(store.store in uuids and digest in store.held_since for store in self._distinct)
+
+    def was_destroyed(self, digest: Digest) -> bool:
+        """Whether a user or a fault has destroyed a copy of these bytes, which the other nodes may not know yet."""
+        return self.destroyed_since(digest, 0, ())
+
+    def destroyed_since(self, digest: Digest, since_ms: int, but: Sequence[StoreDisk]) -> bool:
+        """Whether a user has destroyed any copy since then, or a fault has destroyed one outside these stores."""
+        if any(store.by_user.get(digest, -1) >= since_ms for store in self._distinct):
+            return True
+        faults = [at_ms for at_ms, store in self._destroyed.get(digest, ()) if store not in but]
+        return max((self.lost_backups.get(digest, -1), *faults)) >= since_ms
+
+    def _note_destroyed(self, store: StoreDisk, digests: Iterable[Digest]) -> None:
+        for digest in digests:
+            self._destroyed.setdefault(digest, []).append((self.schedule.now_ms, store))
+
+    def names_with(self, digest: Digest) -> list[str]:
+        """Every name under which these bytes were ever accepted."""
+        return [name for name, _ in self._promised.get(digest, ())]
+
+    def distinct_stores(self) -> list[StoreDisk]:
+        """Every store once, in the order in which their first nodes joined."""
+        return self._distinct
+
+    # --- what is done ---
+
+    def released(self, node: NodeId, record: Record) -> None:
+        """A WAL entry may go only when the artifact is durable, superseded, or lost through its user."""
+        if record.key not in self.disks[node].wal or record.key in self.disks[node].released:
+            return
+        if self.rests_in_bucket(record.digest):
+            return
+        broken = record.digest in self.stores[node].by_user or self.lost_with_root(node, record.digest)
+        if self.kept(record) < self.needed(record) and not self.superseded(record) and not broken:
+            have = f"{self.kept(record)} receipts of {self.needed(record)}"
+            self.violation(f"{node} released {record.name} from its WAL with {have}")
+
+    def lost_with_root(self, node: NodeId, digest: Digest) -> bool:
+        """Whether a node had these bytes in a store that is gone, and does not have them now."""
+        lost = any(store.gone and digest in store.held_since for store in self.stores_of(node))
+        return lost and not self.stores[node].holds(digest) and not self.has_inline(self.disks[node], digest)
+
+    def kept(self, record: Record) -> int:
+        """As `copies`, of stores that know what they hold the bytes for: others drop them with what they know.
+
+        One member may have the bytes and another the record, also where a copied disk only seems to be the same store.
+        """
+        own, have, know = self.stores[record.origin].store, set[StoreId](), set[StoreId]()
+        keys = {record.key, self.siblings.get(record.key, record).key}  # either name keeps the bytes
+        for node in self.stores:
+            for store in self.stores_of(node) if node != record.origin else (self.stores[node],):
+                if record.digest in store.held_since:
+                    have.add(store.store)
+                if keys & self._committed[node].keys() or self.has_forgotten(node):  # then what it knew is not told
+                    know.add(store.store)
+        return len(have & know - {own})
+
+    def superseded(self, record: Record, but: Digest = NO_DIGEST) -> bool:
+        """Whether the rules let this version go; `but`: were it not for newer ones with certain bytes."""
+        return retention.superseded(self, record, but)
+
+    def replacing(self, node: NodeId, path: str, there: SimFile, record: Record) -> None:
+        """A file makes room for an artifact."""
+        if not retention.may_replace(self, node, there, record):
+            self.violation(f"{node} replaced its user's own file {path} with {record.name} of {record.origin}")
+
+    def unlinking(self, node: NodeId, places: Iterable[Place]) -> None:
+        store = self.stores[node]
+        for place in places:
+            if not store.is_same(place):
+                continue
+            if store.files[place.path].users and not self._was_known(place.digest):
+                self.violation(f"{node} removed a user's file that whoever deleted its name cannot have meant")
+            here = any(path != place.path for path in store.paths_of(place.digest))
+            if not here:
+                self._excuse_forgotten(place.digest, store)
+            if not here and self.rests_in_bucket(place.digest):
+                self._excuse_lost_backup(place.digest, store)
+                continue
+            last = not here and not self.elsewhere(place.digest, store) and self.required(place.digest)
+            if last and (len(self.stores) == 1 or not retention.just_taken(self, place.digest)):
+                self.violation(f"{node} removed the last copy of {_short(place.digest)} ({place.path})")
+            elif not here:
+                self._giving_up(node, store, place.digest)
+
+    def _was_known(self, digest: Digest) -> bool:
+        """Whether these bytes were a version of a name at the moment when that name was deleted."""
+        versions = [record for record in self.records.values() if record.digest == digest]
+        return any(self.deleted(version, self.by_name[version.name].values()) for version in versions)
+
+    def deleted(self, version: Record, known: Iterable[Record]) -> bool:
+        """Whether somebody deleted this version: its bytes were known under the name by then."""
+        return retention.deleted(self, version, known)
+
+    def _giving_up(self, node: NodeId, store: StoreDisk, digest: Digest) -> None:
+        """A copy made for others goes only while enough other disks have one; unless one of those was just taken away
+        by a user or with its machine, which nobody can have known."""
+        taken = [s for s in self._distinct if digest in s.by_user or (s.gone and digest in s.held_since)]
+        for record in self.required(digest) if not taken else ():
+            if (record.origin == node and ROTATED_MARK not in record.meta) or self.fleet.host(node).excluded:
+                continue
+            if self.disks[node].catalogue.record(record.key) is None:
+                continue  # put again elsewhere, which it has not heard of: it goes by a delete, or by its count
+            own = self.stores[record.origin].store
+            left = [s for s in self._distinct if s is not store and s.store != own and s.holds(digest)]
+            if len(left) < retention.copies_kept(self, record):
+                self.violation(f"{node} gave up its copy of {record.name} while only {len(left)} others have one")
+
+    def required(self, digest: Digest) -> list[Record]:
+        """The accepted records with these bytes that no rule lets go."""
+        answered_for = [p for p in self.promised(digest) if p.outlives or p.guarantors.keys() - self.gone.keys()]
+        return [promise.record for promise in answered_for if not self.superseded(self.newest_with(promise))]
+
+    def promised(self, digest: Digest) -> list[Promise]:
+        """Every promise of these bytes, under whichever name."""
+        return [self.promises[key] for key in self._promised.get(digest, ())]
+
+    def newest_with(self, promise: Promise) -> Record:
+        """Bytes put again under the same name are a new version: that one counts."""
+        named = self.by_name.get(promise.record.name, {}).values()
+        same = [record for record in named if record.digest == promise.record.digest]
+        return max(same, key=lambda record: record.order, default=promise.record)
+
+    def elsewhere(self, digest: Digest, but: StoreDisk | None = None) -> bool:
+        """Whether the bucket has the bytes, or any disk that still exists, where its node can find them."""
+        if self.in_bucket(digest):
+            return True
+        if any(self._has(node, digest) for node, store in sorted(self.stores.items()) if store is not but):
+            return True
+        return any(node not in self.gone and self.has_inline(self.disks[node], digest) for node in sorted(self.disks))
+
+    def _has(self, node: NodeId, digest: Digest) -> bool:
+        store = self.stores[node]
+        return store.holds(digest) and any((node, p) not in self.unknown_files for p in store.paths_of(digest))
+
+    def has_inline(self, disk: LocalDisk, digest: Digest) -> bool:
+        return any(entry.record.digest == digest and isinstance(entry.source, Inline) for entry in disk.pending())
+
+    def reserving(self, node: NodeId, peer: NodeId, room: tuple[bool, bool] | None, digests: list[Digest]) -> None:
+        if peer != node and not (room and room[0]):
+            self.violation(f"{node} takes bytes of {peer} although its disk was said to be at its cap")
+        for reason in self.closed.get(node, ()) if peer != node else ():
+            self.violation(f"{node} {reason} and takes bytes of {peer}")
+        fetching = [r.digest for r in self.requests.values() if r.node == node and r.what == "get"]
+        if peer != node and self.fleet.host(node).excluded and any(digest not in fetching for digest in digests):
+            self.violation(f"{node} is excluded from sync and takes bytes of {peer}")
+
+    def reserved(self, node: NodeId, used_bytes: int, cap_bytes: int, refused: tuple[str, ...]) -> None:
+        if not all(refused) and used_bytes > cap_bytes:
+            self.violation(f"{node} reserved room up to {used_bytes} bytes, over its cap of {cap_bytes}")
+
+    def publishing(self, node: NodeId, effect: Publish) -> None:
+        if self.fleet.host(node).excluded:
+            self.violation(f"{node} is excluded from sync and publishes {effect.items[0].record.name}")
+
+    def left(self, node: NodeId, unsafe: tuple[Record, ...]) -> None:
+        """A node that leaves names everything that only it has; what was set apart, by the name that it has since."""
+        named = {record.key: None for record in unsafe}
+        for key, entry in self.disks[node].wal.items():
+            record, apart = entry.record, self.siblings.get(key, entry.record)
+            forgotten = named.keys().isdisjoint((key, apart.key)) and key not in self.disks[node].released
+            if forgotten and self.copies(record) < self.needed(record) and not self.superseded(record):
+                self.violation(f"{node} left without naming {record.name}, which is not durable")
+
+    def vanished(self, node: NodeId) -> None:
+        """A machine is gone for good: what others held at that moment must stay, the rest died with it."""
+        self.gone[node] = self.schedule.now_ms
+        self._outlive()
+        disk, store = self.disks[node], self.stores[node]
+        self._note_destroyed(store, [file.digest for file in store.files.values()])
+        listed = [record for _, record in sorted(disk.catalogue.tables.records.items()) if record.state is State.LIVE]
+        records = dict.fromkeys([*(entry.record for entry in disk.pending()), *listed])
+        self.salvage.append([r for r in records if store.paths_of(r.digest) or self.has_inline(disk, r.digest)])
+        self._salvaged |= dict.fromkeys((record.hlc, record.origin) for record in self.salvage[-1])
+
+    def lost_root(self, node: NodeId) -> None:
+        """A node loses its root and keeps its WAL. From now on it answers only for bytes that are in the WAL itself."""
+        store, disk = self.stores[node], self.disks[node]
+        self._note_destroyed(store, store.held())
+        store.gone = True
+        for promise in self.promises.values():
+            if node in promise.guarantors and not self.has_inline(disk, promise.record.digest):
+                del promise.guarantors[node]
+        self._outlive()
+
+    def renewed(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
+        """A node has a new, empty store."""
+        self.former.setdefault(node, []).append(self.stores[node])
+        self.join(node, store, disk)
+
+    def replaced(self, node: NodeId, store: StoreDisk, disk: LocalDisk) -> None:
+        """A new machine takes the name of one that is gone. It has made none of that machine's promises."""
+        self.renewed(node, store, disk)
+        self._committed[node] = {}
+        del self.gone[node]
+        for promise in self.promises.values():
+            if (accepted := promise.guarantors.pop(node, None)) is not None:
+                self._unlearn(accepted)
+                self.excuse(promise)
+
+    def _outlive(self) -> None:
+        for promise in self.promises.values():
+            if all(guarantor in self.gone for guarantor in promise.guarantors):
+                record = self.newest_with(promise)
+                promise.outlives = any(
+                    self.stores[other].holds_for(other, record.digest) and record.key in self._committed[other]
+                    for other in sorted(self.stores)
+                    if self._has(other, record.digest)
+                )
+
+    def set_back(self, node: NodeId, held: Iterable[Digest]) -> None:
+        """A machine that held this was restored from an old image: it answers for what that image has, and for nothing
+        later."""
+        store, disk = self.stores[node], self.disks[node]
+        self.were_set_back[node] = None
+        self._committed[node] = dict.fromkeys(disk.catalogue.tables.records)
+        known = disk.catalogue.tables.places
+        private = [path for path in store.files if path.startswith(OWN_FOLDER + "/") and path not in known]
+        self.unknown_files |= dict.fromkeys((node, path) for path in private)
+        for promise in self.promises.values():
+            accepted = promise.guarantors.get(node)
+            if accepted is None:
+                continue
+            there = self._has(node, accepted.digest) or self.has_inline(disk, accepted.digest)
+            named = accepted.key in disk.wal or accepted.key in disk.catalogue.tables.records  # else it was put later
+            if not (there and named):
+                del promise.guarantors[node]
+                self._unlearn(accepted)
+                self.excuse(promise)
+        lacks = [digest for digest in held if not store.holds(digest)]
+        self._note_destroyed(store, lacks)
+        self.forgotten.setdefault(node, {}).update(dict.fromkeys(lacks))
+        for digest in lacks:
+            self._excuse_forgotten(digest)
+        self._outlive()
+
+    def _unlearn(self, record: Record) -> None:
+        """A version that its machine has forgotten, and nobody else had heard of, is none any more."""
+        heard = any(record.key in known for known in self._committed.values())
+        if not heard and all(record.key not in disk.wal for disk in self.disks.values()):
+            self.by_name[record.name].pop(record.key, None)
+            self.siblings = {key: sibling for key, sibling in self.siblings.items() if sibling.key != record.key}
+
+    def _excuse_forgotten(self, digest: Digest, but: StoreDisk | None = None) -> None:
+        """All the machines whose receipts let its guarantor give it up forgot it before one of them could say so: no
+        other could know, and copy it anew. Nor had it to keep them for a name that nobody answers for any more."""
+        forgetful = {self.stores[node].store for node, digests in self.forgotten.items() if digest in digests}
+        if forgetful and but is None:
+            forgetful |= self._just_vanished_with(digest)
+        promises = [] if self.elsewhere(digest, but) else self.promised(digest)
+        for promise in promises:
+            record = self.newest_with(promise)
+            if len(forgetful - {self.stores[record.origin].store}) >= self.needed(record):
+                promise.guarantors.clear()
+                for other in promises:
+                    other.outlives = other.outlives and bool(other.guarantors)
+
+    def _just_vanished_with(self, digest: Digest) -> set[StoreId]:
+        """The stores that had these bytes when their machines vanished, so recently that no repair is due yet."""
+        since_ms = self.schedule.now_ms - REPAIR_GRACE_MS
+        vanished = [self.stores[node] for node, at_ms in self.gone.items() if at_ms > since_ms]
+        return {store.store for store in vanished if store.gone and store.paths_of(digest)}
+
+    def excuse(self, promise: Promise) -> None:
+        """The same bytes were put again, and that is forgotten: who let an older version go answers for nothing."""
+        accepted = list(promise.guarantors.items())
+        promise.guarantors = {n: record for n, record in accepted if not self.superseded(record, but=record.digest)}
+
+    def forgot_cluster(self, node: NodeId) -> None:
+        """A node joins anew: what it knew and nobody else had heard of is known to nobody now. What its log still has
+        to deliver, and files that its manifest does not name (of an old image, or after a crash), are news to all."""
+        disk, files = self.disks[node], self.stores[node].files
+        self._committed[node] = dict.fromkeys(disk.catalogue.tables.records)
+        self.brought |= dict.fromkeys((entry.record.origin, entry.record.digest) for entry in disk.wal.values())
+        for path, file in files.items():
+            place = disk.catalogue.place(path)
+            if not path.startswith(OWN_FOLDER + "/") and (place is None or place.digest != file.digest):
+                self.brought[node, file.digest] = None
+        self._outlive()
+
+    def down(self, node: NodeId) -> None:
+        """Its clients lost their connections; what they were not told was not promised."""
+        self.closed.pop(node, None)
+        for number in [number for number, request in self.requests.items() if request.node == node]:
+            del self.requests[number]
+
+    def reported(self, node: NodeId, report: Report) -> None:
+        self.reports[report.event] = self.reports.get(report.event, 0) + 1
+
+
+def _short(digest: Digest) -> str:
+    return digest.hex()[:12]

@@ -1,0 +1,1 @@
+"""The simulator's foundation: virtual time, seeded randomness, disks and the network."""

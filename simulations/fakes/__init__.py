@@ -1,0 +1,1 @@
+"""In-memory versions of the agent's I/O, which run the real core in a simulation. Start at `node`."""

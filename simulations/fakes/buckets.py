@@ -1,0 +1,72 @@
+"""Uploads from simulated nodes to the fleet's bucket, and objects that disappear from it.
+
+The bucket's contents are in the oracle, which counts them as real copies. As in the agent, the core takes no part in an
+upload: it hears of the result through `BackupVerified` and `BackupLost`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from protocol.events import BackupLost, BackupVerified
+from protocol.fleet import LIVE, ExternalStorage, Fleet
+from protocol.values import Record, RecordKey
+from simulations.engine.rng import between
+
+if TYPE_CHECKING:
+    from simulations.fakes.node import SimNode
+
+BUCKET = "s3://simulated"
+UPLOAD_MS = (50, 4_000)
+FAILURE_CHANCE = 0.2  # of one upload; it is tried again
+
+
+def with_bucket(fleet: Fleet) -> Fleet:
+    """Return the fleet with one live bucket for all kinds as its external storage."""
+    return replace(fleet, routing=replace(fleet.routing, allowed_external_storage=(ExternalStorage(BUCKET, "", LIVE),)))
+
+
+class Uploader:
+    """Uploads the versions that one machine accepted. `ledger` lists the verified ones and survives restarts."""
+
+    def __init__(self, node: SimNode) -> None:
+        self.node = node
+        self.ledger: dict[RecordKey, None] = {}
+
+    def boot(self, pending: list[Record]) -> tuple[BackupVerified, ...]:
+        """Resume the uploads of pending versions. Returns those that the ledger has, for `Boot`."""
+        for record in pending:
+            self.accepted(record)
+        verified = tuple(record.key for record in pending if record.key in self.ledger)
+        return (BackupVerified(BUCKET, verified),) if verified else ()
+
+    def accepted(self, record: Record) -> None:
+        if self.node.around.has_bucket and record.key not in self.ledger:
+            self.node.later(between(self.node.random, *UPLOAD_MS), self._upload, record)
+
+    def _upload(self, record: Record) -> None:
+        node = self.node
+        if node.disk.catalogue.record(record.key) is None or not node.reads(record.digest):
+            return
+        if node.random.random() < FAILURE_CHANCE:
+            self.accepted(record)
+            return
+        node.around.oracle.bucket[record.key] = record
+        node.burn("crash_after_upload")
+        self.ledger[record.key] = None
+        node.bite("backed_up")
+        node.handle(BackupVerified(BUCKET, (record.key,)))
+
+    def lose(self, everything: bool) -> None:
+        """Somebody deletes one of this node's objects, or all of them. The node notices at once and uploads again."""
+        node, oracle = self.node, self.node.around.oracle
+        keys = [key for key in self.ledger if key in oracle.bucket]
+        if not keys or not node.up or node.stalled:
+            return
+        lost = keys if everything else [node.random.choice(keys)]
+        for key in lost:
+            del self.ledger[key]
+            self.accepted(oracle.lose_backup(key))
+        node.bite("backup_lost")
+        node.handle(BackupLost(BUCKET, None if everything else lost[0]))

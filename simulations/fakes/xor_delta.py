@@ -1,0 +1,92 @@
+"""What travels of an artifact whose chunks are known (`contents`): not what was guessed, and of the rest the difference
+from the version before, where both ends have that and it pays.
+
+As `node.bulk.puller` and `node.bulk.range_reader`. A chunk is made of what the two ends read of their older versions
+when it arrives: either may have rotted or gone since it was asked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from protocol.chunks import CHUNK_BYTES
+from protocol.links.xor_delta import percent_worth
+from protocol.replication.series import series_of
+from protocol.values import ChunkRange, Digest, NodeId, Record
+from simulations.engine.contents import ZEROS, packed_percent, xor
+from simulations.fakes.node import SimNode
+
+
+@dataclass(frozen=True, slots=True)
+class Asked:
+    """What a request for a run brings. `packed`: the chunks that come as differences from `older`."""
+
+    size_bytes: int
+    missing: tuple[ChunkRange, ...] | None = None  # once it has come; told when the chunk list comes with it
+    older: Digest = b""
+    packed: tuple[int, ...] = ()
+
+
+class Differences:
+    """Of all nodes."""
+
+    def __init__(self) -> None:
+        self.on_asked: Callable[[SimNode, SimNode, Digest], None] = lambda node, source, older: None
+        self._refused: dict[tuple[NodeId, NodeId, Digest], None] = {}  # wrong chunks came of them
+
+    def ask(self, node: SimNode, source: SimNode, record: Record, run: ChunkRange, bytes_per_second: int) -> Asked:
+        """A node asks a source for a run."""
+        chunks, staged = node.around.chunks.get(record.digest), node.depot.staged.get(record.digest)
+        if chunks is None or staged is None or not staged.reserved or not (node.is_recent and source.up):
+            return Asked(min(run.count * CHUNK_BYTES, record.size - run.first * CHUNK_BYTES))
+        missing = None
+        if not staged.listed:
+            staged.listed = True
+            node.desk.fill(record, chunks)
+            missing = staged.missing(but=run) or (ChunkRange(0, 0),)
+        lacking = [index for index in range(run.first, run.first + run.count) if not staged.written >> index & 1]
+        older = self.predecessor(node, record.name, but=record.digest)
+        if not (older and source.is_recent) or (node.name, source.name, record.digest) in self._refused:
+            return Asked(len(lacking) * CHUNK_BYTES, missing)
+        percents = {index: packed_percent(xor(chunks[index], _read(source, older, index))) for index in lacking}
+        packed = tuple(index for index in lacking if percents[index] <= percent_worth(bytes_per_second))
+        if packed:
+            self.on_asked(node, source, older)
+        saved_bytes = sum(CHUNK_BYTES * (100 - percents[index]) // 100 for index in packed)
+        return Asked(len(lacking) * CHUNK_BYTES - saved_bytes, missing, older, packed)
+
+    def take(self, node: SimNode, source: SimNode, record: Record, asked: Asked) -> bool:
+        """The differences have come. False when some made wrong chunks: those are fetched whole, without blame."""
+        staged = node.depot.staged.get(record.digest)
+        if not asked.packed or staged is None or not staged.reserved:
+            return True
+        chunks, made = node.around.chunks[record.digest], dict[int, bytes]()
+        for index in asked.packed:
+            there, here = _read(source, asked.older, index), _read(node, asked.older, index)
+            whole = there == ZEROS  # of an older version that has gone, a source makes no difference
+            made[index] = chunks[index] if whole else xor(xor(chunks[index], there), here)
+        right = {index: chunk for index, chunk in made.items() if chunk == chunks[index]}
+        staged.take(right)
+        node.bite("difference_used" if right == made else "difference_wrong")
+        if right != made:
+            self._refused[node.name, source.name, record.digest] = None
+        return right == made
+
+    def predecessor(self, node: SimNode, name: str, but: Digest = b"") -> Digest:
+        """The best one that lies at a node: a version of this name, else of the latest in its series; or nothing."""
+        catalogue, series = node.disk.catalogue, series_of(name)
+        numbered = [(series_of(other), other) for other in catalogue.tables.names] if series else []
+        steps = [(found[1], other) for found, other in numbered if found and series and found[0] == series[0]]
+        for each in (name, *(other for _, other in sorted(steps, reverse=True))):
+            for version in catalogue.versions(each):
+                if version.digest != but and version.digest in node.around.chunks and node.store.holds(version.digest):
+                    return version.digest
+        return b""
+
+
+def _read(node: SimNode, digest: Digest, index: int) -> bytes:
+    """A chunk of an older version as it lies there; zeros behind its end, and when it has gone."""
+    chunks, store = node.around.chunks[digest], node.store
+    kept = store.holds(digest) or any(file.digest == digest for file in store.last_saves.values())
+    return store.rotten.get(digest, {}).get(index, chunks[index]) if kept and index < len(chunks) else ZEROS

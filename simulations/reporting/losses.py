@@ -1,0 +1,99 @@
+"""What a rehearsal or a storm lost: which accepted artifacts no disk has any more, and why each was not safe."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from protocol.values import NodeId, Record, State
+from simulations.checks.oracle import Oracle
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """One artifact that was accepted and is on no disk. `receipts` counts stores other than the origin's, as ever."""
+
+    name: str
+    size: int
+    origin: NodeId
+    accepted_seconds: float
+    receipts: int
+    needed: int
+    why: str
+
+
+def losses(oracle: Oracle) -> tuple[Loss, ...]:
+    """In the order in which they were accepted."""
+    found = [_loss(oracle, record) for record in _lost(oracle)]
+    return tuple(sorted(found, key=lambda loss: (loss.accepted_seconds, loss.name)))
+
+
+def durable_losses(oracle: Oracle) -> tuple[Loss, ...]:
+    """Those that had all their receipts, and died with the machines that had given them."""
+    return tuple(loss for loss in losses(oracle) if loss.receipts >= loss.needed)
+
+
+def judge_storm(oracle: Oracle) -> None:
+    """However many ephemeral machines go, they take nothing durable along: persistent ones gave the receipts. Of those
+    that were set back to an image older than that copy, nothing can be asked."""
+    for record in _lost(oracle):
+        holders = _holders(oracle, record)
+        set_back = [node for node in oracle.were_set_back if record.digest in oracle.stores[node].held_since]
+        if not set_back and oracle.kept(record) >= oracle.needed(record) and _all_ephemeral(oracle, holders):
+            oracle.violation(f"{record.name} was durable, and ephemeral machines took it along: {', '.join(holders)}")
+
+
+def _lost(oracle: Oracle) -> list[Record]:
+    """Accepted, wanted, and on no disk."""
+    newest = [oracle.newest_with(promise) for promise in oracle.promises.values()]
+    return [r for r in newest if not oracle.superseded(r) and not oracle.elsewhere(r.digest)]
+
+
+def _loss(oracle: Oracle, record: Record) -> Loss:
+    receipts = oracle.copies(record)
+    needed = oracle.needed(record)
+    accepted_ms = oracle.accepted_at_ms.get(record.key, 0)
+    return Loss(
+        record.name,
+        record.size,
+        record.origin,
+        accepted_ms / 1000,
+        receipts,
+        needed,
+        _why(oracle, record, receipts, needed, accepted_ms),
+    )
+
+
+def _why(oracle: Oracle, record: Record, receipts: int, needed: int, accepted_ms: int) -> str:
+    holders = _holders(oracle, record)
+    gone = oracle.gone.get(record.origin)
+    if receipts < needed and gone is not None:
+        after = (gone - accepted_ms) / 1000
+        return f"{record.origin} was gone {after:.1f} s after accepting it, with {receipts} of {needed} receipts"
+    if receipts < needed:
+        return f"it had {receipts} of {needed} receipts"
+    only = ", all ephemeral" if _all_ephemeral(oracle, holders) else ""
+    return f"it was durable, and all {len(holders)} holders are gone{only}: {', '.join(holders)}"
+
+
+def _all_ephemeral(oracle: Oracle, nodes: list[NodeId]) -> bool:
+    return all(oracle.fleet.host(node).ephemeral for node in nodes)
+
+
+def _holders(oracle: Oracle, record: Record) -> list[NodeId]:
+    """One node for each store that had these bytes and is gone (an excluded origin hands them on, and stays)."""
+    stores = [store for store in oracle.distinct_stores() if store.gone and record.digest in store.held_since]
+    had = [(node, store) for node in sorted(oracle.stores) for store in oracle.stores_of(node)]
+    return [next(node for node, its in had if its is store) for store in stores]
+
+
+def at_risk(oracle: Oracle) -> int:
+    """Accepted artifacts that are still there and on fewer live stores than their policy asks for."""
+    count = 0
+    for promise in oracle.promises.values():
+        record = oracle.newest_with(promise)
+        if record.state is not State.LIVE or oracle.superseded(record) or not oracle.elsewhere(record.digest):
+            continue
+        own = oracle.stores[record.origin].store
+        others = sum(store.holds(record.digest) for store in oracle.distinct_stores() if store.store != own)
+        count += others < oracle.needed(record)
+    return count

@@ -1,0 +1,95 @@
+"""The report of a run: what was found, in numbers and sentences, and the command that finds it again."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from protocol.values import State
+from simulations.reporting.further_failures import Peril
+from simulations.reporting.losses import Loss, at_risk, durable_losses, losses
+from simulations.workloads.broadcast import Broadcast
+from simulations.workloads.workers import Workers
+from simulations.world import World
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """What a run found. `coverage` is the share of (live node, live record) pairs that know each other.
+
+    `lost` counts broken promises; in a rehearsal every accepted artifact that is on no disk any more (`losses`). After
+    a storm `losses` are durable artifacts whose persistent holders died besides, which breaks no promise. `perils` say
+    what further deaths would have cost when the last machines were taken.
+    `bites` says how often each fault really struck.
+    """
+
+    scenario: str
+    seed: int
+    nodes: int
+    coverage: float
+    hops: int
+    seconds_to_full: float
+    copies_per_node: float
+    bytes_per_node_per_second: float
+    lost: int
+    violations: tuple[str, ...]
+    trace_hash: str
+    reproduce: str
+    bites: tuple[tuple[str, int], ...] = ()
+    accepted: int = 0
+    losses: tuple[Loss, ...] = ()
+    perils: tuple[Peril, ...] = ()
+    at_risk: int = 0
+    refused: int = 0
+    steps: int = 0
+    figures: tuple[tuple[str, float], ...] = ()  # of a broadcast
+
+    @property
+    def passed(self) -> bool:
+        return not self.lost and not self.violations
+
+
+def report(world: World, scenario: str, command: str) -> Report:
+    count = len(world.nodes)
+    seconds = max(1.0, world.schedule.now_ms / 1000)
+    held = sum(store.digests() for store in world.oracle.distinct_stores())
+    settled = max(0, world.settled_ms - max(world.clients.last_ms, 0))
+    rehearsed = losses(world.oracle) if world.options.rehearsal else ()
+    return Report(
+        scenario=scenario,
+        seed=world.seed,
+        nodes=count,
+        coverage=_coverage(world),
+        hops=world.oracle.hops(),
+        seconds_to_full=settled / 1000,
+        copies_per_node=round(held / count, 2),
+        bytes_per_node_per_second=round(world.around.network.bytes / count / seconds, 1),
+        lost=len(rehearsed) if world.options.rehearsal else len(world.verdict.lost),
+        violations=tuple(world.oracle.violations),
+        trace_hash=world.around.trace.hexdigest(),
+        reproduce=command,
+        bites=tuple(sorted(world.around.bites.items())),
+        accepted=len(world.oracle.promises),
+        losses=durable_losses(world.oracle) if world.options.storm else rehearsed,
+        perils=world.around.left.perils() if world.around.left is not None else (),
+        at_risk=at_risk(world.oracle),
+        refused=world.clients.refused if isinstance(world.clients, Workers) else 0,
+        steps=world.schedule.steps,
+        figures=tuple(world.clients.figures().items()) if isinstance(world.clients, Broadcast) else (),
+    )
+
+
+def _coverage(world: World) -> float:
+    """Tables are compared as sets of keys: a thousand nodes with a million pairs take a second. Where users have
+    deleted all that there was, nobody lacks anything."""
+    living, may_differ = world.verdict.living(), world.verdict.may_differ()
+    tables = [node.disk.catalogue.tables.records for node in living]
+    live = {
+        key
+        for node, records in zip(living, tables, strict=True)
+        for key, record in records.items()
+        if record.state is State.LIVE and not (may_differ and world.verdict.is_left_over(node, record))
+    }
+    if tables and world.oracle.records and not live:
+        return 1.0
+    known = sum(len(live & records.keys()) for records in tables)
+    return round(known / (len(tables) * len(live)), 4) if tables and live else 0.0

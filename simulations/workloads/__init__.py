@@ -1,0 +1,1 @@
+"""The simulated users, trainers, operators and faults that drive a simulation."""

@@ -1,0 +1,295 @@
+"""The users of a simulated fleet: what they put, change, remove and wait for, drawn from the seed.
+
+They obey one rule that the oracle needs: nobody destroys by hand the last copies of what was promised, unless the
+artifact was accepted by reference, where a change before it is durable is an announced loss.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from hashlib import blake2b
+from random import Random
+
+from protocol.effects import Inline, PrivateCopy, Source
+from protocol.events import Await, Flush, Put, Remove
+from protocol.fleet import MIB, is_reserved
+from protocol.values import ROTATED_MARK, Digest, NodeId, Record, State
+from simulations.checks.oracle import Request
+from simulations.checks.retention import is_outgrown
+from simulations.engine.disks import is_users
+from simulations.fakes.environment import Surroundings
+from simulations.fakes.node import SimNode
+from simulations.fakes.watcher import FOLDERS, INLINE_BYTES_MAX
+from simulations.options import Options
+from simulations.workloads.savers import Savers
+from simulations.workloads.trainers import Trainers
+
+NAMES = 12  # few, so that names get several versions from several nodes
+COPY_BYTES_MAX = 64 * MIB
+WAIT_MS_MAX = 30_000
+PATHS = ("models/{}.pth", "training/{}.npz", "checkpoints/{}")
+KINDS = ("model", "npz", "checkpoint")
+RUNS = 2  # few, so that one is begun anew
+SAVES = 8  # of a run: more than have all their copies
+SAVE_MS_MAX = 3_000
+OWN_PATHS = ("{}/{}", "common/{1}", ".{}/{}")  # where users keep what `spore` was never given, and puts have names
+
+
+class Clients:
+    """Draws operations and performs them on nodes that are up (and on the disks of those that are not)."""
+
+    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+        self.around = around
+        self.nodes = nodes
+        self.options = options
+        self.random = Random(f"{seed}/clients")
+        self.seed = seed
+        self.put: list[tuple[str, Digest, int]] = []
+        self.last_ms = 0
+        self._contents = 0
+        self.trainers = Trainers(self)
+        self.savers = Savers(self)
+        first = 0 if options.broadcasts else 1  # models are the kind that goes to every node
+        self._kinds, self._paths = KINDS[first:], PATHS[first:]
+
+    def schedule(self) -> None:
+        for _ in range(self.options.operations):
+            self.around.schedule.after(self.random.randint(500, self.options.busy_ms), self._operate)
+        if self.options.checkpoint_bytes:
+            self._fill_fleet()
+        self.trainers.schedule()
+        self.savers.schedule()
+
+    def _operate(self) -> None:
+        if all(node.gone for node in self.nodes.values()):
+            return
+        self.last_ms = self.around.schedule.now_ms
+        operations = (
+            (self._put, 30),
+            (self._write, 30),
+            (self._train, 3),
+            (self._put_again, 6),
+            (self._begin_anew, 3),
+            (self._keep_own, 4),
+            (self._await, 10),
+            (self._change, 8),
+            (self._remove_file, 5),
+            (self._remove, self.options.deletes),
+            (self._flush, 2),
+        )
+        acts = [act for act, _ in operations]
+        self.random.choices(acts, weights=[weight for _, weight in operations])[0]()
+
+    # --- content ---
+
+    def _content(self) -> tuple[Digest, int]:
+        self._contents += 1
+        digest = blake2b(f"{self.seed}/{self._contents}".encode(), digest_size=32).digest()
+        if self.random.random() >= self.options.large_share:
+            return digest, self.random.randint(0, 1 << 20)
+        if self.random.random() < 0.2:
+            return digest, self.random.randint(COPY_BYTES_MAX + 1, 3 * COPY_BYTES_MAX)
+        return digest, self.random.randint(1 << 20, COPY_BYTES_MAX)
+
+    def _node(self) -> SimNode | None:
+        """Any node that is up; users of a dead one go away."""
+        up = [self.nodes[name] for name in sorted(self.nodes) if self.nodes[name].up]
+        return self.random.choice(up) if up else None
+
+    def _machine(self) -> SimNode:
+        """Any node whose machine is there, though its agent may be down."""
+        return self.random.choice([node for _, node in sorted(self.nodes.items()) if not node.gone])
+
+    def _name(self, node: SimNode) -> str:
+        index = self.random.randrange(NAMES)
+        if self.random.random() < 0.2:
+            return f"game/{node.name}/games/g{index}.db"
+        kind = self.random.choice(self._kinds)
+        if self.random.random() < 0.1:  # over a path that programs write to, on whichever node
+            return f"{kind}/{PATHS[KINDS.index(kind)].format(f'w{index}')}"
+        folder = self.random.choices((kind, "common", f".{kind}"), weights=(8, 1, 1))[0]  # two kinds may share a path
+        return f"{kind}/{folder}/{index}"
+
+    # --- puts ---
+
+    def _put(self) -> None:
+        node = self._node()
+        if node is not None:
+            digest, size = self._content()
+            self._put_bytes(node, self._name(node), digest, min(size, COPY_BYTES_MAX))
+
+    def _put_again(self) -> None:
+        """The same bytes once more: under the same name from another node, or under another name."""
+        node = self._node()
+        if node is None or not self.put:
+            return
+        name, digest, size = self.random.choice(self.put)
+        if name.startswith("game/") or self.random.random() < 0.5:
+            name = self._name(node)
+        self.around.bites["put_again"] = self.around.bites.get("put_again", 0) + 1
+        self._put_bytes(node, name, digest, size)
+
+    def _begin_anew(self) -> None:
+        """A database is begun anew under its name: what the last snapshot has is in none that follows."""
+        node = self._node()
+        if node is None:
+            return
+        name = f"game/{node.name}/games/g{self.random.randrange(NAMES)}.db"
+        before = [v for v in node.replica.ctx.versions(name)[:1] if v.state is State.LIVE]
+        digest, size = self._content()
+        self.around.bites["begun_anew"] = self.around.bites.get("begun_anew", 0) + len(before)
+        apart = tuple((version, f"{self.around.schedule.now_ms}") for version in before)
+        self._put_bytes(node, name, digest, min(size, COPY_BYTES_MAX), apart)
+
+    def _keep_own(self) -> None:
+        """A user writes a file where no kind watches, and where the name of a put may have its path."""
+        node, kind = self._machine(), self.random.choice(self._kinds)
+        path = self.random.choice(OWN_PATHS).format(kind, self.random.randrange(NAMES))
+        there = node.store.files.get(path)
+        if there is None or there.users:
+            digest, size = self._content()
+            node.watching.user_writes(path, digest, min(size, 1 << 20))
+
+    def _put_bytes(
+        self, node: SimNode, name: str, digest: Digest, size: int, apart: tuple[tuple[Record, str], ...] = ()
+    ) -> None:
+        self.put.append((name, digest, size))
+        self.ask_put(node, name, digest, size, self.random.choice((0, 0, 0, 1, 2)), apart=apart)
+
+    def ask_put(
+        self,
+        node: SimNode,
+        name: str,
+        digest: Digest,
+        size: int,
+        copies: int = 0,
+        apart: tuple[tuple[Record, str], ...] = (),
+        rotated: bool = False,
+    ) -> None:
+        """A put through the socket of a node that is up, which waits for so many copies."""
+        deadline = node.clock_ms() + WAIT_MS_MAX if copies else 0
+        request = self.around.oracle.ask(
+            Request(node.name, "put", name, digest, copies, self.around.schedule.now_ms + WAIT_MS_MAX)
+        )
+        source: Source = Inline(digest)
+        if size > INLINE_BYTES_MAX:
+            source = PrivateCopy(node.depot.keep(digest, size, self.around.schedule.now_ms))
+        meta = (("later", 1),) if node.newer else ()  # what a later version adds, older ones carry along
+        put = Put(request, name, digest, digest, size, 0o644, source, meta=meta + (ROTATED_MARK,) * rotated)
+        node.handle(replace(put, apart=apart, wait_copies=copies, deadline_ms=deadline))
+
+    def _write(self) -> None:
+        """A program closes a file in the watched folder; the agent may be down at that moment."""
+        node = self._machine()
+        path = self.random.choice(self._paths).format(f"w{self.random.randrange(NAMES)}")
+        if self.may_destroy(node, path):
+            digest, size = self._content()
+            node.watching.user_writes(path, digest, size)
+
+    # --- runs ---
+
+    def _train(self) -> None:
+        """A program begins to save a checkpoint every few seconds, and keeps the last two files of its own."""
+        node, run = self._machine(), self.random.randrange(RUNS)
+        size = self.random.choice((1 << 10, 1 << 20, 4 << 20))
+        for save in range(SAVES):
+            self.around.schedule.after(save * self.random.randint(500, SAVE_MS_MAX), self._save, node, run, save, size)
+
+    def _fill_fleet(self) -> None:
+        """One trainer saves large checkpoints at an even pace."""
+        node, gap_ms = self._machine(), self.options.busy_ms // (SAVES + 1)
+        for save in range(SAVES):
+            self.around.schedule.after((save + 1) * gap_ms, self._save, node, RUNS, save, self.options.checkpoint_bytes)
+
+    def _save(self, node: SimNode, run: int, save: int, size: int) -> None:
+        path = f"checkpoints/run{run}/step-{save}"
+        if node.gone or self.around.schedule.now_ms > self.options.busy_ms or not self.may_destroy(node, path):
+            return
+        node.bite("saved")
+        node.watching.user_writes(path, self._content()[0], size + save)
+        old = f"checkpoints/run{run}/step-{save - 2}"
+        if old in node.store.files and self.may_rotate(node, old):
+            node.bite("rotated")
+            node.watching.user_removes(old)
+
+    def may_rotate(self, node: SimNode, path: str) -> bool:
+        """Another copy is enough where newer ones have taken its place: its program does not ask."""
+        oracle, digest = self.around.oracle, node.store.files[path].digest
+        outgrown = all(is_outgrown(oracle, promise.record) for promise in oracle.promised(digest))
+        return self.may_destroy(node, path) or (outgrown and oracle.elsewhere(digest, node.store))
+
+    # --- changes ---
+
+    def _change(self) -> None:
+        self._touch(remove=False)
+
+    def _remove_file(self) -> None:
+        self._touch(remove=True)
+
+    def _touch(self, remove: bool) -> None:
+        """A user changes or removes a file that is there, their own or one that was published."""
+        living = [node for name, node in sorted(self.nodes.items()) if not node.gone and node.store.files]
+        if not living:
+            return
+        node = self.random.choice(living)
+        paths = [path for path in sorted(node.store.files) if not (is_reserved(path) or path.startswith(FOLDERS))]
+        if not paths:
+            return
+        path = self.random.choice(paths)
+        if not self.may_destroy(node, path):
+            return
+        if remove:
+            self.around.bites["user_removed"] = self.around.bites.get("user_removed", 0) + 1
+            node.watching.user_removes(path)
+        else:
+            self.around.bites["user_changed"] = self.around.bites.get("user_changed", 0) + 1
+            digest, size = self._content()
+            node.watching.user_writes(path, digest, min(size, 1 << 20))
+
+    def may_destroy(self, node: SimNode, path: str) -> bool:
+        file = node.store.files.get(path)
+        if file is None:
+            return True
+        if file.synced_by:
+            return False
+        others = [
+            store
+            for store in self.around.oracle.distinct_stores()
+            if store is not node.store and not store.ephemeral and store.holds(file.digest)
+        ]
+        protected = [
+            entry for entry in node.disk.pending() if entry.record.digest == file.digest and not is_users(entry.source)
+        ]
+        unaccepted = not self.around.oracle.required(file.digest)
+        referenced = any(promise.referenced for promise in self.around.oracle.promised(file.digest))
+        return len(others) >= 2 or bool(protected) or unaccepted or (referenced and self.random.random() < 0.3)
+
+    def _remove(self) -> None:
+        """An explicit delete of a name."""
+        node = self._node()
+        names = sorted(self.around.oracle.by_name)
+        if node is None or not names:
+            return
+        name = self.random.choice(names)
+        request = self.around.oracle.ask(Request(node.name, "remove", name, None))
+        node.handle(Remove(request, name))
+
+    # --- waits ---
+
+    def _await(self) -> None:
+        node = self._node()
+        names = sorted(self.around.oracle.by_name)
+        if node is None or not names:
+            return
+        name = self.random.choice(names)
+        copies = self.random.choice((1, 2))
+        now = self.around.schedule.now_ms
+        request = self.around.oracle.ask(Request(node.name, "await", name, None, copies, now + WAIT_MS_MAX))
+        node.handle(Await(request, name, copies, 0, node.clock_ms() + WAIT_MS_MAX))
+
+    def _flush(self) -> None:
+        node = self._node()
+        if node is not None:
+            now = self.around.schedule.now_ms
+            request = self.around.oracle.ask(Request(node.name, "flush", "", None, 0, now + 8_000))
+            node.handle(Flush(request, node.clock_ms() + 8_000, leave=False))

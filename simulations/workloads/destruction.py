@@ -1,0 +1,142 @@
+"""Simulated users of `spore safe`, who destroy the machines that it said yes to, disks included.
+
+The scope of a question is every version that the asked nodes list and have the bytes of when it is asked. After a yes,
+each of them must be on a disk outside the group or in the bucket: when the machines are destroyed, and at the end of
+the run. The oracle excuses a version only if a user or another fault destroyed one of its copies after the question.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+
+from protocol.effects import Answer
+from protocol.events import Audit
+from protocol.values import NO_DIGEST, NodeId, Record, State
+from protocol.verdict import CopyReport, Evidence, FileReport, MemberVerdict, Verdict, decide
+from simulations.checks.oracle import Request
+from simulations.engine.disks import StoreDisk
+from simulations.fakes.environment import Surroundings
+from simulations.fakes.node import SimNode
+from simulations.workloads.faults import AWAY_MS
+
+DEADLINE_MS = (2_000, 15_000)
+HESITATION_MS = 20_000  # at most, from a yes until the machines are destroyed
+GROUP_MAX = 3
+
+
+@dataclass(slots=True)
+class Question:
+    """One call of `spore safe`. The first node of `group` was asked, and the others were named with `--with`."""
+
+    group: list[SimNode]
+    stores: list[StoreDisk]
+    asked_ms: int
+    scope: list[Record]
+    reports: dict[NodeId, CopyReport] = field(default_factory=dict)
+
+    @property
+    def names(self) -> str:
+        return ", ".join(node.name for node in self.group)
+
+
+class Destruction:
+    """Asks, destroys, and checks what survives."""
+
+    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], busy_ms: int, random: Random) -> None:
+        self.around = around
+        self.oracle = around.oracle
+        self.nodes = nodes
+        self.busy_ms = busy_ms
+        self.random = random
+        self._destroyed: list[Question] = []
+
+    def ask(self, node: SimNode) -> None:
+        """Audit a node, and sometimes others with it. A shared root outlives its machines, so those are not asked."""
+        able = [each for _, each in sorted(self.nodes.items()) if each.is_ready() and not each.store.shared]
+        if node not in able:
+            return
+        others = [each for each in able if each is not node]
+        group = [node, *self.random.sample(others, min(len(others), self.random.choice((0, 0, 1, GROUP_MAX - 1))))]
+        scope = list(dict.fromkeys(record for each in group for record in self._stored_on(each)))
+        question = Question(group, [each.store for each in group], self.around.schedule.now_ms, scope)
+        wait_ms = self.random.randint(*DEADLINE_MS)
+        ending = tuple(each.name for each in group) if len(group) > 1 else ()
+        for each in group:
+            then = partial(self._answered, question, each)
+            request = self.oracle.ask(Request(each.name, "safe", "", None, 0, question.asked_ms + wait_ms, then))
+            each.handle(Audit(request, each.clock_ms() + wait_ms, ending))
+
+    def _stored_on(self, node: SimNode) -> list[Record]:
+        catalogue = node.disk.catalogue
+        listed = [record for _, record in sorted(catalogue.tables.records.items()) if record.state is State.LIVE]
+        return [
+            record
+            for record in listed
+            if record.digest != NO_DIGEST
+            and (any(map(node.store.stands, catalogue.places(record.digest))) or node.disk.inline(record.digest))
+        ]
+
+    # --- the verdict ---
+
+    def _answered(self, question: Question, node: SimNode, answer: Answer) -> None:
+        question.reports[node.name] = answer.audit or CopyReport()
+        if len(question.reports) < len(question.group):
+            return
+        members = {each.name: MemberVerdict(self._decide(question, each, {}).safe) for each in question.group[1:]}
+        if not self._decide(question, question.group[0], members).safe:
+            node.bite("safe_said_no")
+            return
+        self._check(question, "when it said yes")
+        now_ms = self.around.schedule.now_ms
+        delay_ms = self.random.choice((0, self.random.randint(0, HESITATION_MS)))
+        self.around.schedule.after(min(delay_ms, self.busy_ms - now_ms), self._destroy, question)
+
+    def _decide(self, question: Question, node: SimNode, group: dict[NodeId, MemberVerdict]) -> Verdict:
+        """Files that the watcher has not recorded yet are outside the scope: the agent finds those, not the core."""
+        trouble = "the root is gone" if node.store.gone else ""
+        copies = question.reports[node.name]
+        return decide(Evidence(copies, FileReport(complete=True), trouble, frozenset(self.oracle.bucket), group=group))
+
+    # --- the consequences ---
+
+    def _destroy(self, question: Question) -> None:
+        same = all(node.store is store for node, store in zip(question.group, question.stores, strict=True))
+        if not same or self.around.schedule.now_ms > self.busy_ms or any(store.gone for store in question.stores):
+            return
+        self._check(question, "when the machines were destroyed")
+        self._destroyed.append(question)
+        question.group[0].bite("group_destroyed" if len(question.group) > 1 else "node_destroyed")
+        for node in question.group:
+            node.vanish()
+            if not node.store.ephemeral:
+                node.away = True
+                self.around.schedule.after(self.random.randint(*AWAY_MS), node.replace_machine)
+
+    def judge(self) -> None:
+        """At the end of the run, after repair and eviction have had their time."""
+        for question in self._destroyed:
+            for record in self._promised(question):
+                if not self.oracle.elsewhere(record.digest):
+                    self.oracle.violation(f"{record.name} is lost although `safe` said yes for {question.names}")
+
+    def _promised(self, question: Question) -> list[Record]:
+        oracle, since_ms = self.oracle, question.asked_ms
+        kept = [record for record in question.scope if not oracle.superseded(record)]
+        return [record for record in kept if not oracle.destroyed_since(record.digest, since_ms, question.stores)]
+
+    def _check(self, question: Question, when: str) -> None:
+        """Every version has a copy outside the group, and a persistent one if the fleet has persistent storage."""
+        oracle, uuids = self.oracle, [store.store for store in question.stores]
+        outside = [store for store in oracle.distinct_stores() if not any(store is its for its in question.stores)]
+        lasting = self.around.has_bucket or any(
+            not (node.store.ephemeral or node.store.store in uuids or self.around.fleet.host(name).excluded)
+            for name, node in self.nodes.items()
+            if node not in question.group
+        )
+        for record in self._promised(question):
+            holders = [store for store in outside if store.holds(record.digest)]
+            if not oracle.in_bucket(record.digest) and all(lasting and store.ephemeral for store in holders):
+                copies = "only ephemeral copies" if holders else "no copy"
+                oracle.violation(f"`safe` said yes for {question.names}, and {record.name} had {copies} {when}")

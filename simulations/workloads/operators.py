@@ -1,0 +1,196 @@
+"""Simulated operators: they run `get`, `get --here`, `sync` and `adopt`, give up on requests, and edit the hosts file.
+
+Each command is followed by a check of what its answer promises, against the simulated disks. The commands that take a
+node out of service are in `departures` and `destruction`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+from protocol.effects import Answer, Inline, PrivateCopy, Source
+from protocol.events import Adopt, Await, Cancel, FleetChanged, Follow, Sync, Want
+from protocol.values import NO_DIGEST, NodeId, Record, State
+from simulations.checks.oracle import Request
+from simulations.fakes.environment import Surroundings
+from simulations.fakes.node import SimNode
+from simulations.fakes.watcher import INLINE_BYTES_MAX
+from simulations.options import Options
+from simulations.workloads.destruction import Destruction
+from simulations.workloads.shutdowns import Departures
+
+ANSWER_MS = 60_000  # for a request without a deadline of its own; a stalled stream alone takes half of it
+POLL_MS = 250  # between looks at the progress of a sync
+SYNC_RECORDS_MAX = 6
+ADOPT_RECORDS_MAX = 8
+ROLLOUT_MS_MAX = 8_000  # until the last node has reloaded a changed hosts file
+ROLES = ("training", "selfplay", "worker")
+
+
+class Operators:
+    """Draws `options.commands` commands and runs each on a node that is up."""
+
+    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+        self.around = around
+        self.oracle = around.oracle
+        self.nodes = nodes
+        self.options = options
+        self.random = Random(f"{seed}/operators")
+        self.departures = Departures(around, self.random)
+        self.destruction = Destruction(around, nodes, options.busy_ms, self.random)
+
+    def schedule(self) -> None:
+        for _ in range(self.options.commands):
+            self.around.schedule.after(self.random.randint(2_000, self.options.busy_ms), self._command)
+
+    def _command(self) -> None:
+        commands: tuple[tuple[Callable[[SimNode], None], int], ...] = (
+            (self._get, 4),
+            (self._get_here, 4),
+            (self._sync, 4),
+            (self._give_up_waiting, 2),
+            (self._adopt, 4),
+            (self._edit_hosts_file, 1),
+            (self.departures.drain, 2),
+            (self.departures.notice, 2),
+            (self.destruction.ask, 3),
+        )
+        ready = [node for _, node in sorted(self.nodes.items()) if node.is_ready()]
+        if ready:
+            (command, _), *_ = self.random.choices(commands, weights=[weight for _, weight in commands])
+            command(self.random.choice(ready))
+
+    def _ask(self, node: SimNode, what: str, record: Record, then: Callable[[Answer], None]) -> int:
+        deadline_ms = self.around.schedule.now_ms + ANSWER_MS
+        return self.oracle.ask(Request(node.name, what, record.name, record.digest, 0, deadline_ms, then))
+
+    def _listed(self, node: SimNode, count: int) -> list[Record]:
+        """Draw up to `count` of the artifacts that `spore ls` would show on this node."""
+        catalogue = node.disk.catalogue
+        newest = [catalogue.versions(name)[0] for name in sorted(catalogue.tables.names)]
+        live = [record for record in newest if record.state is State.LIVE and record.digest != NO_DIGEST]
+        return self.random.sample(live, min(count, len(live)))
+
+    # --- get ---
+
+    def _get(self, node: SimNode, here: bool = False) -> None:
+        for record in self._listed(node, 1):
+            if not node.replica.ctx.holds(record.digest):
+                node.handle(Want(self._ask(node, "get", record, partial(self._fetched, node, record, here)), record))
+            elif here:
+                self._follow(node, record)
+
+    def _get_here(self, node: SimNode) -> None:
+        self._get(node, here=True)
+
+    def _fetched(self, node: SimNode, record: Record, here: bool, answer: Answer) -> None:
+        if answer.error:
+            return
+        staged = node.depot.staged.get(record.digest)
+        if not (staged is not None and staged.complete) and not node.store.paths_of(record.digest):
+            self.oracle.violation(f"{node.name} answered that it fetched {record.name}, and its disk does not have it")
+        elif here:
+            node.later(0, self._follow, node, record)
+
+    def _follow(self, node: SimNode, record: Record) -> None:
+        """Ask for the name at its path, unless a user's file is there: the agent would first give that another name."""
+        path = node.replica.policy.wished_path(record)
+        there = node.store.files.get(path) if path is not None else None
+        if path is not None and (there is None or not there.users):
+            request = self._ask(node, "follow", record, partial(self._followed, node, path))
+            node.handle(Follow(request, record.name))
+
+    def _followed(self, node: SimNode, path: str, answer: Answer) -> None:
+        if answer.error or answer.record is None:
+            return
+        there, digest = node.store.files.get(path), answer.record.digest
+        if (there is None or there.digest != digest) and digest not in node.store.by_user and not node.store.shared:
+            self.oracle.violation(f"{node.name} answered that {answer.record.name} is at {path}, and it is not")
+
+    # --- sync ---
+
+    def _sync(self, node: SimNode) -> None:
+        records = tuple(self._listed(node, SYNC_RECORDS_MAX))
+        to = self.random.choice(
+            ("", *(name for name in sorted(self.nodes) if not self.around.fleet.host(name).excluded))
+        )
+        request = self.oracle.next_request()  # a sync is polled, and the core must not answer it
+        node.handle(Sync(request, records, to))
+        patient = self.random.random() < 0.7
+        until_ms = self.around.schedule.now_ms + (2 * ANSWER_MS if patient else self.random.randint(0, 2_000))
+        node.later(POLL_MS, self._poll_sync, node, request, until_ms)
+
+    def _poll_sync(self, node: SimNode, request: int, until_ms: int) -> None:
+        sync = node.replica.sync_requests.requests[request]
+        if not sync.ended and self.around.schedule.now_ms < until_ms:
+            node.later(POLL_MS, self._poll_sync, node, request, until_ms)
+            return
+        for item in sync.items.values():
+            if sync.to and item.ended and not item.why:
+                node.bite("synced")
+                if not self.oracle.ever_held(sync.to, item.record.digest):
+                    self.oracle.violation(f"{node.name} reports {item.record.name} on {sync.to}, which never had it")
+        node.handle(Cancel(request))
+        if node.up and request in node.replica.sync_requests.requests:
+            self.oracle.violation(f"{node.name} keeps a sync that was cancelled")
+
+    # --- cancel ---
+
+    def _give_up_waiting(self, node: SimNode) -> None:
+        """Wait for more copies than there are nodes, and disconnect. The oracle rejects any answer after that."""
+        for record in self._listed(node, 1):
+            request = self._ask(node, "await", record, lambda answer: None)
+            node.handle(Await(request, record.name, len(self.nodes), 0, node.clock_ms() + 5_000))
+            node.later(self.random.randint(0, 4_000), self._cancel, node, request)
+
+    def _cancel(self, node: SimNode, request: int) -> None:
+        if self.oracle.requests.pop(request, None) is not None:
+            node.bite("request_cancelled")
+            node.handle(Cancel(request))
+
+    # --- adopt ---
+
+    def _adopt(self, node: SimNode) -> None:
+        """Mount the disk of a machine that is gone, and offer its artifacts, first those that were never delivered."""
+        if not self.oracle.salvage:
+            return
+        found = self.oracle.salvage.pop(0)
+        for record in found[:ADOPT_RECORDS_MAX]:
+            node.later(self.random.randint(0, 500), self._adopt_one, node, record)
+
+    def _adopt_one(self, node: SimNode, record: Record) -> None:
+        source: Source = Inline(record.digest)
+        if record.size > INLINE_BYTES_MAX:
+            source = PrivateCopy(node.depot.keep(record.digest, record.size, self.around.schedule.now_ms))
+        node.handle(
+            Adopt(self._ask(node, "adopt", record, partial(self._adopted, node, record, source)), record, source)
+        )
+
+    def _adopted(self, node: SimNode, record: Record, source: Source, answer: Answer) -> None:
+        """Remove a private copy that the core did not need. After a yes, the bytes must be on some disk."""
+        if isinstance(source, PrivateCopy) and node.replica.ctx.place(source.place.path) is None:
+            node.depot.unlink((source.place,))
+        if answer.error or answer.record is None:
+            return
+        if answer.record.digest != record.digest:
+            self.oracle.violation(f"{node.name} adopted {record.name} and answered with other bytes")
+        elif not self.oracle.elsewhere(record.digest) and not self.oracle.was_destroyed(record.digest):
+            self.oracle.violation(f"{node.name} answered that the fleet has {record.name}, and no disk does")
+
+    # --- the hosts file ---
+
+    def _edit_hosts_file(self, node: SimNode) -> None:
+        """Give one host another role, and sometimes ask for one more copy. The nodes reload one after the other."""
+        fleet = self.around.fleet
+        hosts = {**fleet.hosts, node.name: replace(fleet.hosts[node.name], role=self.random.choice(ROLES))}
+        copies = self.oracle.fleet.routing.min_copies + 1 if self.random.random() < 0.5 else fleet.routing.min_copies
+        self.around.fleet = replace(fleet, hosts=hosts, routing=replace(fleet.routing, min_copies=copies))
+        node.bite("hosts_file_edited")
+        for _, each in sorted(self.nodes.items()):
+            each.later(self.random.randint(0, ROLLOUT_MS_MAX), self._reload, each)
+
+    def _reload(self, node: SimNode) -> None:
+        node.handle(FleetChanged(self.around.fleet))

@@ -1,0 +1,169 @@
+"""Simulated programs that save weights again and again, for seconds each time: what guesses and differences are for.
+
+They write in place, under a temporary name, or a new file for each step; the same weights a little trained, or others.
+They go back to the header, cut the end off, begin anew, remove what they began, and die with half a file. Meanwhile
+the version before is removed or rots, at either end of a transfer that rests on it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from random import Random
+from typing import TYPE_CHECKING
+
+from protocol.chunks import CHUNK_BYTES
+from protocol.fleet import is_reserved
+from protocol.values import Digest
+from simulations.engine.contents import MINIATURE_BYTES, Chunks, changed, digest_of
+from simulations.fakes.node import SimNode
+
+if TYPE_CHECKING:
+    from simulations.workloads.clients import Clients
+
+PATHS = ("models/best{0}.pth", "training/set{0}.npz", "checkpoints/saver{0}/step-{1}.pt")
+CHUNKS = (30, 40, 50, 70)  # the last is more than `copy_max`
+WRITES = 8  # of one save
+WRITE_MS = (100, 900)
+PAUSE_MS = (1_000, 6_000)
+CHANGED_BYTES = (1, 1, 6, MINIATURE_BYTES, MINIATURE_BYTES)  # of each chunk: an adapter, all weights, another model
+MISHAP = 0.04  # at each write
+OLDER_MISHAP = 0.1  # at each request for differences
+SCRUBBED_MS = (1_000, 5_000)  # from the rot until it is found
+
+
+@dataclass(slots=True, eq=False)
+class Saver:
+    """One program. `open` is where it writes now, `written` what it has written there."""
+
+    node: SimNode
+    number: int
+    pattern: str
+    renames: bool
+    weights: Chunks
+    step: int = 0
+    open: str = ""
+    written: list[bytes] = field(default_factory=list)
+
+    @property
+    def path(self) -> str:
+        return self.pattern.format(self.number, self.step)
+
+
+class Savers:
+    """Some of the users; they go on while the agent of their machine is down."""
+
+    def __init__(self, clients: Clients) -> None:
+        self.clients = clients
+        self.around = clients.around
+        self.random = Random(f"{clients.seed}/savers")
+
+    def schedule(self) -> None:
+        random, nodes = self.random, self.clients.nodes
+        self.around.streams.differences.on_asked = self._meddle
+        for number in range(self.clients.options.savers):
+            weights = tuple(random.randbytes(MINIATURE_BYTES) for _ in range(random.choice(CHUNKS)))
+            node, pattern = nodes[random.choice(sorted(nodes))], random.choice(PATHS)
+            self._pause(Saver(node, number // 2, pattern, random.random() < 0.2, weights))  # two may share a name
+
+    def _pause(self, saver: Saver) -> None:
+        self.around.schedule.after(self.random.randint(*PAUSE_MS), self._begin, saver)
+
+    def _is_over(self) -> bool:
+        return self.around.schedule.now_ms > self.clients.options.busy_ms
+
+    def _begin(self, saver: Saver) -> None:
+        node, count = saver.node, self.random.choice(CHANGED_BYTES)
+        if node.gone or self._is_over():
+            return
+        saver.step += 1
+        saver.open, saver.written = saver.path + ".tmp" * saver.renames, []
+        if not self.clients.may_destroy(node, saver.open):
+            self._pause(saver)
+            return
+        saver.weights = tuple(changed(chunk, count, self.random) for chunk in saver.weights)
+        if saver.open in node.store.files:
+            node.watching.user_removes(saver.open)
+        self._append(saver)
+
+    def _append(self, saver: Saver) -> None:
+        done = len(saver.written)
+        saver.written += saver.weights[done : done + -(-len(saver.weights) // WRITES)]
+        saver.node.watching.user_appends(saver.open, self._known(tuple(saver.written)), saver.written)
+        self.around.schedule.after(self.random.randint(*WRITE_MS), self._go_on, saver)
+
+    def _go_on(self, saver: Saver) -> None:
+        node = saver.node
+        if node.gone or node.store.growing(saver.open) is not saver.written:  # removed, or its machine was set back
+            self._pause(saver)
+        elif self.random.random() < MISHAP or self._is_over():
+            self._fail(saver)
+        elif len(saver.written) < len(saver.weights):
+            self._append(saver)
+        else:
+            self._finish(saver)
+
+    def _fail(self, saver: Saver) -> None:
+        """It removes what it began, and may try again at once; or it is killed, which closes half a file."""
+        node, what = saver.node, self.random.choice(("save_given_up", "save_begun_anew", "save_torn"))
+        node.bite(what)
+        node.store.remove(saver.open)
+        if what == "save_torn" and not saver.renames:
+            self._close(node, saver.open, tuple(saver.written))
+        if what == "save_begun_anew":
+            self._begin(saver)
+        else:
+            self._pause(saver)
+
+    def _finish(self, saver: Saver) -> None:
+        node, chunks = saver.node, list(saver.written)
+        for index in self.random.choice(((), (0,), (0,), (0, len(chunks) // 2))):  # as archives and HDF5 do
+            node.bite("header_rewritten")
+            chunks[index] = changed(chunks[index], 1, self.random)
+        node.store.remove(saver.open)
+        if self.clients.may_destroy(node, saver.path):
+            node.bite("weights_saved")
+            self._close(node, saver.path, tuple(chunks[: len(chunks) - self.random.choice((0, 0, 0, 3))]))
+        old = saver.pattern.format(saver.number, saver.step - 2)
+        if old != saver.path and old in node.store.files and self.clients.may_rotate(node, old):
+            node.watching.user_removes(old)
+        self._pause(saver)
+
+    def _close(self, node: SimNode, path: str, chunks: Chunks) -> None:
+        self.clients.last_ms = self.around.schedule.now_ms
+        node.watching.user_writes(path, self._known(chunks), len(chunks) * CHUNK_BYTES)
+
+    def _known(self, chunks: Chunks) -> Digest:
+        digest = digest_of(chunks)
+        self.around.chunks[digest] = chunks
+        return digest
+
+    # --- the version before ---
+
+    def _meddle(self, receiver: SimNode, source: SimNode, older: Digest) -> None:
+        """Differences are under way. Only where the older version has copies enough, and no log rests on this one."""
+        if self._is_over() or self.random.random() >= OLDER_MISHAP:
+            return
+        node, stores = self.random.choice((receiver, source)), self.around.oracle.distinct_stores()
+        others = [s for s in stores if s is not node.store and not s.ephemeral and s.holds(older)]
+        owed = any(each.disk.protects(older) for each in self.clients.nodes.values())
+        if len(others) < 2 or owed or not node.store.holds(older) or any(older in s.rotten for s in stores):
+            return
+        if self.random.random() < 0.5:
+            self._rot(node, older)
+            return
+        for path in [path for path in node.store.paths_of(older) if not is_reserved(path)]:
+            node.bite("older_removed")
+            node.watching.user_removes(path)
+
+    def _rot(self, node: SimNode, digest: Digest) -> None:
+        """For the oracle it is as if a user had changed it: its node cannot know before it reads it again."""
+        chunks = self.around.chunks[digest]
+        node.bite("older_rotted")
+        node.store.rotten[digest] = {at: changed(chunks[at], 1, self.random) for at in range(0, len(chunks), 3)}
+        node.store.by_user[digest] = self.around.schedule.now_ms
+        self.around.schedule.after(self.random.randint(*SCRUBBED_MS), self._scrub, node, digest)
+
+    def _scrub(self, node: SimNode, digest: Digest) -> None:
+        del node.store.rotten[digest]
+        for path in node.store.paths_of(digest):
+            node.watching.user_removes(path)

@@ -1,0 +1,79 @@
+"""Simulated commands that take a node out of service, and the checks of what their answers promise."""
+
+from __future__ import annotations
+
+from functools import partial
+from random import Random
+
+from protocol.effects import Answer
+from protocol.events import Drain, Notice
+from protocol.values import Record
+from simulations.checks.oracle import Request
+from simulations.fakes.environment import Surroundings
+from simulations.fakes.node import SimNode
+
+DRAIN_MS = 15_000  # the deadline of a drain
+NOTICE_MS = (2_000, 12_000)
+UNDO_MS = (0, 5_000)  # from the answer to a drain until its operator undoes it
+
+
+class Departures:
+    """Drains nodes and gives them preemption notices."""
+
+    def __init__(self, around: Surroundings, random: Random) -> None:
+        self.around = around
+        self.oracle = around.oracle
+        self.random = random
+
+    # --- drain ---
+
+    def drain(self, node: SimNode) -> None:
+        if node.replica.drain.active:
+            return
+        then = partial(self._drained, node, self._stored_on(node))
+        deadline_ms = self.around.schedule.now_ms + DRAIN_MS
+        request = self.oracle.ask(Request(node.name, "drain", "", None, 0, deadline_ms, then))
+        node.handle(Drain(request, self.random.choice((0, 1)), node.clock_ms() + DRAIN_MS))
+
+    def _stored_on(self, node: SimNode) -> list[Record]:
+        """The accepted versions that this node lists and has the bytes of."""
+        disk = node.disk
+        listed = [record for _, record in sorted(disk.catalogue.tables.records.items())]
+        accepted = [record for record in listed if (record.name, record.digest) in self.oracle.promises]
+        stated = {h.digest for h in disk.catalogue.tables.holdings.values() if h.node == node.name and h.present}
+        return [r for r in accepted if (r.digest in stated and node.store.holds(r.digest)) or disk.inline(r.digest)]
+
+    def _drained(self, node: SimNode, stored: list[Record], answer: Answer) -> None:
+        if not answer.error and not node.store.shared:
+            self.oracle.closed.setdefault(node.name, {})["is drained"] = None
+            for record in stored:
+                needed = not self.oracle.superseded(record) and not self.oracle.was_destroyed(record.digest)
+                if needed and not self.oracle.elsewhere(record.digest, node.store):
+                    self.oracle.violation(f"{node.name} answered that it is drained, and only it has {record.name}")
+        node.later(self.random.randint(*UNDO_MS), self._undo_drain, node)
+
+    def _undo_drain(self, node: SimNode) -> None:
+        self.oracle.closed.get(node.name, {}).pop("is drained", None)
+        request = self.oracle.ask(Request(node.name, "undrain", "", None, 0, self.around.schedule.now_ms))
+        node.handle(Drain(request, 0, 0, undo=True))
+
+    # --- preemption notices ---
+
+    def notice(self, node: SimNode) -> None:
+        """Announce the end of a machine. At the deadline the provider destroys it or withdraws the notice."""
+        reasons = self.oracle.closed.setdefault(node.name, {})
+        if "has a preemption notice" in reasons:
+            return
+        notice_ms = self.random.randint(*NOTICE_MS)
+        reasons["has a preemption notice"] = None
+        node.bite("notice_given")
+        node.handle(Notice(node.clock_ms() + notice_ms, "the provider takes this machine back"))
+        node.later(notice_ms, self._notice_ends, node)
+
+    def _notice_ends(self, node: SimNode) -> None:
+        if self.around.fleet.host(node.name).ephemeral and self.random.random() < 0.5:
+            node.vanish()
+            return
+        del self.oracle.closed[node.name]["has a preemption notice"]
+        node.bite("notice_withdrawn")
+        node.handle(Notice(0, "the provider has withdrawn its notice"))

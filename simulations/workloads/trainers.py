@@ -1,0 +1,124 @@
+"""Simulated trainers: programs that save whole checkpoint folders, file by file, and keep the last one only.
+
+A folder is its files until its node takes it in, and one file at a path that ends in "/" from then on, as every copy
+is. Trainers know which folders they completed: no other may ever stand under the name of a folder.
+
+Others save outside the root, and a hook puts each checkpoint, mostly as a rotated one: its origin's copy goes, too.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING
+
+from protocol.gossip.capabilities import PATIENCE_MS
+from protocol.names import called, is_folder, is_folder_path
+from protocol.values import Digest, State
+from simulations.engine.disks import folder_digest
+from simulations.fakes.node import SimNode
+from simulations.fakes.watcher import FLEET_MS, FOLDERS, INLINE_BYTES_MAX, LAST_FILE
+
+if TYPE_CHECKING:
+    from simulations.workloads.clients import Clients
+
+FILES = ("model", "optimizer", LAST_FILE)
+FILE_MS = (20, 1_500)  # from one file to the next
+STEP_MS = (500, 3_000)  # from one checkpoint to the next, and from a death to the next start
+STEPS = 8  # of a run, which is begun anew then
+
+
+class Trainers:
+    """Some of the users, each on a machine of its own. `complete` has the folders that were ever whole."""
+
+    def __init__(self, clients: Clients) -> None:
+        self.clients = clients
+        self.around = clients.around
+        self.random = Random(f"{clients.seed}/trainers")
+        self.hooks = Random(f"{clients.seed}/hooks")
+        self.complete: dict[Digest, None] = {}
+
+    def schedule(self) -> None:
+        met_ms = PATIENCE_MS + 2 * FLEET_MS if self.around.oracle.old_nodes else 0
+        for number in range(self.clients.options.trainers):
+            node = self.clients.nodes[self.random.choice(sorted(self.clients.nodes))]
+            size = self.random.choice((1 << 10, 1 << 20, 4 << 20))
+            begins_ms = met_ms + self.random.randint(*STEP_MS)
+            self.around.schedule.after(begins_ms, self._begin, node, f"run{number}", size)
+        for number in range(self.clients.options.hooks):
+            self.around.schedule.after(self.hooks.randint(*STEP_MS), self._hook, None, f"hook{number}", 0)
+
+    def _hook(self, node: SimNode | None, run: str, step: int) -> None:
+        """Put the next checkpoint; on another machine where this one is down. Now and then its user has the same bytes
+        at the path of its name, as a trainer has whose container sees the root under another path."""
+        up = [each for _, each in sorted(self.clients.nodes.items()) if each.up]
+        if self.around.schedule.now_ms > self.clients.options.busy_ms:
+            return
+        if up:
+            node = node if node is not None and node.up else self.hooks.choice(up)
+            path, digest = f"checkpoints/{run}/step-{step}", self.hooks.randbytes(32)
+            size = self.hooks.choice((INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1))
+            if self.hooks.random() < 0.2 and path not in node.store.files:
+                node.bite("put_over_own_file")
+                node.watching.user_writes(path, digest, size)
+            self.clients.ask_put(node, f"checkpoint/{path}", digest, size, rotated=self.hooks.random() < 0.9)
+        step = step + 1 if self.hooks.random() < 0.95 else 0
+        self.around.schedule.after(self.hooks.randint(*STEP_MS), self._hook, node, run, step)
+
+    def _begin(self, node: SimNode, run: str, size: int) -> None:
+        """Among older members, once its node has met them: before, that cannot tell which ones know folders."""
+        older = [name for name in self.around.oracle.old_nodes if not self.around.fleet.host(name).excluded]
+        if older and node.watching.together:
+            self.around.schedule.after(FLEET_MS, self._begin, node, run, size)
+        else:
+            self._save(node, run, 0, size, ())
+
+    def _save(self, node: SimNode, run: str, step: int, size: int, saved: tuple[Digest, ...]) -> None:
+        """Write the next file of a checkpoint. The program may die before any, and then goes on where it was or begins
+        its run anew; what lies half written there makes room."""
+        if node.gone or self.around.schedule.now_ms > self.clients.options.busy_ms:
+            return
+        folder = f"{FOLDERS}{run}/step-{step}/"
+        written = [folder + name for name in FILES[: len(saved)]]
+        if self.random.random() < 0.05 or not node.store.files.keys() >= set(written):  # else its machine was set back
+            node.bite("trainer_died")
+            again = self.random.choice((step, step, 0))
+            self.around.schedule.after(self.random.randint(*STEP_MS), self._save, node, run, again, size, ())
+        elif not saved and not self._remove(node, folder):
+            self.around.schedule.after(self.random.randint(*STEP_MS), self._save, node, run, step, size, ())
+        else:
+            digest = self.random.randbytes(32)
+            node.watching.user_writes(folder + FILES[len(saved)], digest, size)
+            self._saved(node, run, step, size, (*saved, digest))
+
+    def _saved(self, node: SimNode, run: str, step: int, size: int, saved: tuple[Digest, ...]) -> None:
+        pause = FILE_MS
+        if len(saved) == len(FILES):
+            self.complete[folder_digest(saved)] = None
+            node.bite("folder_saved")
+            self._remove(node, f"{FOLDERS}{run}/step-{(step - 1) % STEPS}/")
+            step, saved, pause = (step + 1) % STEPS, (), STEP_MS
+        self.around.schedule.after(self.random.randint(*pause), self._save, node, run, step, size, saved)
+
+    def _remove(self, node: SimNode, folder: str) -> bool:
+        """Unless that would take the last copy of what was promised."""
+        paths = [path for path in node.store.files if path.startswith(folder)]
+        if not all(self.clients.may_rotate(node, path) for path in paths):
+            return False
+        for path in paths:
+            node.watching.user_removes(path)
+        return True
+
+    def judge(self) -> None:
+        """Half a checkpoint never has the name of one; a whole one lies nowhere as a file, and none is left out."""
+        oracle, known = self.around.oracle, dict[Digest, None]()
+        for record in oracle.records.values():
+            known[record.digest] = None
+            if is_folder(record.name) and record.state is State.LIVE and record.digest not in self.complete:
+                oracle.violation(f"half a checkpoint has the name {called(record.name)}")
+        for node in self.clients.nodes.values():
+            for path, file in node.store.below(FOLDERS).items():
+                if is_folder_path(path) != (file.digest in self.complete):
+                    oracle.violation(f"{node.name} has a folder as a file, or the reverse: {path}")
+                waits = not node.up or node.store.shared  # for a mate that has claimed it
+                if is_folder_path(path) and file.digest not in known and not waits:
+                    oracle.violation(f"{node.name} has not taken in {path}")

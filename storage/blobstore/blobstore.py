@@ -1,0 +1,526 @@
+"""The depot: everything a node does with bytes, behind one object.
+
+It accepts local bytes, receives chunks into staging, publishes what is verified, opens what is held, and removes
+what the core lets go. It decides nothing about who should have what. All methods block and may be called from any
+thread; the event loop calls none of them. Refusals and failures are `StoreError`s whose text is one sentence.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from protocol.chunks import chunk_count, chunk_digest, overlap
+from protocol.effects import Entry, PrivateCopy, Publication, Referenced
+from protocol.fleet import GIB, MIB
+from protocol.names import is_folder, is_folder_path, is_held
+from protocol.values import ChunkRange, Digest, Parcel, Place, Record
+from protocol.wire.codec import STRIPES_MAX
+from storage.archive.tree import Tree
+from storage.blobstore.blobs import Blob, FileBlob, InlineBlob, PartialBlob, whole, write_blob
+from storage.blobstore.claims import Claims
+from storage.blobstore.delta_base import Predecessors
+from storage.blobstore.delta_base_cache import LastSaves
+from storage.blobstore.disk_space import Room
+from storage.blobstore.file_io import Pace, hash_file
+from storage.blobstore.folder_blob import FolderBlob
+from storage.blobstore.folder_ingest import FolderAcceptance
+from storage.blobstore.folder_publication import FolderPublisher
+from storage.blobstore.ingest import Accepted, Safekeeping
+from storage.blobstore.locations import DepotLookups, Places
+from storage.blobstore.partials import Chunk, ChunkedPartial, Partial
+from storage.blobstore.private import PrivateFiles
+from storage.blobstore.publication import Outcome, Publisher, QuickCheck
+from storage.blobstore.removal import Removal
+from storage.blobstore.reuse import Reuse
+from storage.blobstore.revalidation import Likeness, Recognition
+from storage.blobstore.safe_paths import Stamp, entry_status, place_of, remove_if_there, same_file, stamp_of
+from storage.blobstore.shared_root import SharedRoot
+from storage.blobstore.speculative import Guesses
+from storage.blobstore.staged_bytes import parts_of
+from storage.blobstore.staging import NOTHING_MISSING, Reservation, Staging
+from storage.blobstore.store import Store
+from storage.blobstore.trash import Dropped, Trash
+from storage.blobstore.trees import Trees, hash_blob
+from storage.blobstore.unpacking import Unpacking
+from storage.errors import StorageFailed, StoreError, sentences
+from storage.files import FileLayer
+
+
+class Depot:
+    """The bytes of one node. `on_withdrawn(place, why)` is called from any thread when a place proves untrue, and
+    `on_damaged(place, why)` instead when the disk changed the bytes and they were set aside;
+    `on_recognised(place, now)` when another file proved to have the bytes of a place.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        room: Room,
+        lookups: DepotLookups | None = None,
+        *,
+        files: FileLayer | None = None,
+        copy_max_bytes: int = 64 * MIB,
+        staging_bytes_max: int = 64 * GIB,
+        quick_check: QuickCheck | None = None,
+        on_withdrawn: Callable[[Place, str], None] = lambda place, why: None,
+        on_damaged: Callable[[Place, str], None] | None = None,
+        on_recognised: Callable[[Place, Place], None] = lambda place, now: None,
+    ) -> None:
+        self.store = store
+        self.room = room
+        self._lookups = lookups or DepotLookups()
+        self._files = files or FileLayer()
+        self._staging_bytes_max = staging_bytes_max
+        self._on_withdrawn = on_withdrawn
+        self._places = Places(self._lookups)
+        self.trees = Trees(store, self._files, self._places)
+        self.recognition = Recognition(
+            *(store, self._files, self._lookups, self._places, self.trees),
+            *(self._end, on_damaged or on_withdrawn, on_recognised),
+        )
+        self._reuse = Reuse(self._lookups, self.open_blob)
+        self.predecessors = Predecessors(self._lookups, self.open_blob, LastSaves(store, self._lookups.is_recorded))
+        self._staging = Staging(store.staging, self._files, lambda new: self.guesses.fill(new) + self._reuse.fill(new))
+        self.guesses = Guesses(self._staging, self._files, room, staging_bytes_max)
+        room.give_way(lambda: self.guesses.size_bytes, self.guesses, self.predecessors.saves)
+        self.is_receiving, self.some_chunks = self._staging.is_busy, self._reuse.chunks
+        self.is_own_link = self._places.is_own_link
+        self._private = PrivateFiles(store, self._files, self._staging, self._places)
+        shared = (store, self._files, self._staging, self._private, self._places, room)
+        self.mates = SharedRoot(store, self._files, self._places, self.trees)
+        self._acceptance = Safekeeping(*shared, copy_max_bytes, self.recognition.withdraw_if_present)
+        self._publisher = Publisher(*shared, self._lookups, self.open_blob, quick_check)
+        self.trash = room.trash = Trash(store, self._files, self._has_file)
+        self._removal = Removal(
+            store, self._files, self._places, self._private, self._lookups, self.recognition, self.trash, room
+        )
+        self._folder_acceptance = FolderAcceptance(self.trees, self._private, self._staging, room, copy_max_bytes)
+        self._folder_publisher = FolderPublisher(self.trees, self._staging, room, self._lookups, self.open_blob)
+
+    # What is held
+
+    def open_blob(self, digest: Digest) -> Blob | None:
+        """The bytes of a digest: from its pending WAL entry if they stand there, else from the first place that still
+        is what it was."""
+        trouble: StorageFailed | None = None
+        try:
+            content = self._lookups.inline_of(digest)
+            if content is not None:
+                return InlineBlob(content)
+        except StorageFailed as problem:
+            trouble = problem
+        blob = self._open_file(digest)
+        if blob is None and trouble is not None:
+            raise trouble
+        return blob
+
+    def _open_file(self, digest: Digest, least: Likeness = Likeness.LIKELY) -> FileBlob | FolderBlob | None:
+        looked_at: tuple[Place, ...] | None = None
+        while (places := self._places.of(digest)) != looked_at:  # a file that made way meanwhile has another name
+            for place in places:
+                blob = self.recognition.open(place, least)
+                if blob:
+                    return blob
+            looked_at = places
+        return None
+
+    def held_among(self, digests: Sequence[Digest]) -> tuple[Digest, ...]:
+        """Those whose file is there and was not written to: others give up their copies for it. What cannot be looked
+        at is not among them, nor what only looks like our file, until all of it was read."""
+        held = []
+        for digest in digests:
+            with suppress(StoreError):
+                blob = self._open_file(digest, Likeness.SAME)
+                if blob is not None:
+                    blob.close()
+                    held.append(digest)
+        return tuple(held)
+
+    def _has_file(self, digest: Digest) -> bool:
+        """Whether any known path of a digest exists. Unlike `held_among`, this withdraws nothing."""
+        return not all(map(self._is_gone, self._places.of(digest)))
+
+    def open_trashed(self, digest: Digest) -> Blob | None:
+        """The bytes of a dropped version, from a live artifact that shares them or from the trash. Not verified."""
+        with suppress(StoreError):
+            if self._has_file(digest) and (blob := self.open_blob(digest)) is not None:
+                return blob
+        return self.trash.open(digest)
+
+    def trash_logged(self, dropped: Dropped) -> None:
+        """Copy a version that exists only in the WAL to the trash, before the core drops it: it has no file to move."""
+        with suppress(StoreError):
+            content = self._lookups.inline_of(dropped.record.digest)
+            if content is not None and self.room.can_spare(len(content)):
+                self.trash.copy_in(dropped, InlineBlob(content))
+
+    def open_partial(self, digest: Digest) -> PartialBlob | None:
+        """What is on its way in, to serve those chunks of it that are verified. None when nothing of it is."""
+        partial = self._staging.reading(digest)
+        return PartialBlob(partial) if partial is not None else None
+
+    def path_of(self, digest: Digest) -> Path | None:
+        """A file of ours that has these bytes now, by its stat; None when there is none."""
+        with suppress(StoreError):
+            blob = self._open_file(digest)
+            if blob is not None:
+                blob.close()
+            if isinstance(blob, FileBlob):
+                return self.store.root / blob.place.path
+        return None
+
+    def archive_file(self, record: Record) -> Path | None:
+        """A folder that is here as one file, for a program that wants one, which the caller removes; None when it is
+        not here. Raises StoreError."""
+        blob = self.open_blob(record.digest) or self.open_staged(record)
+        if blob is None:
+            return None
+        try:
+            self.room.require_local(blob.size)
+            draft = self._staging.draft()
+            with sentences(f"write the archive of {record.name}"), draft.open("xb") as file:
+                write_blob(blob, file.fileno())
+            return draft
+        finally:
+            blob.close()
+
+    def staged_path(self, record: Record) -> Path | None:
+        """Where verified bytes stand in staging without being held; None when they do not."""
+        return self._staging.path(record.digest) if self._staging.here(record) else None
+
+    def open_staged(self, record: Record) -> Blob | None:
+        """Verified bytes that stand in staging without being held: what `spore get` fetched. None when they do not."""
+        if not self._staging.here(record):
+            return None
+        if parts_of(record):
+            return self.open_partial(record.digest)
+        path = self._staging.path(record.digest)
+        with sentences(f"open {record.name}"):
+            fd = self._files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+            stamp = stamp_of(self._files.fstat(fd))
+        return FileBlob(self._files, fd, place_of(str(path), record.digest, stamp), stamp, lambda place, why: None)
+
+    def forget_staged(self, record: Record) -> None:
+        """A `get` is done with what it fetched: a small file goes, a large one stays, bounded, for the next."""
+        if chunk_count(record.size) <= 1:
+            self._publisher.forget_staged(record)
+
+    def leaves(self, digest: Digest) -> tuple[Digest, ...] | None:
+        """The chunk list of what we hold; hashed again, and remembered, where it is not known. None: not held."""
+        known = self._lookups.load_leaves(digest)
+        if known is not None:
+            return known
+        coming = self._staging.reading(digest)
+        if coming is not None:
+            known = coming.leaves()
+            coming.close()
+            if known is not None:
+                return known
+        blob = self.open_blob(digest)
+        if blob is None:
+            return None
+        try:
+            if isinstance(blob, FolderBlob):
+                hashed = hash_blob(blob)
+            elif not isinstance(blob, FileBlob):
+                content = whole(blob)  # at most 64 KiB: one chunk, or none
+                return (chunk_digest(content),) if content else ()
+            else:
+                with sentences(f"hash {blob.place.path}"):
+                    hashed = hash_file(self._files, blob.fileno())
+            blob.check()
+            if hashed.digest != digest:
+                self.recognition.found_damaged(blob.place)
+                return None
+        finally:
+            blob.close()
+        if len(hashed.leaves) > 1:
+            self._lookups.save_leaves(digest, hashed.leaves)
+        return hashed.leaves
+
+    def place_at(self, relpath: str) -> Place | None:
+        """What we know to lie at a path."""
+        return self._places.at(relpath)
+
+    def took_away(self, relpath: str) -> bool:
+        """Whether we removed the file at this path ourselves, or moved it aside, lately."""
+        return self._places.took_away(relpath)
+
+    def knows(self, relpath: str, stamp: Stamp) -> bool:
+        """Whether the file at this path, in this state, is one we published or accepted: a scan lets it be."""
+        return self.recognition.knows(relpath, stamp)
+
+    def missing(self, places: Sequence[Place]) -> list[Place]:
+        """The places whose file was deleted or moved; none while the disk is away or fails, for that deletes nothing.
+
+        The store is looked for before and after, since a mount may go or come back while the files are looked for.
+        """
+        if not self.store.present(self._files):
+            return []
+        gone = [place for place in places if self._is_gone(place)]
+        if not gone or not self.store.present(self._files):
+            return []
+        for place in gone:
+            self.recognition.rescue(place)
+        return gone
+
+    def followed(self, entries: Sequence[Entry]) -> tuple[Entry, ...]:
+        """Entries of the WAL as their bytes lie now: a file accepted by reference may have made room for a newer
+        version just before a crash, and then lies among the private versions, ours or a mate's."""
+        return tuple(self._follow(entry) for entry in entries)
+
+    def unrecorded(self) -> tuple[Place, ...]:
+        """Older versions that made room just before a crash, and whose new places are not in the manifest."""
+        return self._private.unrecorded() + self.trees.unrecorded()
+
+    def of_mates(self, digest: Digest) -> Place | None:
+        """What a member of our NFS group moved aside to make room; from now on we have a name of our own for it."""
+        return self._private.of_mates(digest)
+
+    def held(self) -> tuple[str, ...]:
+        """The second names by which files too large to copy are held until they are sent."""
+        with sentences("read the private versions"):
+            return self._private.held() + self.trees.held()
+
+    def sole_links(self) -> tuple[str, ...]:
+        """Return the held files that have no other hard link. Unlinking a file that its user moved frees no space."""
+        found: list[str] = []
+        with suppress(StoreError):
+            for path in self.held():
+                with suppress(OSError):
+                    if self._files.lstat(self.store.root / path).st_nlink == 1:
+                        found.append(path)
+        return tuple(found)
+
+    def let_go(self, path: str) -> None:
+        """Remove such a name, durably. The names that its user gave the file stay."""
+        with sentences(f"remove {path}"):
+            self._places.taking_away(path)
+            self._places.drop(path)
+            if is_folder_path(path):
+                self.trees.discard(self.store.root / path)
+                return
+            remove_if_there(self._files, self.store.root / path)
+            self._private.sync()
+
+    def _end(self, place: Place, why: str) -> None:
+        """A place proved untrue; a second name of a file that was written to keeps nothing any more."""
+        if is_held(place.path):
+            with suppress(StoreError):
+                self.let_go(place.path)
+        self._on_withdrawn(place, why)
+
+    def _follow(self, entry: Entry) -> Entry:
+        if not isinstance(entry.source, Referenced):
+            return entry
+        place = entry.source.place
+        with suppress(OSError, StoreError):
+            status = entry_status(self._files, self.store.root / place.path)
+            if status is None or not same_file(place, stamp_of(status)):
+                aside = self._private.existing(place.digest) or self._private.of_mates(place.digest)
+                return Entry(entry.record, PrivateCopy(aside)) if aside else entry
+        return entry
+
+    def verify(self, place: Place, pace: Pace | None = None) -> str:
+        """Read a place from the disk and hash it. "" when it is what it says, else what is wrong in a sentence (and it
+        is withdrawn)."""
+        return self.recognition.verify(place, pace)
+
+    # What arrives
+
+    def reserve(self, transfer: int, parcels: Sequence[Parcel]) -> Reservation:
+        """Reserve room for a transfer, allocate it on the disk, and say what of it is missing."""
+        self.trash.evict_first(parcel.record.digest for parcel in parcels)
+        missing: list[tuple[ChunkRange, ...]] = []
+        refused: list[str] = []
+        small = [(p.record.digest, p.record.size) for p in parcels if chunk_count(p.record.size) <= 1]
+        answers = iter(self.room.reserve_many(transfer, small))
+        for parcel in parcels:
+            is_small = chunk_count(parcel.record.size) <= 1
+            refusal = next(answers) if is_small else self._reserve_chunked(transfer, parcel.record)
+            stripes: tuple[ChunkRange, ...] = ()
+            try:
+                stripes = stripes if refusal else self._missing(parcel)
+            except StoreError as error:
+                self.room.release(transfer, parcel.record.digest)
+                refusal = str(error)
+            refused.append(refusal)
+            missing.append(stripes)
+        return Reservation(tuple(missing), tuple(refused))
+
+    def unreserve(self, transfer: int) -> None:
+        """Give back the room a transfer did not use. What it brought and was verified stays in staging."""
+        self.room.release(transfer)
+
+    def partial(self, record: Record) -> Partial:
+        """The partial of a record whose room was reserved; close it when done."""
+        return self._staging.partial(record)
+
+    def unpack(self, partial: Partial) -> None:
+        """Make the files of a folder while its bytes come: it is to be published."""
+        if isinstance(partial, ChunkedPartial) and is_folder(partial.record.name):
+            partial.unpack(Unpacking(self.trees, self.room, partial.record, partial.staged, partial.lacking))
+
+    def older(self, partial: Partial) -> Blob | None:
+        """The newest other version of the same name that lies here, to compare a changed chunk with."""
+        return self._reuse.older(partial)
+
+    def arrive_small(self, items: list[tuple[Record, Chunk]]) -> list[tuple[Record, str]]:
+        """Verify artifacts of one chunk and write them to staging; returns what failed, each with the reason."""
+        failed = self._staging.arrive_small(items)
+        for record, _ in items:
+            self.room.allocated(record.digest)
+        return failed
+
+    def publish(self, items: Sequence[Publication]) -> Outcome:
+        """Give verified bytes their final names, durably. See publication.py for the rules."""
+        outcome = self._publisher.publish([item for item in items if not is_folder(item.record.name)])
+        for item in items:
+            if is_folder(item.record.name):
+                outcome += self._folder_publisher.publish(item)
+        self.room.published({r.digest: r.size for r, _ in outcome.done if r.origin != self.store.node})
+        return outcome
+
+    # What is accepted
+
+    def accept_file(
+        self,
+        relpath: str,
+        expected: Stamp | None = None,
+        *,
+        take_over: bool = False,
+        copy_max_bytes: int | None = None,
+    ) -> Accepted:
+        """Make a file of the root safe. `expected` is how a scan saw it; `take_over` sets another's old claim aside."""
+        accepted = self._acceptance.accept_file(relpath, expected, take_over, copy_max_bytes)
+        return self._remember_leaves(self.predecessors.saves.note(accepted))
+
+    def accept_folder(self, relpath: str, found: Tree | None = None, *, take_over: bool = False) -> Accepted:
+        """Make a folder of the root safe, as one artifact. `found` is how a look found it complete."""
+        return self._remember_leaves(self._folder_acceptance.accept(relpath, found, take_over))
+
+    def accept_archive(self, blocks: Iterable[bytes]) -> Accepted:
+        """The same for a folder that comes from the CLI, as the archive that `storage.archive` makes of it."""
+        return self._remember_leaves(self._folder_acceptance.accept_archive(blocks))
+
+    def accept_bytes(self, content: bytes, mode: int = 0o644) -> Accepted:
+        """Make bytes from the CLI safe: inline up to 64 KiB, else in a private file."""
+        return self._remember_leaves(self._acceptance.accept_bytes(content, mode))
+
+    def accept_stream(self, blocks: Iterable[bytes], mode: int = 0o644) -> Accepted:
+        """As `accept_bytes`, for any number of blocks; memory stays bounded by one block."""
+        return self._remember_leaves(self._acceptance.accept_stream(blocks, mode))
+
+    def draft(self, size_bytes: int = 0) -> Path:
+        """A path for a file of our own making, such as a snapshot, to be given to `accept_draft`. Raises NoRoom."""
+        self.room.require_local(size_bytes)
+        return self._staging.draft()
+
+    def accept_draft(self, draft: Path, mode: int = 0o644) -> Accepted:
+        """Make a file at a path from `draft` safe; it is used up, whatever happens."""
+        return self._remember_leaves(self._acceptance.accept_draft(draft, mode))
+
+    # What goes
+
+    def unpin(self, place: Place) -> None:
+        """A put of a `PrivateCopy` place was committed or refused: from now on the file may be removed again.
+
+        To be called once for each accepted place, after the put's commit; until then `unlink` leaves the file, for at
+        most PIN_SECONDS_MAX.
+        """
+        self._private.unpin(place.path)
+
+    def recorded(self, place: Place) -> None:
+        """The put of this file was committed: other members of our NFS group may take it for what we say it is."""
+        with sentences(f"mark {place.path} as recorded"):
+            Claims(self.store, self._files).record(place.path, place.size, place.mtime_ns, place.digest)
+
+    def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
+        """Remove files of ours, durably, each only if it is still what its place says; sentences for what stayed.
+
+        One copy of each `dropped` version is moved to the trash.
+        """
+        return self._removal.unlink(places, dropped)
+
+    def sweep(self, starting: bool = True, keep: Collection[str] | None = None) -> int:
+        """Bound staging and clear old claims; bytes freed. At start it also removes what the last life left behind.
+
+        `keep`: the paths that pending entries of the WAL name. While they are not known (None), no private version is
+        taken for left behind.
+        """
+        now_seconds = time.time()
+        self.trash.reload()
+        freed_bytes = self._staging.sweep(now_seconds, starting)
+        excess_bytes = self._staging.staged_bytes - self._staging_bytes_max
+        if excess_bytes > 0:
+            freed_bytes += self._staging.make_room(excess_bytes, now_seconds)
+        with sentences("sweep old claims"):
+            Claims(self.store, self._files).sweep(now_seconds)
+        if starting and keep is not None:
+            with sentences("sweep the private versions"):
+                freed_bytes += self._private.sweep(now_seconds, keep)
+        if starting:
+            with sentences("sweep the folders"):
+                self.trees.sweep(keep)
+        self.trees.forget_opened()
+        return freed_bytes + self._removal.unlink_again()
+
+    def close(self) -> None:
+        """Mark what staging has verified and close it."""
+        self.guesses.drop_all()
+        self._staging.close()
+        self.predecessors.saves.drop_all()
+
+    def _reserve_chunked(self, transfer: int, record: Record) -> str:
+        try:
+            allocated = self._staging.is_allocated(record)
+            if not allocated:
+                self._require_staging(record)
+            refusal = self.room.reserve(transfer, record.digest, 0 if allocated else record.size)
+            if refusal:
+                return refusal
+            self._staging.allocate(record)
+        except StoreError as error:
+            self.room.release(transfer, record.digest)
+            return str(error)
+        self.room.allocated(record.digest)
+        return ""
+
+    def _require_staging(self, record: Record) -> None:
+        excess_bytes = self._staging.staged_bytes + record.size - self._staging_bytes_max
+        if excess_bytes + self.guesses.size_bytes > 0:
+            self.guesses.drop_all()
+        if excess_bytes > 0 and self._staging.make_room(excess_bytes, time.time()) < excess_bytes:
+            limit = f"its limit of {self._staging_bytes_max} bytes"
+            raise StorageFailed(f"staging holds {limit}; other transfers come first")
+
+    def _missing(self, parcel: Parcel) -> tuple[ChunkRange, ...]:
+        record = parcel.record
+        if chunk_count(record.size) <= 1:
+            return NOTHING_MISSING if self._staging.here(record) else parcel.stripes
+        partial = self._staging.partial(record)
+        try:
+            missing = overlap(partial.missing(), parcel.stripes or (ChunkRange(0, chunk_count(record.size)),))
+        finally:
+            partial.close()
+        if missing == (ChunkRange(0, chunk_count(record.size)),):
+            return ()
+        return missing[:STRIPES_MAX] or NOTHING_MISSING
+
+    def _is_gone(self, place: Place) -> bool:
+        try:
+            self._files.lstat(self.store.root / place.path)
+        except (FileNotFoundError, NotADirectoryError):
+            return True
+        except OSError:
+            return False  # an input/output error or a stale handle: the file may well be there
+        return False
+
+    def _remember_leaves(self, accepted: Accepted) -> Accepted:
+        if len(accepted.leaves) > 1:
+            self._lookups.save_leaves(accepted.digest, accepted.leaves)
+        return accepted

@@ -1,0 +1,430 @@
+"""Disk room: the one home of the arithmetic that decides whether another byte may come.
+
+Used percent is used / (used + available), as df prints it: blocks reserved for root count as neither. Three limits:
+a cap in percent and an optional number of bytes govern what is held for others, `min_free_bytes` is where
+acceptance of our own stops. A reservation counts from the moment it is made until its blocks are allocated; from
+then on the file system itself counts them. What cannot be measured is refused.
+
+Guesses and last saves have only room that is far from every limit, and go before any answer that they could change.
+The trash is evicted before them, and only as far as needed.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from protocol.fleet import Routing
+from protocol.values import Digest
+from storage.errors import NoRoom
+from storage.files import FileLayer
+
+RESUME_POINTS = 2.0  # stop and resume apart by this much of the disk, so that one deletion does not flap the bit
+RESUME_SHARE = 8  # local acceptance resumes an eighth of `min_free_bytes` above where it stopped
+DEFAULTS = Routing()  # of every threshold: stated once, in `protocol.fleet`
+BLOCK_BYTES = 4096  # a file takes whole blocks; many small ones would otherwise be counted at a fraction
+FEASIBLE_SLACK_BYTES = 16 * BLOCK_BYTES  # sizes in the trash are estimates; in doubt, the trash is evicted
+ALLOWANCE_BYTES = 1 << 20  # a hundred small files; others may take as much meanwhile between any two looks
+
+
+@dataclass(frozen=True, slots=True)
+class DiskUsage:
+    """What a disk says of itself; from statvfs or, in tests and the demo, from explicit numbers."""
+
+    used_bytes: int
+    available_bytes: int
+
+    @property
+    def total_bytes(self) -> int:
+        return self.used_bytes + self.available_bytes
+
+    @property
+    def used_percent(self) -> float:
+        return 100.0 * self.used_bytes / self.total_bytes if self.total_bytes else 100.0
+
+
+@dataclass(frozen=True, slots=True)
+class RoomLimits:
+    """The thresholds, each from one key of the hosts file; `max_bytes` (None: none) bounds what is held for others."""
+
+    cap_percent: float = DEFAULTS.disk_cap_percent
+    min_free_bytes: int = DEFAULTS.min_free_bytes
+    max_bytes: int | None = DEFAULTS.max_bytes
+    emergency_disk_percent: float = DEFAULTS.emergency_disk_percent
+
+    @property
+    def emergency_percent(self) -> float:
+        """Never below the cap, which holds without anything having to go; and apart from it by the hysteresis."""
+        return max(self.emergency_disk_percent, self.cap_percent + RESUME_POINTS)
+
+    @classmethod
+    def of(cls, routing: Routing) -> RoomLimits:
+        return cls(routing.disk_cap_percent, routing.min_free_bytes, routing.max_bytes, routing.emergency_disk_percent)
+
+
+@dataclass(frozen=True, slots=True)
+class RoomState:
+    """The room at one moment, for the core (`DiskChanged`) and for `spore status`."""
+
+    accepting: bool
+    local: bool
+    used_percent: float
+    cap_percent: float
+    capacity_bytes: int
+    used_bytes: int
+    reserved_bytes: int
+    held_bytes: int = 0  # for others, by us
+    max_bytes: int | None = None
+    excess_bytes: int = 0  # must go to end an emergency; 0 when there is none
+    trouble: str = ""  # why the store takes nothing, whatever room it has
+
+
+class Spare(Protocol):
+    """What takes room only as long as nobody needs it; true while it keeps anything."""
+
+    def __bool__(self) -> bool: ...
+
+    def drop_all(self) -> None: ...
+
+
+class TrashSize(NamedTuple):
+    """The disk space that the trash uses, and the part of it that counts against `max_bytes`."""
+
+    total_bytes: int
+    replica_bytes: int
+
+
+class Evictable(Protocol):
+    """The part of `storage.blobstore.trash.Trash` that `Room` calls, under its own lock."""
+
+    def size(self, exact: bool = False) -> TrashSize: ...
+
+    def evict(self, size_bytes: int, replicas_only: bool = False) -> bool: ...
+
+
+@dataclass(slots=True)
+class _Reservation:
+    size_bytes: int
+    pending_bytes: int  # not yet allocated on the disk; 0 once the file system counts them
+    transfers: set[int] = field(default_factory=set)
+
+
+def disk_usage(files: FileLayer, path: Path) -> DiskUsage | None:
+    """The usage of the file system at a path; None when it cannot be measured."""
+    try:
+        status = files.statvfs(path)
+    except OSError:
+        return None
+    used_bytes = (status.f_blocks - status.f_bfree) * status.f_frsize
+    usage = DiskUsage(used_bytes, status.f_bavail * status.f_frsize)
+    return usage if usage.total_bytes > 0 else None
+
+
+class Room:
+    """Reservations and the two bits with hysteresis. Thread-safe; `usage` and `held_bytes` are called under its lock.
+
+    `usage` gives None for unknown. `held_bytes` is what we hold for others already, for `max_bytes`. `trouble` says why
+    the store takes nothing for others, "" while it works; what is put here may still be safe in the log.
+    """
+
+    def __init__(
+        self,
+        limits: RoomLimits,
+        usage: Callable[[], DiskUsage | None],
+        held_bytes: Callable[[], int] = lambda: 0,
+        trouble: Callable[[], str] = lambda: "",
+    ) -> None:
+        self._limits = limits
+        self._usage = usage
+        self._held_bytes = held_bytes
+        self._look_for_trouble = trouble
+        self._trouble = ""  # when the room was last looked at
+        self._lock = threading.Lock()
+        self._counts_lock = threading.Lock()  # never held across disk I/O, so the event loop may take it
+        self._reservations: dict[Digest, _Reservation] = {}
+        self._pending_bytes = 0  # sums over the reservations, kept so that each look costs the same
+        self._reserved_bytes = 0
+        self._accepting = True
+        self._local = True
+        self._emergency = False
+        self._uncounted: dict[Digest, int] = {}  # published for others, and not in `held_bytes` yet
+        self._uncounted_bytes = 0
+        self._guessed_bytes: Callable[[], int] = lambda: 0
+        self._spares: tuple[Spare, ...] = ()
+        self.trash: Evictable | None = None
+
+    def give_way(self, guessed_bytes: Callable[[], int], *spares: Spare) -> None:
+        """What guesses take of `max_bytes`, and all that goes when room is short. Both are called under the lock."""
+        self._guessed_bytes, self._spares = guessed_bytes, spares
+
+    def can_spare(self, size_bytes: int) -> bool:
+        """Whether guesses may take so much more."""
+        with self._lock:
+            return not self._trouble and self._is_ample(self._usage(), size_bytes)
+
+    def set_limits(self, limits: RoomLimits) -> None:
+        self._limits = limits  # one reference, so the event loop need not wait for the lock
+
+    def state(self) -> RoomState:
+        with self._lock:
+            usage = self._look()
+            self._trouble = self._look_for_trouble()
+            self._decide(usage)
+            seen = usage or DiskUsage(0, 0)
+            return RoomState(
+                self._accepting,
+                self._local,
+                seen.used_percent,
+                self._limits.cap_percent,
+                seen.total_bytes,
+                seen.used_bytes,
+                self._pending_bytes,
+                self._held_bytes() + self._uncounted_bytes,
+                self._limits.max_bytes,
+                self._excess_bytes(usage),
+                self._trouble,
+            )
+
+    def reserve(self, transfer: int, digest: Digest, size_bytes: int) -> str:
+        """Count `size_bytes` before they come. "" when there is room, else the refusal in a sentence."""
+        return self.reserve_many(transfer, [(digest, size_bytes)])[0]
+
+    def reserve_many(self, transfer: int, sizes: Iterable[tuple[Digest, int]]) -> list[str]:
+        """The same for many at once, with one look at the disk: what is reserved counts before it is allocated."""
+        asked = list(sizes)
+        with self._lock:
+            wanted = [size_bytes + BLOCK_BYTES for _, size_bytes in asked]
+            usage = self._look(wanted)
+            return [self._reserve(transfer, digest, size_bytes, usage) for digest, size_bytes in asked]
+
+    def _reserve(self, transfer: int, digest: Digest, size_bytes: int, usage: DiskUsage | None) -> str:
+        known = self._reservations.get(digest)
+        if known:
+            known.transfers.add(transfer)
+            return ""
+        whole_bytes = -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES
+        self._decide(usage)
+        refusal = self._refusal(usage, whole_bytes)
+        if not refusal:
+            self._reservations[digest] = _Reservation(whole_bytes, whole_bytes, {transfer})
+            self._pending_bytes += whole_bytes
+            self._reserved_bytes += whole_bytes
+        return refusal
+
+    def allocated(self, digest: Digest) -> None:
+        """The blocks of a reservation are on the disk: the file system counts them from here on."""
+        with self._lock:
+            known = self._reservations.get(digest)
+            if known:
+                self._pending_bytes -= known.pending_bytes
+                known.pending_bytes = 0
+
+    def release(self, transfer: int, digest: Digest | None = None) -> None:
+        """Give back what a transfer reserved: one digest, or all of them."""
+        with self._lock:
+            self._release(transfer, digest)
+
+    def release_at_once(self, transfer: int) -> bool:
+        """The same for a caller that must not wait. False, and nothing is done, while somebody looks at the disk."""
+        if not self._lock.acquire(blocking=False):
+            return False
+        try:
+            self._release(transfer, None)
+        finally:
+            self._lock.release()
+        return True
+
+    def _release(self, transfer: int, digest: Digest | None) -> None:
+        for each in [digest] if digest else list(self._reservations):
+            known = self._reservations.get(each)
+            if known:
+                known.transfers.discard(transfer)
+                if not known.transfers:
+                    del self._reservations[each]
+                    self._pending_bytes -= known.pending_bytes
+                    self._reserved_bytes -= known.size_bytes
+
+    def published(self, sizes: Mapping[Digest, int]) -> None:
+        """Bytes for others have their final place: they count as held, though `held_bytes` does not have them yet."""
+        with self._counts_lock:
+            for digest, size_bytes in sizes.items():
+                self._uncounted_bytes += size_bytes - self._uncounted.get(digest, 0)
+                self._uncounted[digest] = size_bytes
+
+    def uncounted(self) -> frozenset[Digest]:
+        with self._counts_lock:
+            return frozenset(self._uncounted)
+
+    def counted(self, digests: Iterable[Digest]) -> None:
+        """`held_bytes` has these from now on."""
+        with self._counts_lock:
+            self._uncounted_bytes -= sum(self._uncounted.pop(digest, 0) for digest in digests)
+
+    def is_reserved(self, digest: Digest) -> bool:
+        with self._lock:
+            return digest in self._reservations
+
+    def require_local(self, size_bytes: int) -> None:
+        """Raises NoRoom where acceptance of our own bytes stops."""
+        with self._lock:
+            usage = self._look(own_bytes=size_bytes)
+            self._decide(usage)
+            if usage is None:
+                raise NoRoom("the free space of the disk cannot be measured; check that the root is mounted")
+            left_bytes = usage.available_bytes - self._pending_bytes - size_bytes
+            if not self._local or left_bytes < self._limits.min_free_bytes:
+                missing = max(1, self._limits.min_free_bytes - left_bytes)
+                raise NoRoom(
+                    f"the disk has {usage.available_bytes} bytes free and min_free_bytes is "
+                    f"{self._limits.min_free_bytes}: {missing} are missing; free some space or lower min_free_bytes"
+                )
+
+    def trim_trash(self) -> None:
+        """Evict from the trash what no longer fits. Call this after adding to the trash."""
+        with self._lock:
+            self._usage_after_eviction((), 0)
+
+    def _usage_after_eviction(self, coming: Sequence[int], own_bytes: int) -> DiskUsage | None:
+        """Measure the disk, after evicting as much trash as these replicas and local bytes need."""
+        if self.trash is None:
+            return self._usage()
+        size = self.trash.size()  # waits for a deletion in progress, so that the measurement reflects it
+        usage = self._usage()
+        if usage is None or not any(self._shortage(usage, size, sum(coming), own_bytes)):
+            return usage
+        known, size = size, self.trash.size(exact=True)
+        usage = usage if size == known else self._usage()
+        while usage is not None and size.total_bytes:
+            disk_bytes, replica_bytes = self._shortage(usage, size, *self._feasible(usage, size, coming, own_bytes))
+            if not (self.trash.evict(replica_bytes, replicas_only=True) or self.trash.evict(disk_bytes)):
+                break
+            size, usage = self.trash.size(), self._usage()
+        return usage
+
+    def _feasible(self, usage: DiskUsage, size: TrashSize, coming: Sequence[int], own_bytes: int) -> tuple[int, int]:
+        """The requested bytes that could fit with an empty trash. A hopeless request must not empty it."""
+        limits = self._limits
+        used_bytes = usage.used_bytes + self._pending_bytes - size.total_bytes - FEASIBLE_SLACK_BYTES
+        local_max = usage.total_bytes - used_bytes - limits.min_free_bytes
+        replica_max = min(local_max, int(usage.total_bytes * limits.cap_percent / 100.0) - used_bytes)
+        if limits.max_bytes is not None:
+            replica_max = min(replica_max, limits.max_bytes - self._held_and_reserved_bytes() + FEASIBLE_SLACK_BYTES)
+        return sum(each for each in coming if each <= replica_max), own_bytes if own_bytes <= local_max else 0
+
+    def _shortage(self, usage: DiskUsage, size: TrashSize, coming_bytes: int, own_bytes: int) -> tuple[int, int]:
+        """How much trash to evict for the disk's limits, and how much of the replicas in it for `max_bytes`.
+
+        The trash stays below the thresholds at which acceptance resumes, so it never affects the hysteresis. It also
+        never exceeds the remaining free space: a program that writes between two measurements needs that headroom.
+        """
+        limits, used_bytes = self._limits, usage.used_bytes + self._pending_bytes + coming_bytes
+        free_bytes = usage.total_bytes - used_bytes - own_bytes
+        over_cap = used_bytes + 1 - int(usage.total_bytes * (limits.cap_percent - RESUME_POINTS) / 100.0)
+        under_min = limits.min_free_bytes + limits.min_free_bytes // RESUME_SHARE - free_bytes
+        over_free = (size.total_bytes - free_bytes + 1) // 2
+        held_bytes = self._held_and_reserved_bytes() + coming_bytes + size.replica_bytes
+        over_max = 0 if limits.max_bytes is None else held_bytes - limits.max_bytes
+        return max(0, over_cap, under_min, over_free), max(0, over_max)
+
+    def _look(self, coming: Sequence[int] = (), own_bytes: int = 0) -> DiskUsage | None:
+        """The usage, without trash, guesses and last saves if they could be in the way of these bytes."""
+        kept = any(self._spares)  # first: while they are being dropped, the disk still shows them
+        usage = self._usage_after_eviction(coming, own_bytes)
+        if kept and not self._is_ample(usage, sum(coming), own_bytes):
+            for spare in self._spares:
+                spare.drop_all()
+            return self._usage()
+        return usage
+
+    def _is_ample(self, usage: DiskUsage | None, coming_bytes: int, own_bytes: int = 0) -> bool:
+        """Whether so much more leaves the disk where everything that had stopped would resume."""
+        if usage is None:
+            return False
+        limits, used_bytes = self._limits, usage.used_bytes + self._pending_bytes + coming_bytes
+        held_bytes = self._held_and_reserved_bytes() + self._guessed_bytes() + coming_bytes
+        return (
+            100.0 * used_bytes / usage.total_bytes < limits.cap_percent - RESUME_POINTS
+            and usage.total_bytes - used_bytes - own_bytes >= limits.min_free_bytes * (1 + 1 / RESUME_SHARE)
+            and (limits.max_bytes is None or held_bytes < limits.max_bytes)
+        )
+
+    def _refusal(self, usage: DiskUsage | None, size_bytes: int) -> str:
+        if usage is None:
+            return "the free space of the disk cannot be measured"
+        if self._trouble:
+            return self._trouble
+        used_bytes = usage.used_bytes + self._pending_bytes + size_bytes
+        cap_bytes = usage.total_bytes * self._limits.cap_percent / 100.0
+        if not self._accepting or used_bytes > cap_bytes:
+            why = f"the disk is {usage.used_percent:.1f}% used and its cap is {self._limits.cap_percent:g}%"
+            if usage.used_bytes < cap_bytes < used_bytes:
+                why += f": {size_bytes} bytes more do not fit"
+                if self._pending_bytes:
+                    why += f", beside {self._pending_bytes} that are reserved for what is arriving"
+            return why
+        if usage.total_bytes - used_bytes < self._limits.min_free_bytes:
+            return f"less than min_free_bytes ({self._limits.min_free_bytes}) would stay free"
+        max_bytes = self._limits.max_bytes
+        if max_bytes is not None and self._held_and_reserved_bytes() + size_bytes > max_bytes:
+            return f"this node holds its limit of {max_bytes} bytes for others"
+        return ""
+
+    def _decide(self, usage: DiskUsage | None) -> None:
+        """Set both bits from what is used and reserved now; between stop and resume they stay as they are."""
+        if usage is None:
+            self._accepting = self._local = False
+            return
+        pending_bytes = self._pending_bytes
+        used_percent = 100.0 * (usage.used_bytes + pending_bytes) / usage.total_bytes
+        resume_percent = self._limits.cap_percent - RESUME_POINTS
+        self._accepting = used_percent < (self._limits.cap_percent if self._accepting else resume_percent)
+        stop_bytes = self._limits.min_free_bytes
+        resume_bytes = stop_bytes + stop_bytes // RESUME_SHARE
+        free_bytes = usage.available_bytes - pending_bytes
+        self._local = free_bytes >= (stop_bytes if self._local else resume_bytes)
+        self._accepting = self._accepting and self._local and not self._trouble and not self._over_max_bytes()
+
+    def _excess_bytes(self, usage: DiskUsage | None) -> int:
+        """What must go: down to the hysteresis below the emergency, or above `min_free_bytes`. A disk that cannot be
+        measured is no emergency: nothing goes for want of knowledge."""
+        if usage is None:
+            self._emergency = False
+            return 0
+        stop_bytes = self._limits.min_free_bytes
+        begins = usage.used_percent > self._limits.emergency_percent or usage.available_bytes < stop_bytes
+        share = self._limits.emergency_percent - RESUME_POINTS
+        over_bytes = usage.used_bytes - int(usage.total_bytes * share / 100.0)
+        short_bytes = stop_bytes + stop_bytes // RESUME_SHARE - usage.available_bytes
+        excess_bytes = max(0, over_bytes, short_bytes)
+        self._emergency = bool(excess_bytes) and (begins or self._emergency)
+        return excess_bytes if self._emergency else 0
+
+    def _over_max_bytes(self) -> bool:
+        max_bytes = self._limits.max_bytes
+        return max_bytes is not None and self._held_and_reserved_bytes() >= max_bytes
+
+    def _held_and_reserved_bytes(self) -> int:
+        return self._held_bytes() + self._uncounted_bytes + self._reserved_bytes
+
+
+class Allowance:
+    """Room for many small files of our own that are written one after the other: the disk is asked once for a megabyte
+    of them, and for each where it has not that much to spare."""
+
+    def __init__(self, room: Room) -> None:
+        self._room = room
+        self._left_bytes = 0
+
+    def require(self, size_bytes: int) -> None:
+        """As `Room.require_local`."""
+        taken_bytes = size_bytes + BLOCK_BYTES  # its last block is taken whole
+        if taken_bytes > self._left_bytes:
+            try:
+                self._room.require_local(taken_bytes + ALLOWANCE_BYTES)
+                self._left_bytes = taken_bytes + ALLOWANCE_BYTES
+            except NoRoom:
+                self._room.require_local(size_bytes)
+        self._left_bytes = max(0, self._left_bytes - taken_bytes)

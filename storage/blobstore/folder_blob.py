@@ -1,0 +1,148 @@
+"""The archive of a folder, read out of its files."""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from pathlib import Path
+
+from protocol.chunks import CHUNK_BYTES
+from protocol.values import Place
+from storage.archive.headers import ZEROS
+from storage.archive.layout import Layout
+from storage.archive.tree import Tree
+from storage.blobstore.safe_paths import FILE_FLAGS
+from storage.errors import BlobChanged, failure
+
+
+class ArchiveBlob(ABC):
+    """Any range of the archive of a layout, from its headers and what `read_file` brings."""
+
+    layout: Layout
+
+    @property
+    def size(self) -> int:
+        return self.layout.size
+
+    def read_into(self, view: memoryview, offset: int) -> int:
+        wanted = view[: max(0, self.size - offset)]
+        index, done = self.layout.at(offset), 0
+        while done < len(wanted):
+            done += self._read_entry(wanted[done:], index, offset + done)
+            index += 1
+        return done
+
+    def check(self) -> None:  # noqa: B027
+        """Each file was looked at after it was read."""
+
+    def fileno(self) -> int:
+        return -1
+
+    def close(self) -> None:  # noqa: B027
+        """Nothing stays open between two reads."""
+
+    def _read_entry(self, view: memoryview, index: int, offset: int) -> int:
+        """Fill the view from one entry, with what stands around its content; how many bytes that were."""
+        layout = self.layout
+        if index == len(layout.contents):
+            return _fill(view, layout.end, offset - layout.begins[-1])
+        done = 0
+        if offset < layout.contents[index]:
+            done = _fill(view, layout.before(index), offset - layout.begins[index])
+        entry = layout.listing.entries[index]
+        at = offset + done - layout.contents[index]
+        if done < len(view) and at < entry.size:
+            piece = view[done : done + entry.size - at]
+            self.read_file(piece, index, at)
+            done, at = done + len(piece), at + len(piece)
+        if done < len(view):
+            done += _fill(view[done:], ZEROS[: -entry.size % len(ZEROS)], at - entry.size)
+        return done
+
+    @abstractmethod
+    def read_file(self, view: memoryview, index: int, offset: int) -> None:
+        """Fill the view from the content of an entry."""
+
+
+class FolderBlob(ArchiveBlob):
+    """Serves any range. Each file is opened when its turn comes, and must be the one of `tree` once it was read: so
+    what is in the view may be sent."""
+
+    def __init__(
+        self,
+        place: Place,
+        folder: Path,
+        tree: Tree,
+        layout: Layout,
+        changed: Callable[[Place, str], None],
+        from_disk: bool = False,
+    ) -> None:
+        """`from_disk`: what memory keeps of a file is forgotten at its first byte, so it is read in order."""
+        self.place = place
+        self.layout = layout
+        self._folder = os.fspath(folder).rstrip("/")
+        self._tree = tree
+        self._changed = changed
+        self.from_disk = from_disk
+
+    def read_file(self, view: memoryview, index: int, offset: int) -> None:
+        path = self.layout.listing.entries[index].path
+        try:
+            target = self._tree.linked.get(path)
+            fd = target.open() if target else os.open(f"{self._folder}/{path}", FILE_FLAGS)
+            try:
+                if self.from_disk and not offset:
+                    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+                done = 0
+                while done < len(view) and (count := os.preadv(fd, [view[done:]], offset + done)):
+                    done += count
+                self._require(fd, index)
+            finally:
+                os.close(fd)
+        except (FileNotFoundError, NotADirectoryError):
+            raise self._broken(f"{path[:80]} was removed") from None
+        except OSError as error:
+            raise failure(error, f"read {self.place.path}{path[:80]}") from error
+
+    def _require(self, fd: int, index: int) -> None:
+        status = os.fstat(fd)
+        if self._tree.stamp(index) != (status.st_ino, status.st_size, status.st_mtime_ns):
+            raise self._broken(f"{self.layout.listing.entries[index].path[:80]} was changed")
+
+    def _broken(self, why: str) -> BlobChanged:
+        self._changed(self.place, f"{self.place.path}: {why}")
+        return BlobChanged(f"{self.place.path} no longer holds what it did: {why}")
+
+
+class RearrangedBlob(ArchiveBlob):
+    """A guess at the next version of a folder: its files, where the newer listing has their paths, and zeros for what
+    they lack. Chunk digests tell where the guess is right."""
+
+    def __init__(self, older: FolderBlob, layout: Layout) -> None:
+        self.layout = layout
+        self._older = older
+
+    def has_moved(self, offset: int) -> bool:
+        """Whether the older version has the entry of this byte, and its chunks cut it at other places."""
+        index = self.layout.at(offset)
+        before = self._before(index) if index < len(self.layout.contents) else None
+        return (
+            before is not None and (self.layout.contents[index] - self._older.layout.contents[before]) % CHUNK_BYTES > 0
+        )
+
+    def read_file(self, view: memoryview, index: int, offset: int) -> None:
+        before, count = self._before(index), 0
+        if before is not None and (left := self._older.layout.listing.entries[before].size - offset) > 0:
+            count = min(left, len(view))
+            self._older.read_file(view[:count], before, offset)
+        view[count:] = bytes(len(view) - count)
+
+    def _before(self, index: int) -> int | None:
+        return self._older.layout.index_of(self.layout.listing.entries[index].path)
+
+
+def _fill(view: memoryview, content: bytes, offset: int) -> int:
+    piece = content[offset : offset + len(view)]
+    view[: len(piece)] = piece
+    return len(piece)

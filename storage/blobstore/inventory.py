@@ -1,0 +1,239 @@
+"""Finds copies that are on the disk but not in the manifest, and repairs the hard links of replicas.
+
+A manifest that was rebuilt, deleted or restored lacks places. The watcher finds only the paths that a kind matches. The
+inventory covers the others: private copies, `peers/`, and files and directories that were added with `put`. It reads a
+file only if the file has the path and the size of a known version, and reports it only if the digest matches.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Protocol
+
+from protocol.names import (
+    OWN_FOLDER,
+    PEERS_FOLDER,
+    REMOVED_FOLDER,
+    NameRefused,
+    check_path,
+    folder_name,
+    is_folder,
+    is_folder_path,
+    path_key,
+)
+from protocol.values import DELETED_BYTES, DIGEST_BYTES, Digest, Place, Record, State, text_in
+from storage.archive.tree import read_tree
+from storage.blobstore.file_io import Pace, hash_from_disk
+from storage.blobstore.replica_links import MARKER_SUFFIX, ReplicaLinks, saved_layout, verified
+from storage.blobstore.safe_paths import FILE_FLAGS, Stamp, place_of, stamp_of
+from storage.blobstore.trees import Trees
+from storage.errors import StoreError
+
+UNRECORDED_SECONDS = 24 * 3600  # a link or marker without a record is kept this long: its record may still arrive
+HASHED_MAX = 50_000  # files whose digest or mismatch is remembered, so that the next pass does not hash them again
+_PRIVATE_FOLDERS = (f"{OWN_FOLDER}/versions", f"{OWN_FOLDER}/folders", REMOVED_FOLDER)
+_PRIVATE_NAME = re.compile(r"([0-9a-f]{64})(?:\+(.+)\+[0-9a-f]+|(?:-[0-9a-f]{32})?(\..+)?)")
+_LINK_NAME = re.compile(r"([0-9a-f]{32})(-[0-9a-f]+)?(\..+)?")
+_DIGEST = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
+
+Copy = tuple[Record, Place]
+
+
+class Records(Protocol):
+    """The manifest lookups that the inventory needs. They are called from a worker thread."""
+
+    def versions(self, name: str) -> tuple[Record, ...]: ...
+
+    def sharers(self, digest: Digest) -> tuple[Record, ...]: ...
+
+    def below(self, prefix: str, limit: int) -> tuple[Record, ...]: ...
+
+
+@dataclass(slots=True)
+class Inventory:
+    """Scans one store. Only one scan may run at a time. `pace` is called for each read and may raise to stop it."""
+
+    trees: Trees
+    links: ReplicaLinks
+    records: Records
+    is_watched: Callable[[str], bool]
+    pace: Pace
+    unknown: int = 0  # entries of the last scan that a record which arrives later might explain
+    unknown_private: int = 0  # those of them in `.spore/`
+    _unattached: set[str] = field(default_factory=set)  # links whose replica this scan has not found yet
+    _mismatches: set[tuple[str, int, Digest]] = field(default_factory=set)
+    _digests: dict[Stamp, Digest] = field(default_factory=dict)
+
+    def scan(self, kinds: Mapping[str, bool], keep_unrecorded: bool) -> Iterator[Copy]:
+        """Yield each copy that has no place, with a record of it. Blocks.
+
+        `kinds` maps each kind to whether its names contain the node. A file whose name was deleted is yielded with
+        the tombstone and a place without a digest.
+        """
+        self.unknown = self.unknown_private = 0
+        self._unattached = {entry.name for entry in _entries(self.links.folder)}
+        node = self.trees.store.node
+        yield from self._walk("", [f"{kind}/{node}" if per_node else kind for kind, per_node in kinds.items()])
+        for entry in _entries(self.trees.store.root / PEERS_FOLDER):
+            if entry.is_dir(follow_symlinks=False) and _is_nameable(entry.name):
+                prefixes = [entry.name, *(f"{kind}/{entry.name}" for kind, per_node in kinds.items() if per_node)]
+                yield from self._walk(f"{PEERS_FOLDER}/{entry.name}/", prefixes)
+        for folder in _PRIVATE_FOLDERS:
+            for entry in _entries(self.trees.store.root / folder):
+                with suppress(OSError, StoreError):
+                    yield from self._private(folder, entry, keep_unrecorded)
+        while self._unattached:
+            with suppress(OSError, StoreError):
+                yield from self._orphaned_link(self.links.folder / self._unattached.pop(), keep_unrecorded)
+
+    def _walk(self, top: str, prefixes: list[str]) -> Iterator[Copy]:
+        """Walk a tree. A file's name is one of `prefixes` plus its path below `top`."""
+        waiting = [(top, prefixes)]
+        while waiting:
+            folder, prefixes = waiting.pop()
+            for entry in _entries(self.trees.store.root / folder):
+                self.pace(0)
+                path = folder + entry.name
+                if path in (OWN_FOLDER, PEERS_FOLDER) or not _is_nameable(path):
+                    continue
+                names = [f"{prefix}/{entry.name}" for prefix in prefixes]
+                with suppress(OSError, StoreError):
+                    if entry.is_file(follow_symlinks=False):
+                        yield from self._named(path, names, entry)
+                    elif entry.is_dir(follow_symlinks=False):
+                        yield from self._named(f"{path}/", [folder_name(name) for name in names], entry)
+                        if used := [name for name in names if self._has_records_below(name)]:
+                            waiting.append((f"{path}/", used))
+
+    def _has_records_below(self, name: str) -> bool:
+        """Directories without records are skipped, so a large dataset in the root costs nothing."""
+        return bool(self.records.below(name, 1) or self.records.below(folder_name(name), 1))
+
+    def _named(self, path: str, names: list[str], entry: os.DirEntry[str]) -> Iterator[Copy]:
+        link = self.links.link_of(path)
+        place = self.trees.places.at(path)
+        if place is not None:
+            if place.published:
+                self.links.protect(place)
+            if link.name in self._unattached and _is_link_of(link, place):
+                self._unattached.discard(link.name)
+            return
+        self.unknown += 1
+        linked, watched = link.name in self._unattached, self.is_watched(path)  # a link proves that spore made the file
+        if watched:
+            self._unattached.discard(link.name)  # the watcher ingests it, and the next scan decides on the link
+            if not linked:
+                return
+        versions = (version for name in names for version in self.records.versions(name))
+        found = next(filter(None, (self._match(path, version, entry) for version in versions)), None)
+        if found is not None:
+            record, place = found
+            self._unattached.discard(link.name)
+            is_replica = record.state is State.LIVE and (linked or path.startswith(f"{PEERS_FOLDER}/"))
+            yield record, replace(place, published=is_replica)
+
+    def _match(self, path: str, record: Record, entry: os.DirEntry[str]) -> Copy | None:
+        if record.state is State.LIVE:
+            place = self._verify(path, record.digest, record.size)
+            return (record, place) if place is not None else None
+        deleted = text_in(record.meta, DELETED_BYTES)
+        if not _DIGEST.fullmatch(deleted):
+            return None
+        size = None if is_folder_path(path) else entry.stat(follow_symlinks=False).st_size
+        place = self._verify(path, bytes.fromhex(deleted), size)
+        return (record, place.left_alone()) if place is not None else None
+
+    def _verify(self, path: str, digest: Digest, size: int | None) -> Place | None:
+        full = self.trees.store.root / path
+        state = read_tree(full).mark if is_folder_path(path) else hash(stamp_of(os.lstat(full)))
+        if (path, state, digest) in self._mismatches:
+            return None
+        size = saved_layout(self.trees, digest, read_tree(full)).size if size is None else size
+        place = verified(self.trees, full, Place(path, digest, 0, 0, size, 0), self.pace)
+        if place is None and len(self._mismatches) < HASHED_MAX:
+            self._mismatches.add((path, state, digest))
+        return place
+
+    def _private(self, folder: str, entry: os.DirEntry[str], keep_unrecorded: bool) -> Iterator[Copy]:
+        self.pace(0)
+        parsed = _PRIVATE_NAME.fullmatch(entry.name)
+        if parsed is None:
+            return
+        digest, holder, suffix = bytes.fromhex(parsed[1]), parsed[2], parsed[3] or ""
+        if suffix == MARKER_SUFFIX:
+            if not (keep_unrecorded or self.records.sharers(digest)) and _is_old(entry.path):
+                self.links.discard(Path(entry.path))
+            return
+        path = f"{folder}/{entry.name}" + "/" * entry.is_dir(follow_symlinks=False)
+        ours = holder == self.trees.store.node if holder else suffix == self.links.suffix
+        if not ours or self.trees.places.of(digest) or self.trees.places.took_away(path):
+            return
+        self.unknown += 1
+        self.unknown_private += 1
+        record = self._record_of(digest, is_folder_path(path))
+        if record is not None and (place := self._verify(path, digest, record.size)) is not None:
+            yield record, place
+
+    def _orphaned_link(self, link: Path, keep_unrecorded: bool) -> Iterator[Copy]:
+        """Rescue a link whose replica was deleted while the manifest had no place for it."""
+        parsed = _LINK_NAME.fullmatch(link.name)
+        if parsed is None or (parsed[3] or "") != self.links.suffix:
+            return
+        key, is_replaced, is_tree = parsed[1], bool(parsed[2]), link.is_dir()
+        if is_tree:
+            digest = next((bytes.fromhex(name) for name in os.listdir(link) if _DIGEST.fullmatch(name)), b"")
+            expected = Place("/", digest, 0, 0, 0, 0)
+        else:
+            expected = self._hash_link(link)
+        record = self._record_of(expected.digest, is_tree)
+        if record is None:
+            self.unknown += 1
+            if not keep_unrecorded and _is_old(link):
+                self.links.discard(link)
+        elif any(path_key(place.path) == key for place in self.trees.places.of(record.digest)):
+            if is_replaced:
+                self.links.discard(link)
+        elif (rescued := self.links.adopt(link, replace(expected, size=record.size), self.trees)) is not None:
+            yield record, rescued
+
+    def _hash_link(self, link: Path) -> Place:
+        files = self.trees.files
+        fd = files.open(link, FILE_FLAGS)
+        try:
+            stamp = stamp_of(files.fstat(fd))
+            digest = self._digests.get(stamp) or hash_from_disk(files, fd, self.pace)
+        finally:
+            files.close(fd)
+        if len(self._digests) < HASHED_MAX:
+            self._digests[stamp] = digest
+        return place_of(link.name, digest, stamp)
+
+    def _record_of(self, digest: Digest, is_tree: bool) -> Record | None:
+        return next((record for record in self.records.sharers(digest) if is_folder(record.name) == is_tree), None)
+
+
+def _is_link_of(link: Path, place: Place) -> bool:
+    return (link / place.digest.hex()).is_dir() if is_folder_path(place.path) else os.lstat(link).st_ino == place.inode
+
+
+def _is_old(path: str | Path) -> bool:
+    return time.time() - os.lstat(path).st_ctime > UNRECORDED_SECONDS
+
+
+def _is_nameable(path: str) -> bool:
+    try:
+        check_path(path)
+    except NameRefused:
+        return False
+    return True
+
+
+def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
+    with suppress(OSError), os.scandir(folder) as entries:
+        yield from entries

@@ -1,0 +1,412 @@
+"""One artifact arriving in staging, chunk by chunk, verified before a byte is written.
+
+Chunks come in any order from any number of threads. A chunk is *written* when its bytes are in the file, and
+*marked* when they were synced and the map says so; marks follow at most 64 MiB behind. What is written and not yet
+marked stands in a list of hints, which survives `kill -9` (the kernel keeps it) and is believed only after the chunk
+was hashed again. So a killed process loses the chunks in flight, and a power loss at most 64 MiB.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Protocol
+
+from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, chunk_length, list_matches, split_leaves
+from protocol.names import is_folder
+from protocol.values import DIGEST_BYTES, SNAPSHOT_MARK, ChunkRange, Digest, Record
+from storage.archive.layout import Layout
+from storage.blobstore.chunkmap import ChunkSet, decode_map, encode_map, map_bytes, read_file, replace_file
+from storage.blobstore.staged_bytes import StagedBytes
+from storage.blobstore.unpacking import Unpacking
+from storage.errors import StorageFailed, WrongBytes, sentences
+from storage.files import FileLayer
+
+MARK_CHUNKS = 64  # chunks (64 MiB) between syncs: what a power loss may cost, and a second of a fast disk
+WRITE_BACK_CHUNKS = 8  # write-back starts this often, so that the sync before a mark has little left to do
+HINT_BYTES = 4  # a chunk index; 2^32 chunks are four pebibytes
+DIRECT_BYTES_MIN = 64 << 20  # of a file that is written past the cache: a smaller one is there sooner through it
+BLANK = chunk_digest(bytes(CHUNK_BYTES))  # of a whole chunk of zeros
+
+Chunk = bytes | bytearray | memoryview
+
+
+class Partial(Protocol):
+    """What receives the chunks of one artifact. `close` it; the object may be shared by several threads."""
+
+    record: Record
+
+    @property
+    def leaves_known(self) -> bool: ...
+
+    @property
+    def complete(self) -> bool: ...
+
+    @property
+    def layout(self) -> Layout | None:
+        """Of a folder whose listing has come."""
+        ...
+
+    def set_leaves(self, leaves: Sequence[Digest]) -> None:
+        """Take the chunk list, from anywhere. Raises WrongBytes unless it is the list of this digest."""
+        ...
+
+    def fill(self) -> int:
+        """Once its list is known: copy the chunks that lie here under any other name; the bytes that were copied.
+
+        Called by whoever chooses what to ask of peers; after the first time in a life it does nothing.
+        """
+        ...
+
+    def spare_cache(self) -> None:
+        """Nobody here waits to read it: keep it out of the page cache where that pays, until somebody does."""
+        ...
+
+    def leaves(self) -> tuple[Digest, ...] | None: ...
+
+    def missing(self) -> tuple[ChunkRange, ...]:
+        """What is not here yet, as runs of chunks; empty when complete."""
+        ...
+
+    def lacking(self, run: ChunkRange) -> tuple[ChunkRange, ...]:
+        """As `missing`, within a run."""
+        ...
+
+    def ask_first(self) -> tuple[ChunkRange, ...]:
+        """What of it is of use before the rest, and not here yet."""
+        ...
+
+    def write_chunk(self, index: int, chunk: Chunk) -> None:
+        """Verify and write one chunk. Raises WrongBytes (nothing was written) or StorageFailed."""
+        ...
+
+    def close(self) -> None: ...
+
+
+class ChunkedPartial:
+    """An artifact of more than one chunk, with its map, chunk list and hints beside the bytes."""
+
+    def __init__(
+        self,
+        files: FileLayer,
+        path: Path,
+        staged: StagedBytes,
+        record: Record,
+        closed: Callable[[ChunkedPartial], None],
+        reuse: Callable[[ChunkedPartial], int],
+    ) -> None:
+        """`path` is the file of bytes, already of full size, and `staged` has it open; `closed` is told at every
+        `close`; `reuse` copies what lies here already."""
+        self.record = record
+        self.users = 1  # counted by staging, under its lock
+        self.unpacking: Unpacking | None = None  # of a folder that is to be published
+        self._files = files
+        self._path = path
+        self.staged = staged
+        self._closed = closed
+        self._reuse = reuse
+        self._filling = threading.Lock()
+        self._filled = False
+        self._total = chunk_count(record.size)
+        self._changed = threading.Condition()
+        self._marking = threading.Lock()
+        self._in_flight: set[int] = set()
+        self._unmarked: set[int] = set()
+        self._write_back: list[int] = []
+        self._hinted = 0
+        self._name_durable = False
+        self._leaves = self._load_leaves()
+        self._marked = self._load_marks()
+        self._written = ChunkSet(self._total, bytes(self._marked.bits))
+        self._hints_fd = -1  # opened when there is something to hint at
+        self._believe_hints()
+
+    @property
+    def leaves_known(self) -> bool:
+        return self._leaves is not None
+
+    @property
+    def complete(self) -> bool:
+        return self._written.count == self._total
+
+    def leaves(self) -> tuple[Digest, ...] | None:
+        return self._leaves
+
+    def set_leaves(self, leaves: Sequence[Digest]) -> None:
+        if not list_matches(self.record.digest, self.record.size, leaves):
+            raise WrongBytes(f"the chunk list for {self.record.name} is not that of its digest; it was dropped")
+        with self._marking:
+            if self._leaves is None:
+                with sentences(f"keep the chunk list of {self.record.name}"):
+                    replace_file(self._files, sidecar(self._path, "leaves"), b"".join(leaves))
+                self._leaves = tuple(leaves)
+
+    def unpack(self, unpacking: Unpacking) -> None:
+        """Have the files of a folder made as they come, by this or by whoever does it already."""
+        with self._changed:
+            self.unpacking = self.unpacking or unpacking
+
+    @property
+    def layout(self) -> Layout | None:
+        return self.unpacking.layout if self.unpacking is not None else None
+
+    def fill(self) -> int:
+        with self._filling:
+            if self._filled or self._leaves is None or self.complete:
+                return 0
+            self._filled = True
+            return self._reuse(self)
+
+    def spare_cache(self) -> None:
+        """Not the small files of a folder, which are copied out of it; nor a database, which is checked."""
+        is_read = (is_folder(self.record.name) and not self.staged.parts) or SNAPSHOT_MARK in self.record.meta
+        if not is_read:
+            self.staged.write_directly(self._path, DIRECT_BYTES_MIN)
+
+    def missing(self) -> tuple[ChunkRange, ...]:
+        with self._changed:
+            return self._written.missing()
+
+    def lacking(self, run: ChunkRange) -> tuple[ChunkRange, ...]:
+        with self._changed:
+            return self._written.missing(run)
+
+    def ask_first(self) -> tuple[ChunkRange, ...]:
+        return self.unpacking.wanted() if self.unpacking is not None else ()
+
+    def write_chunk(self, index: int, chunk: Chunk) -> None:
+        leaf, offset = self._verify(index, chunk), index * CHUNK_BYTES
+        with self._flight(index) as wanted:
+            if not wanted:
+                return
+            with sentences(f"write {self.record.name} to staging"):
+                if leaf != BLANK or not self.staged.clear(len(chunk), offset):
+                    self.staged.write(chunk, offset)
+        self._hint(index)
+        if self.unpacking is not None:
+            self.unpacking.on_chunk(index, memoryview(chunk))
+        self._start_write_back(index)
+        if len(self._unmarked) >= MARK_CHUNKS and not self.complete:
+            self.mark(MARK_CHUNKS)
+
+    def take_file(self, draft: Path, fd: int, first: int, right: Sequence[int]) -> bool:
+        """Let a draft take the place of the staging file that begins at chunk `first`. The chunks `right` stand in it
+        with the digests of our list, and count as written. False when that could not be: then nothing has changed.
+
+        What was written here before is copied into it and synced first, so that the map is true of either file.
+        """
+        with self._marking, self._changed:
+            self._changed.wait_for(lambda: not self._in_flight)
+            count = dict(self.staged.files_by_chunks(self._total))[first]
+            written = [index for index in range(first, first + count) if index in self._written]
+            if len(written) > MARK_CHUNKS or self.complete:
+                return False  # it was resumed, and is well on its way
+            try:
+                for index in written:
+                    chunk = self.staged.read(chunk_length(self.record.size, index), index * CHUNK_BYTES)
+                    self._verify(index, chunk)
+                    self._files.pwrite(fd, chunk, (index - first) * CHUNK_BYTES)
+                self.staged.replace(self._path, first * CHUNK_BYTES, draft, fd)
+            except (OSError, WrongBytes):
+                return False
+            self._name_durable = False
+            for index in right:
+                if index not in self._written:
+                    self._written.add(index)
+                    self._unmarked.add(index)
+            return True
+
+    def mark(self, chunks_min: int = 0) -> None:
+        """Sync what is written, then say so in the map; not if fewer chunks are left of it once another thread has
+        done so. Raises StorageFailed; what failed is missing again."""
+        with self._marking, sentences(f"sync {self.record.name} in staging"):
+            with self._changed:
+                pending = frozenset(self._unmarked)
+            if len(pending) < chunks_min:
+                return
+            self.sync(pending)
+            for index in sorted(pending):
+                self._marked.add(index)
+            if not self._name_durable:
+                self._files.fsync_dir(self._path.parent)
+                self._name_durable = True
+            replace_file(self._files, sidecar(self._path, "map"), self._encoded())
+            self._files.fsync_dir(self._path.parent)  # else the map that counts could be any older one
+            self._drop_hints(pending)
+
+    def sync(self, pending: frozenset[int] | None = None, data_only: bool = True) -> None:
+        """Sync the bytes. After a failure the kernel may have dropped pages of chunks that were not marked yet, and
+        would not say so again: they count as missing."""
+        try:
+            self.staged.sync(data_only, pending)
+        except OSError:
+            self.distrust(pending)
+            raise
+
+    def distrust(self, pending: frozenset[int] | None = None) -> None:
+        """Count chunks that were written since the last mark as missing."""
+        with self._changed:
+            for index in self._unmarked if pending is None else pending:
+                self._written.discard(index)
+            self._unmarked -= self._unmarked if pending is None else pending
+
+    def close(self) -> None:
+        """Keep what is written for a later try; a complete artifact is synced by its publication instead."""
+        with suppress(StorageFailed):  # then the next try asks for those chunks again
+            if self._unmarked and not self.complete:
+                self.mark()
+        self._closed(self)
+
+    def release(self) -> None:
+        """Called by staging when nobody uses this any more."""
+        if self.unpacking is not None:
+            self.unpacking.discard()
+        if self._hints_fd >= 0:
+            self._files.close(self._hints_fd)
+        self.staged.close()
+
+    def _verify(self, index: int, chunk: Chunk) -> Digest:
+        if self._leaves is None:
+            raise WrongBytes(f"a chunk of {self.record.name} came before its chunk list; send the list first")
+        if not 0 <= index < self._total or len(chunk) != chunk_length(self.record.size, index):
+            raise WrongBytes(f"chunk {index} of {self.record.name} has {len(chunk)} bytes, which is not its length")
+        if chunk_digest(chunk) != self._leaves[index]:
+            raise WrongBytes(
+                f"chunk {index} of {self.record.name} has wrong bytes, not those of its digest; it was dropped"
+            )
+        return self._leaves[index]
+
+    @contextmanager
+    def _flight(self, index: int) -> Iterator[bool]:
+        """Write a chunk only once, even if two threads bring it; nobody writes to a file that is complete."""
+        with self._changed:
+            while index in self._in_flight:
+                self._changed.wait()
+            wanted = index not in self._written
+            if wanted:
+                self._in_flight.add(index)
+        done = False
+        try:
+            yield wanted
+            done = True
+        finally:
+            with self._changed:
+                if wanted:
+                    self._in_flight.discard(index)
+                    if done:
+                        self._written.add(index)
+                        self._unmarked.add(index)
+                    self._changed.notify_all()
+
+    def _hint(self, index: int) -> None:
+        with self._changed, suppress(OSError):  # a lost hint costs one chunk after a crash, nothing else
+            if self._hints_fd < 0:
+                self._hints_fd = self._files.open(sidecar(self._path, "hints"), os.O_RDWR | os.O_CREAT)
+            self._files.pwrite(self._hints_fd, index.to_bytes(HINT_BYTES, "little"), self._hinted * HINT_BYTES)
+            self._hinted += 1
+
+    def _start_write_back(self, index: int) -> None:
+        with self._changed:
+            self._write_back.append(index)
+            due = sorted(self._write_back) if len(self._write_back) >= WRITE_BACK_CHUNKS else []
+            if due:
+                self._write_back = []
+        if due:
+            span_bytes = (due[-1] - due[0] + 1) * CHUNK_BYTES
+            with suppress(OSError):  # only an early start; the sync before a mark is what counts
+                self.staged.write_back(due[0] * CHUNK_BYTES, span_bytes)
+
+    def _drop_hints(self, marked: frozenset[int]) -> None:
+        with self._changed:
+            self._unmarked -= marked
+            if self._hints_fd < 0:
+                return
+            rest = b"".join(index.to_bytes(HINT_BYTES, "little") for index in sorted(self._unmarked))
+            self._files.ftruncate(self._hints_fd, 0)
+            self._files.pwrite(self._hints_fd, rest, 0)
+            self._hinted = len(self._unmarked)
+
+    def _encoded(self) -> bytes:
+        return encode_map(self.record.digest, self.record.size, self._marked)
+
+    def _load_leaves(self) -> tuple[Digest, ...] | None:
+        packed = read_file(self._files, sidecar(self._path, "leaves"), self._total * DIGEST_BYTES)
+        leaves = split_leaves(packed or b"")
+        return leaves if list_matches(self.record.digest, self.record.size, leaves) else None
+
+    def _load_marks(self) -> ChunkSet:
+        content = read_file(self._files, sidecar(self._path, "map"), map_bytes(self._total))
+        marks = decode_map(content, self.record.digest, self.record.size) if content else None
+        return marks or ChunkSet(self._total)
+
+    def _believe_hints(self) -> None:
+        """Hash again the few chunks that the last life wrote and did not mark."""
+        hints = read_file(self._files, sidecar(self._path, "hints"), self._total * HINT_BYTES * 2)
+        if not hints or self._leaves is None:
+            return
+        for at in range(0, len(hints) - HINT_BYTES + 1, HINT_BYTES):
+            index = int.from_bytes(hints[at : at + HINT_BYTES], "little")
+            if index < self._total and index not in self._written:
+                chunk = self.staged.read(chunk_length(self.record.size, index), index * CHUNK_BYTES)
+                if chunk_digest(chunk) == self._leaves[index]:
+                    self._written.add(index)
+                    self._unmarked.add(index)
+        self._hinted = len(hints) // HINT_BYTES
+
+
+class SmallPartial:
+    """An artifact of at most one chunk: it arrives whole or not at all, and needs neither list nor map."""
+
+    layout: Layout | None = None
+
+    def __init__(
+        self, record: Record, here: Callable[[Record], bool], arrive: Callable[[Record, Chunk], object]
+    ) -> None:
+        self.record = record
+        self._here = here
+        self._arrive = arrive
+
+    @property
+    def leaves_known(self) -> bool:
+        return True
+
+    @property
+    def complete(self) -> bool:
+        return self._here(self.record)
+
+    def leaves(self) -> tuple[Digest, ...] | None:
+        return None  # the one leaf is not needed: the chunk alone proves the digest
+
+    def set_leaves(self, leaves: Sequence[Digest]) -> None:
+        if not list_matches(self.record.digest, self.record.size, leaves):
+            raise WrongBytes(f"the chunk list for {self.record.name} is not that of its digest; it was dropped")
+
+    def fill(self) -> int:
+        return 0  # bytes that lie here under another name are published from there, without a transfer
+
+    def spare_cache(self) -> None:
+        """It is too small for that."""
+
+    def missing(self) -> tuple[ChunkRange, ...]:
+        return () if self.complete else (ChunkRange(0, chunk_count(self.record.size)),)
+
+    def lacking(self, run: ChunkRange) -> tuple[ChunkRange, ...]:
+        return self.missing()
+
+    def ask_first(self) -> tuple[ChunkRange, ...]:
+        return ()
+
+    def write_chunk(self, index: int, chunk: Chunk) -> None:
+        if index:
+            raise WrongBytes(f"{self.record.name} has one chunk, and chunk {index} came")
+        self._arrive(self.record, chunk)
+
+    def close(self) -> None:
+        """Nothing is kept open for a small artifact."""
+
+
+def sidecar(path: Path, suffix: str) -> Path:
+    return path.with_name(f"{path.name}.{suffix}")

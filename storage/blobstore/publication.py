@@ -1,0 +1,449 @@
+"""Publication: verified bytes get their final name, and only they.
+
+For any number of artifacts at once: verify, sync the bytes (one syncfs for many), give the older version of each path a
+private name, rename or link, sync every folder once. A result says "done" only after all of it. A file that is no copy,
+as the core knows it, is its user's own: it is neither replaced nor moved nor read, and the artifact goes to its next
+path in a further round. A free path is taken by link, which cannot replace what a user writes there in the same moment.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from protocol.chunks import CHUNK_BYTES, chunk_count
+from protocol.clock import modified_ns
+from protocol.effects import Publication
+from protocol.values import SNAPSHOT_MARK, Digest, Place, Record
+from storage.archive.tree import MODE_MASK
+from storage.blobstore.access import umask_of
+from storage.blobstore.blobs import Blob, FileBlob, whole
+from storage.blobstore.claims import Claims
+from storage.blobstore.destinations import Destinations
+from storage.blobstore.disk_space import Allowance, Room
+from storage.blobstore.file_io import copy_hashed, create_draft, hash_file, try_reflink
+from storage.blobstore.leases import OpenState, writer_of
+from storage.blobstore.locations import DepotLookups, Places
+from storage.blobstore.private import NO_LINK, PrivateFiles
+from storage.blobstore.replica_links import ReplicaLinks
+from storage.blobstore.safe_paths import Folder, Stamp, discard_draft, entry_status, place_of, same_file, stamp_of, walk
+from storage.blobstore.staging import Staging
+from storage.blobstore.store import Store
+from storage.errors import FileChanging, PathRefused, StoreError, WrongBytes, failure, sentences
+from storage.files import FileLayer
+
+TAKEN = "a user's own file has this path"  # not told to anybody: the artifact goes to its next path
+NAMES_PER_ITEM = 32  # a folder of so many names for each of many items is listed: cheaper than four looks for each
+SYNC_EACH_MAX = 8  # up to this many files are synced one by one; above, one syncfs is cheaper even on a busy disk
+DAMAGED = "the copy of {} that lies here is damaged; it is fetched again"
+
+_READ = os.O_RDONLY | os.O_NOFOLLOW
+
+QuickCheck = Callable[[Path], str | None]
+OpenBlob = Callable[[bytes], Blob | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The answer to a publication, aligned with `protocol.events.Published`."""
+
+    done: tuple[tuple[Record, Place], ...] = ()
+    failed: tuple[tuple[Record, str], ...] = ()
+    moved: tuple[tuple[str, Place], ...] = ()
+
+    def __add__(self, other: Outcome) -> Outcome:
+        return Outcome(self.done + other.done, self.failed + other.failed, self.moved + other.moved)
+
+
+@dataclass(slots=True)
+class _Job:
+    """One item on its way through the phases. `error` ends it; `place` is set once the bytes bear their name."""
+
+    item: Publication
+    relpath: str | None  # None: as a private version
+    others: tuple[str | None, ...] = ()  # where it goes if a user's file has this path
+    folder: Folder | None = None
+    source: Path | None = None  # None: the bytes are at `place` already
+    is_draft: bool = False
+    stamp: Stamp | None = None
+    older: Place | None = None
+    moved: Place | None = None
+    renamed: bool = False  # across folders: certain only once staging is synced too
+    place: Place | None = None
+    error: str = ""
+    record: Record = field(init=False)
+    keys: set[Digest | str] = field(init=False)  # what no two publications may work on at once: digest and paths
+
+    def __post_init__(self) -> None:
+        self.record = self.item.record
+        self.keys = {self.record.digest, *filter(None, (self.relpath, *self.others))}
+
+
+class Publisher:
+    """Publishes from staging, or from another place or the WAL that has the bytes. Thread-safe."""
+
+    def __init__(
+        self,
+        store: Store,
+        files: FileLayer,
+        staging: Staging,
+        private: PrivateFiles,
+        places: Places,
+        room: Room,
+        lookups: DepotLookups,
+        open_blob: OpenBlob,
+        quick_check: QuickCheck | None,
+    ) -> None:
+        self._store = store
+        self._files = files
+        self._staging = staging
+        self._private = private
+        self._places = places
+        self._room = room
+        self._lookups = lookups
+        self._open_blob = open_blob
+        self._quick_check = quick_check
+        self._claims = Claims(store, files)
+        self._links = ReplicaLinks(store, files)
+        self._free = threading.Condition()
+        self._turn = threading.Lock()  # batches of small files: side by side all end late, and their sender idles
+        self._busy: set[Digest | str] = set()
+
+    def publish(self, items: Sequence[Publication]) -> Outcome:
+        """Publish in the order given; items that share a digest or a path come in turns. Never raises for an item."""
+        outcome = Outcome()
+        rest = [_Job(item, item.path, (item.beside, None) if item.path else ()) for item in items]
+        while rest:
+            jobs, rest = _independent(rest)
+            with self._exclusive({key for job in jobs for key in job.keys}):
+                self._round(jobs)
+            rest = [_Job(job.item, *_next_path(job)) for job in jobs if job.error == TAKEN] + rest
+            outcome += _outcome([job for job in jobs if job.error != TAKEN])
+        return outcome
+
+    def forget_staged(self, record: Record) -> None:
+        """Remove an artifact from staging, after a publication of it that is under way."""
+        with self._exclusive({record.digest}), sentences(f"remove {record.name} from staging"):
+            self._staging.forget(record.digest)
+
+    def _round(self, jobs: list[_Job]) -> None:
+        names_max = NAMES_PER_ITEM * len(jobs) if len(jobs) > SYNC_EACH_MAX else 0
+        destinations = Destinations(self._store, self._files, self._places, self._claims, names_max)
+        require_room = Allowance(self._room).require
+        burst = len(jobs) > SYNC_EACH_MAX and all(job.record.size <= CHUNK_BYTES for job in jobs)
+        turn = self._turn if burst else nullcontext()
+        try:
+            with turn:
+                for job in jobs:
+                    self._guarded(job, lambda job: self._prepare(job, destinations, require_room))
+            self._make_durable(_going(jobs))
+            self._make_room(_going(jobs))
+            with turn:
+                for job in _going(jobs):
+                    self._guarded(job, self._name)
+            self._sync_folders(_going(jobs))
+        finally:
+            for job in jobs:
+                self._clear(job)
+
+    @contextmanager
+    def _exclusive(self, keys: set[Digest | str]) -> Iterator[None]:
+        with self._free:
+            while self._busy & keys:
+                self._free.wait()
+            self._busy |= keys
+        try:
+            yield
+        finally:
+            with self._free:
+                self._busy -= keys
+                self._free.notify_all()
+
+    def _guarded(self, job: _Job, step: Callable[[_Job], None]) -> None:
+        """One item's failure is its own."""
+        try:
+            step(job)
+        except StoreError as error:
+            job.error = str(error)
+        except OSError as error:
+            job.error = str(failure(error, f"publish {job.record.name}"))
+
+    # What to do
+
+    def _prepare(self, job: _Job, destinations: Destinations, require_room: Callable[[int], None]) -> None:
+        if job.relpath is None:
+            job.place = self._private.existing(job.record.digest)
+        else:
+            deleted = self._links.is_deleted(job.relpath, job.record.digest)
+            found = None if deleted else destinations.look(job.relpath, job.item)
+            if found is None:
+                job.error = TAKEN
+                return
+            job.folder, job.older, job.place = found.folder, found.older, found.there
+            job.renamed = found.there is not None  # an earlier try may have failed at its last sync: all syncs again
+        if job.place is None:
+            self._find_bytes(job, require_room)
+            self._check_snapshot(job)
+            self._set_mode_and_time(job)
+
+    def _find_bytes(self, job: _Job, require_room: Callable[[int], None]) -> None:
+        if self._staging.here(job.record):
+            job.source = self._staging.path(job.record.digest)
+            return
+        blob = self._open_blob(job.record.digest)
+        if blob is None:
+            raise StoreError(f"the bytes of {job.record.name} are not here completely; they are fetched again")
+        try:
+            require_room(blob.size)
+            if isinstance(blob, FileBlob):
+                job.source, job.is_draft = self._staging.draft(), True
+                self._clone(blob, job.source, job.record)
+            else:
+                self._stage(whole(blob), job)
+        finally:
+            blob.close()
+
+    def _stage(self, content: bytes, job: _Job) -> None:
+        """Bytes from the WAL, verified in memory, go the way of those that a peer sends."""
+        self._staging.arrive_small([(job.record, content)], strict=True)
+        job.source = self._staging.path(job.record.digest)
+
+    def _clone(self, blob: FileBlob, draft: Path, record: Record) -> None:
+        """Copy bytes that lie elsewhere here to a draft, verified on the way."""
+        fd = create_draft(self._files, draft)
+        try:
+            if try_reflink(self._files, blob.fileno(), fd):
+                hashed = hash_file(self._files, fd)
+            else:
+                hashed = copy_hashed(self._files, blob.fileno(), fd)
+        finally:
+            self._files.close(fd)
+        blob.check()
+        if hashed.digest != record.digest:
+            raise WrongBytes(DAMAGED.format(record.name))
+
+    def _check_snapshot(self, job: _Job) -> None:
+        if SNAPSHOT_MARK in job.record.meta and self._quick_check and job.source:
+            complaint = self._quick_check(job.source)
+            if complaint:
+                raise StoreError(f"{job.record.name} did not pass the check of its database: {complaint}")
+
+    def _set_mode_and_time(self, job: _Job) -> None:
+        """Those of the file at its origin. The place has the time that the file system made of it."""
+        assert job.source is not None
+        mode, mtime_ns = job.record.mode & MODE_MASK & ~umask_of(job.record), modified_ns(job.record)
+        status = self._staging.small_status(job.record.digest) if not job.is_draft else None
+        status = status or self._files.lstat(job.source)
+        if (stat.S_IMODE(status.st_mode), status.st_mtime_ns) != (mode, mtime_ns):
+            fd = self._files.open(job.source, _READ)
+            try:
+                self._files.fchmod(fd, mode)
+                self._files.futime_ns(fd, mtime_ns)
+                status = self._files.fstat(fd)
+            finally:
+                self._files.close(fd)
+        job.stamp = stamp_of(status)
+
+    # Doing it
+
+    def _make_durable(self, jobs: list[_Job]) -> None:
+        """Sync the bytes: all at once when there are many. A failed sync makes what was not marked missing again."""
+        if len(jobs) > SYNC_EACH_MAX and self._sync_all(jobs):
+            return
+        for job in _going(jobs):
+            try:
+                self._sync_one(job.source or self._store.root / _required(job.place).path)
+            except OSError as error:
+                self._fail_sync(job, error)
+
+    def _sync_all(self, jobs: list[_Job]) -> bool:
+        """False where each is to be synced as well."""
+        try:
+            fd = self._files.open(self._store.staging, _READ)
+            try:
+                return self._files.syncfs(fd)
+            finally:
+                self._files.close(fd)
+        except OSError as error:
+            for job in jobs:
+                self._fail_sync(job, error)
+            return True
+
+    def _sync_one(self, path: Path) -> None:
+        fd = self._files.open(path, _READ)
+        try:
+            self._files.fsync(fd)  # not fdatasync: the place names the mtime, which must survive as well
+        finally:
+            self._files.close(fd)
+
+    def _fail_sync(self, job: _Job, error: OSError) -> None:
+        job.error = str(failure(error, f"sync {job.record.name}"))
+        if not job.is_draft and job.source:
+            self._staging.distrust(job.record.digest)
+
+    def _make_room(self, jobs: list[_Job]) -> None:
+        """Give the older version at each path a private name, durable before anything takes its path."""
+        older = [job for job in jobs if job.older]
+        for job in older:
+            self._guarded(job, self._keep_older)
+        if any(job.moved for job in older):
+            try:
+                self._private.sync()
+            except OSError as error:
+                for job in older:
+                    job.error = job.error or str(failure(error, f"keep the older version at {job.relpath}"))
+
+    def _keep_older(self, job: _Job) -> None:
+        assert job.older is not None
+        try:
+            job.moved = self._private.adopt_file(self._store.root / job.older.path, job.older)
+        except FileChanging:
+            job.error = TAKEN
+        except FileNotFoundError:
+            job.older = None  # its user removed it just now: the path is free
+
+    def _name(self, job: _Job) -> None:
+        if job.place is not None:
+            return
+        assert job.source is not None
+        assert job.stamp is not None
+        if job.relpath is None:
+            job.place = self._private.adopt_draft(job.source, job.record.digest, job.stamp)
+            return
+        assert job.folder is not None
+        target = job.folder.path / job.relpath.rpartition("/")[2]
+        place = place_of(job.relpath, job.record.digest, job.stamp, published=True)
+        self._claims.note(job.relpath, job.stamp.size, job.stamp.mtime_ns, job.record.digest)
+        before = self._places.remember(place)  # before the name is there: a scan must recognise it as ours at once
+        try:
+            taken = self._replace(job, target) if job.older else self._take_free(job, target)
+        except PermissionError:
+            taken = False  # only its user may write there
+        except OSError:
+            self._take_back(job.relpath, before)
+            raise
+        if taken:
+            job.place = place
+            self._links.published(job.record, place, replaced=job.older is not None)
+            if not job.renamed:
+                self._places.linked(job.relpath)
+        else:
+            job.error = TAKEN
+            self._take_back(job.relpath, before)
+
+    def _take_back(self, relpath: str, before: Place | None) -> None:
+        """The name was not given: what was known before counts again, the manifest's word where there was no later."""
+        if before is not None:
+            self._places.remember(before)
+        else:
+            self._places.drop(relpath)
+
+    def _replace(self, job: _Job, target: Path) -> bool:
+        assert job.older is not None
+        assert job.source is not None
+        now = entry_status(self._files, target)
+        if now is not None and not (same_file(job.older, stamp_of(now)) and self._is_at_rest(target)):
+            return False
+        self._files.rename(job.source, target)
+        job.renamed = True
+        return True
+
+    def _is_at_rest(self, target: Path) -> bool:
+        """Whether nobody has a copy open for writing: what a program has still to write would go with the old file."""
+        try:
+            fd = self._files.open(target, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        except BlockingIOError:
+            return False  # another program holds a write lease
+        except FileNotFoundError:
+            return True
+        try:
+            return writer_of(fd) is not OpenState.PRESENT
+        finally:
+            self._files.close(fd)
+
+    def _take_free(self, job: _Job, target: Path) -> bool:
+        assert job.source is not None
+        try:
+            self._files.link(job.source, target)
+        except FileExistsError:
+            return False
+        except OSError as error:
+            if error.errno not in NO_LINK or entry_status(self._files, target) is not None:
+                raise
+            self._files.rename(job.source, target)
+            job.renamed = True
+        return True
+
+    def _sync_folders(self, jobs: list[_Job]) -> None:
+        renamed = [job for job in jobs if job.renamed]
+        if renamed:
+            try:
+                self._files.fsync_dir(self._store.staging)
+            except OSError as error:
+                for job in renamed:
+                    job.error = str(failure(error, "sync staging"))
+        by_folder: dict[str, list[_Job]] = {}
+        for job in jobs:
+            by_folder.setdefault(_required(job.place).path.rpartition("/")[0], []).append(job)
+        for parent, sharers in sorted(by_folder.items()):
+            try:
+                with sentences(f"sync the folder {parent or '.'}"):
+                    self._sync_folder(parent, sharers)
+            except StoreError as error:
+                for job in sharers:
+                    job.error = str(error)
+
+    def _sync_folder(self, parent: str, sharers: list[_Job]) -> None:
+        self._files.fsync_dir(self._store.root / parent)
+        reached = walk(self._files, self._store.root, parent.split("/") if parent else [])
+        if any(job.folder and job.folder.identity != reached.identity for job in sharers):
+            raise PathRefused(f"the folder {parent} was exchanged during publication; it is tried again")
+
+    def _clear(self, job: _Job) -> None:
+        """Leave nothing of a published artifact in staging, and no draft of any."""
+        with suppress(OSError):
+            if job.is_draft and job.source:
+                discard_draft(self._files, job.source)
+            if job.place and not job.error:
+                chunked = chunk_count(job.record.size) > 1
+                leaves = self._staging.leaves(job.record) if chunked and job.source and not job.is_draft else None
+                if leaves:
+                    self._lookups.save_leaves(job.record.digest, leaves)
+                self._staging.forget(job.record.digest)
+
+
+def _next_path(job: _Job) -> tuple[str | None, tuple[str | None, ...]]:
+    """Where an artifact goes when a user's file has its path."""
+    return job.others[0], job.others[1:] if job.others[0] is not None else ()
+
+
+def _independent(jobs: list[_Job]) -> tuple[list[_Job], list[_Job]]:
+    """The jobs that can go together, and the rest: a digest or a path that came before has its turn first."""
+    taken: set[Digest | str] = set()
+    now: list[_Job] = []
+    later: list[_Job] = []
+    for job in jobs:
+        (now if taken.isdisjoint(job.keys) else later).append(job)
+        taken |= job.keys
+    return now, later
+
+
+def _going(jobs: Iterable[_Job]) -> list[_Job]:
+    return [job for job in jobs if not job.error]
+
+
+def _required(place: Place | None) -> Place:
+    assert place is not None
+    return place
+
+
+def _outcome(jobs: list[_Job]) -> Outcome:
+    done = tuple((job.record, _required(job.place)) for job in jobs if not job.error)
+    failed = tuple((job.record, job.error) for job in jobs if job.error)
+    moved = tuple((job.older.path, job.moved) for job in jobs if job.older and job.moved and not job.error)
+    return Outcome(done, failed, moved)

@@ -1,0 +1,146 @@
+"""Durably removes a file or directory of the store, but only if it still matches its recorded place.
+
+The bytes of a dropped version are moved to the trash instead of being deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+from protocol.names import is_folder_path, is_held
+from protocol.values import Digest, Place
+from storage.blobstore.disk_space import Room
+from storage.blobstore.locations import DepotLookups, Places
+from storage.blobstore.private import PrivateFiles
+from storage.blobstore.revalidation import Likeness, Recognition
+from storage.blobstore.safe_paths import checked_parts, entry_status, looks_like, same_file, stamp_of, walk
+from storage.blobstore.store import Store
+from storage.blobstore.trash import Dropped, OtherFileSystem, Reason, Trash
+from storage.errors import LooksAlike, StoreError, failure, sentences
+from storage.files import FileLayer
+
+
+class Removal:
+    """Thread-safe. What a put counts on stays; the next sweep removes it if the put came to nothing."""
+
+    def __init__(
+        self,
+        store: Store,
+        files: FileLayer,
+        places: Places,
+        private: PrivateFiles,
+        lookups: DepotLookups,
+        recognition: Recognition,
+        trash: Trash,
+        room: Room,
+    ) -> None:
+        self.store = store
+        self.recognition = recognition
+        self._files = files
+        self._places = places
+        self._private = private
+        self._lookups = lookups
+        self._trash = trash
+        self._room = room
+        self._unlink_later: dict[str, Place] = {}  # one for each private version that a put wanted again, until a sweep
+
+    def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
+        """Remove the places, keeping one copy of each dropped version in the trash. Sentences for what stayed."""
+        ranked = sorted(dropped, key=lambda each: (list(Reason).index(each.reason), each.record.order))
+        wanted = {each.record.digest: each for each in ranked}  # the entry that is evicted last gets the bytes
+        stayed: list[str] = []
+        folders: set[str] = set()
+        for place in sorted(places, key=lambda place: is_held(place.path)):  # a hard link may have been modified
+            try:
+                if self._unlink_or_copy(place, wanted):
+                    folders.add(place.path.rstrip("/").rpartition("/")[0])
+                self.recognition.links.release(place.path)  # also if a user had deleted the replica already
+            except StoreError as error:
+                stayed.append(str(error))
+        for folder in sorted(folders):
+            try:
+                self._files.fsync_dir(self.store.root / folder)
+            except OSError as error:
+                stayed.append(str(failure(error, f"sync the folder {folder or '.'}")))
+        for each in reversed(ranked):
+            self._trash.refer(each)
+        if dropped:
+            self._room.trim_trash()
+        return tuple(stayed)
+
+    def _unlink_or_copy(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
+        """Remove one place. A file on another file system is copied to the trash first, if there is space."""
+        try:
+            return self._unlink_if_ours(place, wanted)
+        except OtherFileSystem:
+            dropped = wanted.pop(place.digest)
+        if self._room.can_spare(place.size) and (blob := self.recognition.open(place, Likeness.SAME)):
+            with closing(blob):
+                self._trash.copy_in(dropped, blob)
+        return self._unlink_if_ours(place, wanted)
+
+    def _move_to_trash(
+        self, place: Place, wanted: dict[Digest, Dropped], path: Path, listing: Path | None = None
+    ) -> bool:
+        """Move the first copy of a wanted digest to the trash; returns whether this copy was moved."""
+        moved = place.digest in wanted and self._trash.move_in(wanted[place.digest], path, listing)
+        if moved:
+            del wanted[place.digest]
+        return moved
+
+    def _unlink_if_ours(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
+        """What merely looks like the file of a place goes only if all its bytes are the same, too."""
+        try:
+            return self._unlink_unless_pinned(place, wanted)
+        except LooksAlike:
+            now = self.recognition.proved(place)
+            if now is None:
+                raise
+            return self._unlink_unless_pinned(now, wanted)
+
+    def _unlink_unless_pinned(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
+        with self._private.removing(place.path) as free:
+            if free:
+                return self._unlink_one(place, wanted)
+        self._unlink_later[place.path] = place
+        raise StoreError(
+            f"{place.path} is wanted again by a put under way; if that is refused, a later sweep removes it"
+        )
+
+    def unlink_again(self) -> int:
+        """Remove what a put wanted and did not come to need: its pin is off, and no committed place names it."""
+        freed_bytes = 0
+        for path, place in list(self._unlink_later.items()):
+            with suppress(StoreError), self._private.removing(path) as free:
+                if not free:
+                    continue
+                del self._unlink_later[path]
+                if self._lookups.place_at(path) is None and self._unlink_one(place, {}):  # a pin outlives its commit
+                    freed_bytes += place.size
+        return freed_bytes
+
+    def _unlink_one(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
+        if is_folder_path(place.path):
+            self.recognition.trees.remove(place, partial(self._move_to_trash, place, wanted))
+            return True
+        parts = checked_parts(place.path)
+        with sentences(f"remove {place.path}"):
+            try:
+                folder = walk(self._files, self.store.root, parts[:-1])
+            except FileNotFoundError:
+                return False
+            status = entry_status(self._files, folder.path / parts[-1])
+            self._places.drop(place.path)
+            if status is None:
+                return True  # its folder is synced all the same: an earlier removal may have failed there
+            stamp = stamp_of(status)
+            if not is_held(place.path) and not same_file(place, stamp):  # what is written to has its user's name
+                refusal = LooksAlike if looks_like(place, stamp) else StoreError
+                raise refusal(f"{place.path} was changed since, so it is a user's file now and stays")
+            self._places.taking_away(place.path)
+            if not (same_file(place, stamp) and self._move_to_trash(place, wanted, folder.path / parts[-1])):
+                self._files.unlink(folder.path / parts[-1])
+            return True

@@ -1,0 +1,253 @@
+"""Protects replicas in the user's tree from being deleted there, for example by a trainer's checkpoint rotation.
+
+Each published replica has a hard link in `.spore/links/`, named after its path. A link uses no disk space and has no
+row in the manifest. When a user deletes, renames or replaces the replica, the link is *rescued*: it moves to
+`.spore/removed/` and becomes the place of those bytes, so the node remains a holder. A marker file there stops the
+publisher from creating the deleted path again, even on a file system without hard links.
+
+A link does not protect against writes into the file.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from protocol.names import OWN_FOLDER, REMOVED_FOLDER, is_folder_path, path_key, rescued_path
+from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, Place, Record
+from storage.archive.layout import Layout
+from storage.archive.tree import Tree, make_parents, read_tree, remove_tree, sync_tree
+from storage.blobstore.file_io import Pace, hash_from_disk
+from storage.blobstore.folder_blob import FolderBlob
+from storage.blobstore.safe_paths import FILE_FLAGS, ensure_folder, entry_status, place_of, same_file, stamp_of
+from storage.blobstore.store import Store
+from storage.blobstore.trees import Trees, hash_blob, layout_of
+from storage.errors import BlobChanged, FileChanging, StoreError
+from storage.files import FileLayer
+
+LINKS_FOLDER = f"{OWN_FOLDER}/links"
+MARKER_SUFFIX = ".deleted"
+RECORDS_SECONDS = 30.0  # after a start, a node that lost its manifest has received its peers' records by this time
+
+_rescuing = threading.Lock()  # the watcher and a reader may notice one deletion together; both need the result
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaLinks:
+    """Creates and removes the links and markers of one store. Thread-safe."""
+
+    store: Store
+    files: FileLayer
+    opened_ns: int = field(default_factory=time.time_ns)
+
+    @property
+    def folder(self) -> Path:
+        return self.store.root / LINKS_FOLDER
+
+    @property
+    def suffix(self) -> str:
+        """In a shared root each node has its own links."""
+        return f".{self.store.node}" if self.store.shared else ""
+
+    def link_of(self, path: str) -> Path:
+        """Return the link for a path. For a directory artifact it holds one tree of links, named after the digest."""
+        return self.folder / f"{path_key(path)}{self.suffix}"
+
+    def has_link(self, path: str) -> bool:
+        return os.path.lexists(self.link_of(path))
+
+    def wait_for_record(self, path: str, mtime_ns: int) -> None:
+        """Raise FileChanging, so that the watcher retries, for a replica that has no place shortly after the start.
+
+        The inventory recognizes the replica when its record arrives. If it were ingested first, it would become this
+        node's own version, and later a conflict copy.
+        """
+        starting = 0 <= time.time_ns() - self.opened_ns < RECORDS_SECONDS * 1e9
+        if starting and mtime_ns < self.opened_ns and self.has_link(path):
+            raise FileChanging(f"{path} is a replica whose record has not arrived yet")
+
+    def published(self, record: Record, place: Place, replaced: bool) -> None:
+        """Link a file or directory that was just published. `replaced`: the older version got a private name."""
+        if replaced:
+            self.release(place.path)
+        if record.origin != self.store.node or ROTATED_MARK in record.meta:  # else its user may delete it to free space
+            self.protect(place)
+
+    def protect(self, place: Place) -> None:
+        """Link a published replica, unless it has a current link. A failure leaves the replica unprotected.
+
+        The link is not synced. If a power failure loses it, the inventory creates it again at the next start.
+        """
+        with suppress(OSError):
+            if is_folder_path(place.path):
+                self._link_folder(place)
+            else:
+                self._link_file(place)
+
+    def release(self, path: str) -> None:
+        """Remove the link of a replica that spore itself removes or replaces."""
+        if not path.startswith(f"{OWN_FOLDER}/"):
+            self.discard(self.link_of(path))
+
+    def discard(self, link: Path) -> None:
+        """Remove a link or a tree of links. The inventory retries a removal that fails."""
+        with suppress(OSError):
+            if link.is_dir():
+                remove_tree(link)
+            else:
+                link.unlink()
+
+    def is_deleted(self, path: str, digest: Digest) -> bool:
+        """Return whether a user deleted the replica with this digest from this path."""
+        return os.path.lexists(self._marker(path, digest))
+
+    def allow(self, path: str, digest: Digest) -> None:
+        """Let a deleted replica be published at its path again."""
+        self.discard(Path(self._marker(path, digest)))
+
+    def rescue(self, place: Place, trees: Trees) -> Place | None:
+        """Make the link of a replica its new place, durably. Return None if no intact link exists.
+
+        Call this when the file at `place` is missing or has other bytes. After an I/O error the link stays, and the
+        inventory retries.
+        """
+        if place.private or place.digest == NO_DIGEST:
+            return None
+        with _rescuing, suppress(OSError, StoreError):
+            linked = self.has_link(place.path)
+            by_user = linked or (place.published and not trees.places.took_away(place.path))
+            if by_user and not os.path.lexists(self.store.root / place.path):
+                with suppress(OSError):  # a full disk has no room for the marker, but the rename needs none
+                    self._mark_deleted(place)
+            if linked:
+                return self.adopt(self.link_of(place.path), place, trees)
+        return None
+
+    def adopt(self, link: Path, place: Place, trees: Trees) -> Place | None:
+        """Move a link to `.spore/removed/` if it has the bytes of `place`. Raises OSError and StoreError.
+
+        A link whose file was written to is removed. A link to another version's file stays.
+        """
+        is_folder = is_folder_path(place.path)
+        source = link / place.digest.hex() if is_folder else link
+        status = entry_status(self.files, source) if link.is_dir() == is_folder else None
+        if status is None or not self.store.present(self.files):
+            return None
+        intact = verified(trees, source, place)
+        if intact is None and not is_folder and status.st_ino != place.inode:
+            return None
+        if intact is not None:
+            key = link.name.partition(".")[0].partition("-")[0]
+            path = f"{REMOVED_FOLDER}/{place.digest.hex()}-{key}{self.suffix}"
+            target = self.store.root / path
+            ensure_folder(self.files, target.parent)
+            if is_folder:
+                sync_tree(self.files, source, read_tree(source).listing)
+            self.discard(target)
+            self.files.rename(source, target)
+            self.files.fsync_dir(target.parent)
+            intact = replace(intact, path=path + "/" * is_folder, private=True, published=False)
+            trees.places.remember(intact)
+        self.discard(link)
+        return intact
+
+    def _marker(self, path: str, digest: Digest) -> str:
+        return f"{self.store.root}/{rescued_path(digest, path)}{MARKER_SUFFIX}"
+
+    def _mark_deleted(self, place: Place) -> None:
+        marker = Path(self._marker(place.path, place.digest))
+        if not os.path.lexists(marker):
+            ensure_folder(self.files, marker.parent)
+            self.files.close(self.files.open(marker, os.O_WRONLY | os.O_CREAT, 0o600))
+            self.files.fsync_dir(marker.parent)
+
+    def _make_folder(self) -> None:
+        with suppress(FileExistsError):
+            self.files.mkdir(self.folder)
+
+    def _link_file(self, place: Place) -> None:
+        replica, link = self.store.root / place.path, self.link_of(place.path)
+        status = entry_status(self.files, link)
+        if status is not None:
+            if same_file(place, stamp_of(status)) or not same_file(place, stamp_of(self.files.lstat(replica))):
+                return
+            self._orphan(link)
+        try:
+            self.files.link(replica, link)
+        except FileNotFoundError:
+            self._make_folder()
+            self.files.link(replica, link)
+
+    def _link_folder(self, place: Place) -> None:
+        replica, link = self.store.root / place.path, self.link_of(place.path)
+        copy = link / place.digest.hex()
+        if copy.exists() and read_tree(copy).mark == place.inode:
+            return
+        tree = read_tree(replica)
+        if tree.mark != place.inode:
+            return
+        if link.exists():
+            self._orphan(link)
+        self._make_folder()
+        try:
+            self.files.mkdir(link)
+            self._link_tree(replica, tree, copy)
+        except OSError:
+            self.discard(link)
+            raise
+
+    def _link_tree(self, replica: Path, tree: Tree, copy: Path) -> None:
+        self.files.mkdir(copy)
+        made = {""}
+        for entry in tree.listing.entries:
+            make_parents(self.files, copy, entry.path, made)
+            if entry.type == "folder":
+                os.mkdir(f"{copy}/{entry.path}")
+            elif entry.type == "link":
+                os.symlink(entry.target, f"{copy}/{entry.path}")
+            else:
+                os.link(f"{replica}/{entry.path}", f"{copy}/{entry.path}", follow_symlinks=False)
+
+    def _orphan(self, link: Path) -> None:
+        """Leave the link of an earlier file at this path to the inventory: it may be the last copy of its version."""
+        key = link.name.partition(".")[0]
+        self.files.rename(link, link.with_name(f"{key}-{time.time_ns():x}{self.suffix}"))
+
+
+def saved_layout(trees: Trees, digest: Digest, tree: Tree) -> Layout:
+    """Return the layout of a directory, with the modes that were saved for `digest`."""
+    return layout_of(trees.folder / f"{digest.hex()}.json", tree)
+
+
+def verified(trees: Trees, path: Path, expected: Place, pace: Pace | None = None) -> Place | None:
+    """Return `expected` with the stat of the file or directory at `path` if that has its bytes, else None.
+
+    The bytes are hashed unless the stat is unchanged. Raises OSError and StoreError.
+    """
+    if is_folder_path(expected.path):
+        tree = read_tree(path)
+        if tree.mark != expected.inode:
+            layout = saved_layout(trees, expected.digest, tree)
+            blob = FolderBlob(expected, path, tree, layout, lambda place, why: None)
+            try:
+                if layout.size != expected.size or hash_blob(blob, pace).digest != expected.digest:
+                    return None
+            except BlobChanged:
+                return None
+        return trees.place_at(expected.path, expected.digest, expected.size, tree)
+    fd = trees.files.open(path, FILE_FLAGS)
+    try:
+        stamp = stamp_of(trees.files.fstat(fd))
+        if not same_file(expected, stamp):
+            if stamp.size != expected.size or hash_from_disk(trees.files, fd, pace) != expected.digest:
+                return None
+            if stamp_of(trees.files.fstat(fd)) != stamp:
+                return None
+            trees.files.fsync(fd)  # a restored file may still be in the page cache only
+        return place_of(expected.path, expected.digest, stamp)
+    finally:
+        trees.files.close(fd)

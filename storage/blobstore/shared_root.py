@@ -1,0 +1,85 @@
+"""What a node does in a root that others use as well: its mark, theirs, and the files that they have published."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from protocol.names import is_folder_path
+from protocol.values import NodeId, Place, Record
+from storage.archive.layout import Layout
+from storage.archive.tree import read_tree
+from storage.blobstore.claims import Claims
+from storage.blobstore.file_io import hash_file
+from storage.blobstore.locations import Places
+from storage.blobstore.member_markers import MemberMarks
+from storage.blobstore.safe_paths import entry_status, open_below, place_of, same_file, stamp_of
+from storage.blobstore.store import Store
+from storage.blobstore.trees import Trees
+from storage.errors import BlobChanged, FileGone, sentences
+from storage.files import FileLayer
+
+
+@dataclass(frozen=True, slots=True)
+class SharedRoot:
+    """The root as mates see it. All methods block and may be called from any thread. Raises StoreError."""
+
+    store: Store
+    files: FileLayer
+    places: Places
+    trees: Trees
+
+    def mark(self, nonce: bytes) -> None:
+        """Write our mark into the root, for mates to find."""
+        MemberMarks(self.store, self.files).write(nonce)
+
+    def sees_mark(self, node: NodeId, nonce: bytes) -> bool:
+        """Whether the mark of a node is in our root: then we share it."""
+        return MemberMarks(self.store, self.files).shows(node, nonce)
+
+    def share(self) -> None:
+        """Others use this root as well: from now on files are claimed before they are accepted."""
+        self.store.shared = True
+
+    def index(self, record: Record, relpath: str) -> Place | None:
+        """The place of a file that a mate published or accepted, if its claim says that it has these bytes; where none
+        does (a mount may tell whole seconds only, an older release names no digest), if it hashes to them."""
+        if is_folder_path(relpath):
+            return self._index_folder(record, relpath)
+        with sentences(f"look for {relpath}"):
+            status = entry_status(self.files, self.store.root / relpath)
+            if status is None or status.st_size != record.size:
+                return None
+            stamp = stamp_of(status)
+            claims, state = Claims(self.store, self.files), (relpath, stamp.size, stamp.mtime_ns)
+            claimed, published = claims.proves(*state, record.digest), claims.published(*state)
+        place = replace(place_of(relpath, record.digest, stamp), published=published)
+        if not claimed and not self._hashes_to(place):
+            return None
+        self.places.remember(place)
+        return place
+
+    def _index_folder(self, record: Record, relpath: str) -> Place | None:
+        with sentences(f"look for {relpath}"), suppress(FileNotFoundError, NotADirectoryError, BlobChanged):
+            folder = self.store.root / relpath
+            tree = read_tree(folder)
+            claims, state = Claims(self.store, self.files), (relpath, record.size, tree.mtime_ns)
+            if (
+                claims.proves(*state, record.digest)
+                or self.trees.hash(folder, tree, Layout(tree.listing)).digest == record.digest
+            ):
+                place = self.trees.place_at(relpath, record.digest, record.size, tree)
+                place = replace(place, published=claims.published(*state))
+                self.places.remember(place)
+                return place
+        return None
+
+    def _hashes_to(self, place: Place) -> bool:
+        with suppress(FileGone), sentences(f"hash {place.path}"):
+            fd, _ = open_below(self.files, self.store.root, place.path)
+            try:
+                digest = hash_file(self.files, fd).digest
+                return digest == place.digest and same_file(place, stamp_of(self.files.fstat(fd)))
+            finally:
+                self.files.close(fd)
+        return False

@@ -1,0 +1,234 @@
+"""Where the bytes of an artifact on its way in lie: in one file of its size, or, of a folder, its largest files in one
+file each. Such a one becomes the file of the folder, so that a checkpoint takes its room on the disk once.
+
+Which these are stands in the record (`parts`): the listing comes last. It is only a hint. Wherever it leads, chunks are
+verified, and a part that is no file of the folder is copied like the rest.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from bisect import bisect_right
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from protocol.chunks import CHUNK_BYTES, chunk_count
+from protocol.values import Record, text_in
+from storage.blobstore.direct_writes import DirectWrites
+from storage.blobstore.safe_paths import entry_status, remove_if_there
+from storage.files import Bytes, FileLayer
+
+PARTS = "parts"  # a meta field: `<first chunk>+<bytes>` of each, in hexadecimal, with a space between
+PARTS_BYTES_MAX = 1_500  # of that field, whose record every node has: a hundred files
+
+CANNOT = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})  # what fallocate(2) says where it does not work
+
+
+class Part(NamedTuple):
+    """A file of a folder that begins at a chunk, within the archive."""
+
+    begin: int
+    size: int
+    end: int  # of its last chunk, which mostly has the beginning of what follows as well
+
+
+def parts_meta(files: Iterable[tuple[int, int]]) -> tuple[tuple[str, str], ...]:
+    """The field of a record, with the largest of these files, given by offset and size, that fit into it."""
+    said: list[tuple[int, int]] = []
+    length = 0
+    for begin, size in sorted(files, key=lambda file: file[1], reverse=True):
+        length += len(f"{begin // CHUNK_BYTES:x}+{size:x} ")
+        if length > PARTS_BYTES_MAX:
+            break
+        said.append((begin // CHUNK_BYTES, size))
+    return ((PARTS, " ".join(f"{first:x}+{size:x}" for first, size in sorted(said))),) if said else ()
+
+
+def parts_of(record: Record) -> tuple[Part, ...]:
+    """What a record says; nothing where that cannot be."""
+    said = text_in(record.meta, PARTS)
+    parts: list[Part] = []
+    try:
+        for each in said.split():
+            first, size = (int(number, 16) for number in each.split("+"))
+            begin = first * CHUNK_BYTES
+            end = min(-(-(begin + size) // CHUNK_BYTES) * CHUNK_BYTES, record.size)
+            if size <= 0 or begin < (parts[-1].end if parts else 0) or begin + size > end:
+                return ()
+            parts.append(Part(begin, size, end))
+    except (ValueError, TypeError):
+        return ()
+    return tuple(parts)
+
+
+class StagedBytes:
+    """Open for reading and writing, in any thread; that nobody reads what is being written is agreed elsewhere."""
+
+    def __init__(self, files: FileLayer, path: Path, record: Record) -> None:
+        """Raises OSError, and FileNotFoundError where a part is missing."""
+        self._files = files
+        self.parts = parts_of(record)
+        self._begins = [part.begin for part in self.parts]
+        self._fds: list[int] = []
+        self._direct: dict[int, DirectWrites] = {}  # by descriptor
+        try:
+            for each in (path, *_paths(path, self.parts)):
+                self._fds.append(files.open(each, os.O_RDWR | os.O_NOFOLLOW))
+                self._direct[self._fds[-1]] = DirectWrites(files)
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        for fd in self._fds:
+            self._direct[fd].end()
+            self._files.close(fd)
+        self._fds = []
+
+    def write_directly(self, path: Path, size_bytes_min: int) -> None:
+        """Pass by the cache with each file that has so many bytes of one file of a user, until it is read."""
+        paths = zip(self._fds[1:], _paths(path, self.parts), strict=True) if self.parts else [(self._fds[0], path)]
+        for fd, each in paths:
+            if self._files.fstat(fd).st_size >= size_bytes_min:
+                self._direct[fd].begin(each, fd)
+
+    def write(self, content: Bytes, offset: int) -> None:
+        """One chunk, or less."""
+        fd, at, _ = self._locate(offset)
+        if not self._direct[fd].write(content, at):
+            self._files.pwrite(fd, content, at)
+
+    def clear(self, size: int, offset: int) -> bool:
+        """Have zeros there that take no room; False where the file system cannot."""
+        fd, at, _ = self._locate(offset)
+        try:
+            self._files.punch(fd, at, size)
+        except OSError as error:
+            if error.errno not in CANNOT:
+                raise
+            return False
+        return True
+
+    def read(self, size: int, offset: int) -> bytes:
+        fd, at, left = self.locate(offset)
+        if size <= left:
+            return self._files.pread(fd, size, at)
+        content = bytearray(size)
+        return bytes(content[: self.read_into(memoryview(content), offset)])
+
+    def read_into(self, view: memoryview, offset: int) -> int:
+        """Fewer bytes than asked mean the end."""
+        done = 0
+        while done < len(view):
+            fd, at, left = self.locate(offset + done)
+            count = os.preadv(fd, [view[done : done + left]], at)
+            if not count:
+                break
+            done += count
+        return done
+
+    def sync(self, data_only: bool, chunks: Collection[int] | None = None) -> None:
+        """The files that have these chunks, or all."""
+        for fd in sorted({self._locate(index * CHUNK_BYTES)[0] for index in chunks}) if chunks else self._fds:
+            (self._files.fdatasync if data_only else self._files.fsync)(fd)
+
+    def write_back(self, offset: int, size: int) -> None:
+        """Start writing a range, so that a later sync waits less."""
+        while size > 0:
+            fd, at, left = self._locate(offset)
+            self._files.sync_file_range(fd, at, min(size, left))
+            offset, size = offset + left, size - left
+
+    def part(self, path: Path, size: int, offset: int) -> Path | None:
+        """The file that begins with just these bytes, of an artifact that is staged at `path`."""
+        paths = zip(_paths(path, self.parts), self.parts, strict=True)
+        return next((each for each, part in paths if (part.begin, part.size) == (offset, size)), None)
+
+    def files_by_chunks(self, total: int) -> list[tuple[int, int]]:
+        """First chunk and count of each file that has nothing but one file of a user: the parts, else the whole."""
+        runs = [(part.begin // CHUNK_BYTES, chunk_count(part.end - part.begin)) for part in self.parts]
+        return runs or [(0, total)]
+
+    def replace(self, path: Path, begin: int, draft: Path, fd: int) -> None:
+        """Put a draft, synced, in the place of one of these files. Raises OSError; then the old one stays."""
+        old = self._locate(begin)[0]
+        self._direct[old].end()
+        size = self._files.fstat(old).st_size
+        self._files.ftruncate(fd, size)
+        _allocate(self._files, fd, size, [(0, size)])
+        self._files.fsync(fd)
+        self._files.rename(draft, (path, *_paths(path, self.parts))[self._fds.index(old)])
+        os.dup2(fd, old, inheritable=False)  # who reads meanwhile has the one or the other, never a closed descriptor
+
+    def locate(self, offset: int) -> tuple[int, int, int]:
+        """For a reader: the file that has this byte, where it has it, and how many bytes follow there."""
+        fd, at, left = self._locate(offset)
+        self._direct[fd].end()
+        return fd, at, left
+
+    def _locate(self, offset: int) -> tuple[int, int, int]:
+        index = bisect_right(self._begins, offset) - 1
+        if index >= 0 and offset < self.parts[index].end:
+            part = self.parts[index]
+            return self._fds[index + 1], offset - part.begin, part.end - offset
+        next_begin = self._begins[index + 1] if index + 1 < len(self._begins) else 1 << 62
+        return self._fds[0], offset, next_begin - offset
+
+
+def allocate(files: FileLayer, path: Path, record: Record) -> None:
+    """Make the files of an artifact, with all their blocks. Raises OSError; then nothing is left of them."""
+    parts = parts_of(record)
+    borders = [0, *(border for part in parts for border in (part.begin, part.end)), record.size]
+    wanted = [(path, record.size, list(zip(borders[::2], borders[1::2], strict=True)))]
+    wanted += [
+        (each, p.end - p.begin, [(0, p.end - p.begin)]) for each, p in zip(_paths(path, parts), parts, strict=True)
+    ]
+    made: list[Path] = []
+    try:
+        for each, size, ranges in wanted:
+            fd = files.open(each, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+            made.append(each)
+            try:
+                _allocate(files, fd, size, [(begin, end) for begin, end in ranges if begin < end])
+            finally:
+                files.close(fd)
+    except OSError:
+        for each in made:
+            with suppress(OSError):
+                files.unlink(each)
+        raise
+
+
+def _allocate(files: FileLayer, fd: int, size: int, ranges: list[tuple[int, int]]) -> None:
+    try:
+        for begin, end in ranges:
+            files.fallocate(fd, begin, end - begin)
+        if ranges and ranges[-1][1] == size:
+            return
+    except OSError as error:
+        if error.errno not in CANNOT:
+            raise  # else this file system cannot reserve: the room still counts it
+    files.ftruncate(fd, size)
+
+
+def are_there(files: FileLayer, path: Path, record: Record) -> bool:
+    """Whether each part has its size, and no other name."""
+    for each, part in zip(_paths(path, parts := parts_of(record)), parts, strict=True):
+        status = entry_status(files, each)
+        if status is None or status.st_nlink != 1 or status.st_size != part.end - part.begin:
+            return False
+    return True
+
+
+def remove_parts(files: FileLayer, path: Path, count: int = 0) -> None:
+    """All there are; `count`: of so many some may have gone into a folder."""
+    number = 0
+    while remove_if_there(files, path.with_name(f"{path.name}.part{number}")) or number < count:
+        number += 1
+
+
+def _paths(path: Path, parts: Iterable[Part]) -> list[Path]:
+    return [path.with_name(f"{path.name}.part{number}") for number, _ in enumerate(parts)]

@@ -1,0 +1,373 @@
+"""Folders that are artifacts, as they lie in our store.
+
+`.spore/folders/` has, for a digest in hex: a folder without a path of its own (`<hex>/`); second names of the files of
+one that its user made, until they are sent (`<hex>+<node>+<time>/`); the listing (`<hex>.json`), which tells the modes
+where the file system keeps none; and drafts (`draft-<node>-<n>`), which mean nothing after a restart. The place of a
+folder has a path that ends in "/", and `Tree.mark` where that of a file has its inode.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from protocol.chunks import CHUNK_BYTES, Hasher
+from protocol.names import OWN_FOLDER, is_held
+from protocol.values import Digest, Place
+from storage.archive.layout import Layout, Listing, ListingRefused
+from storage.archive.tree import Tree, read_tree, remove_tree
+from storage.blobstore.file_io import Hashed, Pace, finish
+from storage.blobstore.folder_blob import FolderBlob
+from storage.blobstore.hashing import hashed_in_turns, read_by
+from storage.blobstore.locations import Places
+from storage.blobstore.safe_paths import entry_status, remove_if_there
+from storage.blobstore.store import Store
+from storage.errors import BlobChanged, StorageFailed, StoreError, WrongBytes, failure, sentences
+from storage.files import FileLayer
+
+OPENED_MAX = 2  # folders whose listing stays in memory: 20 MB for one of 100,000 files
+OPENED_SECONDS = 10.0  # pieces of one artifact are asked for one after the other
+ORPHAN_SECONDS = 600.0  # what was named within ten minutes may still be on its way to the manifest
+_DIGEST = re.compile(r"[0-9a-f]{64}(?![0-9a-f])")
+
+
+class _Opened(NamedTuple):
+    place: Place
+    tree: Tree
+    layout: Layout
+    at: float
+
+
+class Trees:
+    """Opens, compares and removes folders. Thread-safe. `withdraw(place, why)` is told when one proves to be another,
+    and `recognised(place, now)` when one with other times has the same bytes."""
+
+    def __init__(self, store: Store, files: FileLayer, places: Places) -> None:
+        self.store = store
+        self.files = files
+        self.places = places
+        self.withdraw: Callable[[Place, str], None] = lambda place, why: None
+        self.recognised: Callable[[Place, Place], None] = lambda place, now: None
+        self._lock = threading.Lock()
+        self._opening = tuple(threading.RLock() for _ in range(OPENED_MAX))  # many ask at once for what one has to read
+        self._opened: OrderedDict[str, _Opened] = OrderedDict()
+        self._drafts = itertools.count()
+
+    @property
+    def folder(self) -> Path:
+        return self.store.own / "folders"
+
+    def private_path(self, digest: Digest) -> str:
+        """Where a folder without a path of its own lies, relative to the root."""
+        suffix = f".{self.store.node}" if self.store.shared else ""
+        return f"{OWN_FOLDER}/folders/{digest.hex()}{suffix}/"
+
+    def draft(self) -> Path:
+        """A fresh path for a folder that is being made."""
+        with suppress(FileExistsError):
+            self.files.mkdir(self.folder)
+            self.files.fsync_dir(self.store.own)
+        path = self.folder / f"draft-{self.store.node}-{next(self._drafts)}"
+        remove_tree(path)
+        return path
+
+    def discard(self, draft: Path) -> None:
+        """Remove a draft if it is there. One that cannot be removed means nothing, and the next start clears it."""
+        with suppress(OSError):
+            remove_tree(draft)
+
+    # What lies here
+
+    def open(self, place: Place) -> FolderBlob | None:
+        """The archive of the folder at a place, if it is what it was. One that has other files withdraws it; where only
+        their times differ, all are read."""
+        opened = self._lately(place)
+        if opened is None:
+            with self._opening[hash(place.path) % OPENED_MAX]:
+                opened = self._lately(place) or self._open(place)
+        return self._blob(opened) if opened is not None else None
+
+    def _lately(self, place: Place) -> _Opened | None:
+        with self._lock:
+            opened = self._opened.get(place.path)
+        fresh = opened is not None and opened.place == place and time.monotonic() - opened.at <= OPENED_SECONDS
+        return opened if fresh else None
+
+    def _open(self, place: Place) -> _Opened | None:
+        try:
+            tree = read_tree(self.store.root / place.path)
+        except (FileNotFoundError, NotADirectoryError):
+            self.withdraw(place, f"{place.path} is not there any more")
+            return None
+        except OSError:
+            return None  # it may well be readable again: nothing is withdrawn for a passing failure
+        with self._lock:
+            known = self._opened.get(place.path)
+        same_files = known is not None and known.place.digest == place.digest and known.tree.mark == tree.mark
+        layout = known.layout if known is not None and same_files else self._layout(place.digest, tree)
+        found = _Opened(place, tree, layout, time.monotonic())
+        if tree.mark != place.inode:
+            try:
+                same = found.layout.size == place.size and self._hash(found).digest == place.digest
+            except StorageFailed:
+                return None
+            except BlobChanged:
+                same = False
+            if not same:
+                self.withdraw(place, f"{place.path} was changed after it was accepted")
+                return None
+            now = replace(place, device=tree.device, inode=tree.mark, mtime_ns=tree.mtime_ns)
+            if self.places.at(place.path) == place:
+                self.places.remember(now)
+                self.recognised(place, now)
+            found = found._replace(place=now)
+        self._keep(found)
+        return found
+
+    def seen(self, place: Place, tree: Tree, layout: Layout) -> None:
+        """What stands at a place now: it will be asked for in a moment."""
+        self._keep(_Opened(place, tree, layout, time.monotonic()))
+
+    def _keep(self, opened: _Opened) -> None:
+        with self._lock:
+            self._opened.pop(opened.place.path, None)
+            self._opened[opened.place.path] = opened
+            while len(self._opened) > OPENED_MAX:
+                self._opened.popitem(last=False)
+
+    def _blob(self, opened: _Opened, from_disk: bool = False) -> FolderBlob:
+        folder = self.store.root / opened.place.path
+        return FolderBlob(opened.place, folder, opened.tree, opened.layout, self._forget, from_disk)
+
+    def _forget(self, place: Place, why: str) -> None:
+        """A file changed while it was served: the next look decides what the folder is now."""
+        with self._lock:
+            self._opened.pop(place.path, None)
+        self.open(place)
+
+    def forget_opened(self, age_seconds: float = OPENED_SECONDS) -> None:
+        """Give back the memory of listings that nobody has asked for lately."""
+        with self._lock:
+            for path in [p for p, o in self._opened.items() if time.monotonic() - o.at > age_seconds]:
+                del self._opened[path]
+
+    def proved(self, place: Place, pace: Pace | None = None) -> Place | None:
+        """The place as its folder is now, after all of it was read from the disk; None when it is gone or has other
+        files. Raises StorageFailed, and WrongBytes for damage."""
+        opened = self._open(place)
+        if opened is None:
+            return None
+        try:
+            digest = self._hash(opened, pace, from_disk=True).digest
+        except BlobChanged:
+            return None
+        if digest != place.digest:
+            raise WrongBytes(f"{place.path} is damaged: its bytes are not those of its digest")
+        return opened.place
+
+    def hash(self, folder: Path, tree: Tree, layout: Layout) -> Hashed:
+        """The digests of a folder of which nobody knows yet. Raises BlobChanged when a file in it changes meanwhile."""
+        nowhere = Place("", bytes(32), 0, 0, 0, 0)
+        return hash_blob(FolderBlob(nowhere, folder, tree, layout, lambda place, why: None))
+
+    def _hash(self, opened: _Opened, pace: Pace | None = None, from_disk: bool = False) -> Hashed:
+        return hash_blob(self._blob(opened, from_disk), pace)
+
+    def place_at(self, relpath: str, digest: Digest, size: int, tree: Tree) -> Place:
+        private = relpath.startswith(f"{OWN_FOLDER}/")
+        return Place(relpath, digest, tree.device, tree.mark, size, tree.mtime_ns, private)
+
+    def existing(self, digest: Digest, size: int) -> Place | None:
+        """The folder of this digest that has no path of its own, if it is there and is what it says."""
+        relpath = self.private_path(digest)
+        known = self.places.at(relpath)
+        if known is None or known.digest != digest:
+            try:
+                known = self.place_at(relpath, digest, size, read_tree(self.store.root / relpath))
+            except OSError:
+                return None
+            known = replace(known, inode=0)  # an earlier life left it: all of it is read
+        opened = self._open(known)
+        if opened is not None:
+            self.places.remember(opened.place)
+        return opened.place if opened is not None else None
+
+    # Listings
+
+    def save_listing(self, digest: Digest, listing: Listing) -> None:
+        """Keep it, durably after the next sync of the folder."""
+        path, draft = self.folder / f"{digest.hex()}.json", self.folder / f"draft-{self.store.node}-listing"
+        with self._lock:
+            remove_if_there(self.files, draft)
+            fd = self.files.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
+            try:
+                self.files.write(fd, listing.encode())
+                self.files.fsync(fd)
+            finally:
+                self.files.close(fd)
+            self.files.rename(draft, path)
+
+    def is_rest_of(self, digest: Digest, tree: Tree) -> bool:
+        """Whether a folder has nothing but files of a version that lay here, and not all of them."""
+        try:
+            listing = Listing.decode((self.folder / f"{digest.hex()}.json").read_bytes())
+        except (OSError, ListingRefused):
+            return False
+        now, whole = ({each for each in without_modes(of) if each[2] != "folder"} for of in (tree.listing, listing))
+        return now < whole
+
+    def _layout(self, digest: Digest, tree: Tree) -> Layout:
+        return layout_of(self.folder / f"{digest.hex()}.json", tree)
+
+    # What goes
+
+    def remove(self, place: Place, keep: Callable[[Path, Path], object] | None = None) -> None:
+        """Remove a folder of ours, if nobody changed anything in it. It vanishes whole. Raises StoreError.
+
+        `keep` gets the detached directory and its listing file, and may move the directory to the trash.
+        """
+        folder = self.store.root / place.path
+        with sentences(f"remove {place.path}"):
+            self.places.drop(place.path)
+            try:
+                _require_ours(place, folder)
+            except (FileNotFoundError, NotADirectoryError):
+                return
+            draft = self.draft()
+            self.places.taking_away(place.path)
+            self.files.rename(folder, draft)
+            try:
+                _require_ours(place, draft)
+            except (StoreError, OSError):  # somebody wrote to it in the same moment, or it cannot be read
+                self.files.rename(draft, folder)  # over an empty folder at worst
+                raise
+            self.files.fsync_dir(folder.parent)
+        if keep is not None:
+            keep(draft, self.folder / f"{place.digest.hex()}.json")
+        self.discard(draft)
+
+    def set_aside(self, place: Place) -> str:
+        """Move a damaged folder to `.spore/quarantine/`, whole; what became of it, in a sentence."""
+        why = f"{place.path} is damaged: its bytes are not those of its digest"
+        aside = self.store.own / "quarantine"
+        try:
+            with suppress(FileExistsError):
+                self.files.mkdir(aside)
+            self.places.taking_away(place.path)
+            self.files.rename(self.store.root / place.path, aside / f"{place.digest.hex()}-{time.time_ns()}")
+            self.files.fsync_dir(aside)
+            self.files.fsync_dir((self.store.root / place.path).parent)
+        except OSError as error:
+            return f"{why}, and stays there: {failure(error, 'move it')}"
+        return f"{why}; it was moved to {OWN_FOLDER}/quarantine"
+
+    def held(self) -> tuple[str, ...]:
+        """The folders of second names that we keep."""
+        names = self._names()
+        return tuple(f"{OWN_FOLDER}/folders/{name}/" for name in names if f"+{self.store.node}+" in name)
+
+    def unrecorded(self) -> tuple[Place, ...]:
+        """Folders that made room for newer ones just before a crash: the manifest still says that they lie where those
+        lie now."""
+        found = []
+        for name in self._names():
+            digest = bytes.fromhex(name[:64]) if _DIGEST.match(name) and not name.endswith(".json") else b""
+            if digest and self.private_path(digest).endswith(f"/{name}/") and self.places.at(self._path(name)) is None:
+                recorded = self.places.of(digest)
+                if recorded and not any(map(self._stands, recorded)):
+                    found.append(self.existing(digest, recorded[0].size))
+        return tuple(place for place in found if place is not None)
+
+    def _stands(self, place: Place) -> bool:
+        try:
+            return read_tree(self.store.root / place.path).mark == place.inode
+        except OSError:
+            return False
+
+    def sweep(self, keep: Collection[str] | None) -> None:
+        """At a start: remove drafts and, where `keep` has the paths that the log names, what nothing speaks of.
+
+        Where the manifest names none of all that lie here, it was just rebuilt, or is empty: then it proves nothing.
+        """
+        names = self._names()
+        for name in names:
+            if name.startswith(f"draft-{self.store.node}-"):
+                self._clear(name)
+        ours = [name for name in names if _DIGEST.match(name) and not name.endswith(".json") and self._is_ours(name)]
+        orphans = [name for name in ours if self.places.at(self._path(name)) is None]
+        if keep is not None and len(orphans) < len(ours):
+            listings = [n for n in names if n.endswith(".json") and not self._needs_listing(bytes.fromhex(n[:64]))]
+            for name in [*orphans, *listings]:
+                status = entry_status(self.files, self.folder / name)
+                fresh = status and time.time() - max(status.st_mtime, status.st_ctime) < ORPHAN_SECONDS
+                if not fresh and self._path(name) not in keep:
+                    self._clear(name)
+
+    def _needs_listing(self, digest: Digest) -> bool:
+        """A version that lies elsewhere only may have left a part of itself here (see `is_rest_of`)."""
+        return bool(self.places.of(digest)) or self.places.is_recorded(digest)
+
+    def _is_ours(self, name: str) -> bool:
+        """In a shared store the folders of other members bear other suffixes and are left alone."""
+        digest = bytes.fromhex(name[:64])
+        return self.private_path(digest).endswith(f"/{name}/") or f"+{self.store.node}+" in name
+
+    def _clear(self, name: str) -> None:
+        path = self.folder / name
+        self.discard(path) if path.is_dir() else remove_if_there(self.files, path)
+
+    def _path(self, name: str) -> str:
+        return f"{OWN_FOLDER}/folders/{name}/"
+
+    def _names(self) -> list[str]:
+        try:
+            return self.files.listdir(self.folder)
+        except FileNotFoundError:
+            return []
+
+
+def _require_ours(place: Place, folder: Path) -> None:
+    """Raises StoreError when a user has changed anything in a folder that we made, and OSError. One of second names
+    keeps nothing for its user: what was written to a file since has the user's own name."""
+    if is_held(place.path):
+        os.stat(folder)
+        return
+    tree = read_tree(folder)
+    if tree.mark != place.inode or tree.left_out:
+        raise StoreError(f"{place.path} was changed since, so it is a user's folder now and stays")
+
+
+def layout_of(kept: Path, tree: Tree) -> Layout:
+    """That of the listing which was kept in a file, if the folder has just these files; else what the folder says."""
+    with suppress(OSError, ListingRefused):
+        listing = Listing.decode(kept.read_bytes())
+        if without_modes(listing) == without_modes(tree.listing):
+            return Layout(listing)
+    return Layout(tree.listing)
+
+
+def hash_blob(blob: FolderBlob, pace: Pace | None = None) -> Hashed:
+    """The digests of an archive, in one pass over its files."""
+    in_order = blob.from_disk or pace is not None
+    if not in_order and blob.size >= len(blob.layout.contents) * CHUNK_BYTES:  # small files gain nothing
+        return finish(hashed_in_turns(read_by(blob.read_into)))
+    hasher, buffer = Hasher(), memoryview(bytearray(CHUNK_BYTES))
+    while count := blob.read_into(buffer, hasher.size):
+        hasher.update(buffer[:count])
+        if pace is not None:
+            pace(count)
+    return finish(hasher)
+
+
+def without_modes(listing: Listing) -> list[tuple[str, int, str, str]]:
+    """What a file system shows of a folder even where it keeps no modes."""
+    return [(entry.path, entry.size, entry.type, entry.target) for entry in listing.entries]

@@ -1,0 +1,137 @@
+"""What a node left on its disk, read by somebody else: its log, its manifest, and where below its root the bytes lie.
+
+Log and manifest are read from copies, for reading mends what a crash left half, and the disk may be mounted read-only.
+What cannot be read holds up nothing else: it is told, with what to do.
+"""
+
+# ruff: noqa: S608 - statements are put together from this package's own column lists
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+from protocol.clock import stamp_ms
+from protocol.effects import Entry, Inline
+from protocol.names import OWN_FOLDER, is_folder
+from protocol.values import Place, Record
+from storage.archive.tree import read_tree
+from storage.blobstore.folder_blob import FolderBlob
+from storage.blobstore.trees import layout_of
+from storage.files import FileLayer
+from storage.manifest.lookups import ManifestReader
+from storage.manifest.migrations import SchemaTooNew, migrate
+from storage.manifest.rows import RECORD_COLUMNS, record_of
+from storage.wal.entries import EntryUnreadable, decode_entry
+from storage.wal.log import Wal
+
+MANIFEST = "manifest.db"
+NEWEST = "-wal"  # beside it: what was committed last
+
+# Zeros are no bytes, and what was deleted stays so where nobody else has heard of it. The newest version of each name
+# comes first: then the older ones can be judged by it.
+_HELD = f"""SELECT {RECORD_COLUMNS} FROM records AS held
+    WHERE state = 0 AND digest <> zeroblob(32) AND digest IN (SELECT digest FROM places)
+    AND NOT EXISTS (SELECT 1 FROM records WHERE name = held.name AND state = 1 AND hlc > held.hlc)
+    ORDER BY row_number() OVER (PARTITION BY name ORDER BY hlc DESC, origin DESC), name"""
+
+
+class LeftDisk:
+    """A node's folder and its root, which no agent uses. `close` it."""
+
+    def __init__(self, folder: Path, root: Path, scratch: Path) -> None:
+        """`scratch`: an empty folder for the copies. Raises OSError when the log cannot be read."""
+        self.troubles: list[str] = []
+        self._folder, self._root = folder, root
+        self._log = {entry.record.key: entry for entry in self._entries(scratch)}
+        self._manifest = self._opened(scratch)
+
+    def close(self) -> None:
+        if self._manifest is not None:
+            self._manifest.close()
+
+    def owed(self) -> list[Record]:
+        """What its node had accepted and not delivered, the newest first."""
+        return sorted((entry.record for entry in self._log.values()), key=lambda record: record.order, reverse=True)
+
+    def held(self) -> Iterator[Record]:
+        """Whatever else lies there, older versions and those of other nodes included."""
+        if self._manifest is None:
+            return
+        try:
+            for row in self._manifest.execute(_HELD):
+                record = record_of(row)
+                if record.key not in self._log:
+                    yield record
+        except sqlite3.Error as problem:
+            self._damaged(problem)
+
+    def heard_ms(self) -> int:
+        """When its node last said something: until then it had heard what was deleted."""
+        with suppress(sqlite3.Error):  # told by `held`
+            return (
+                stamp_ms(int(ManifestReader(self._manifest).fact("last_hlc") or 0)) if self._manifest is not None else 0
+            )
+        return 0
+
+    def contents(self, record: Record) -> Iterator[Path | bytes | FolderBlob]:
+        """Where the bytes of a record may be, the likeliest first. A folder is there if it can be read now."""
+        for content in self._contents(record):
+            if isinstance(content, bytes) or not is_folder(record.name):
+                yield content
+            else:
+                with suppress(OSError):
+                    tree = read_tree(content)
+                    layout = layout_of(self._root / OWN_FOLDER / "folders" / f"{record.digest.hex()}.json", tree)
+                    nowhere = Place(str(content), record.digest, 0, 0, 0, 0)
+                    yield FolderBlob(nowhere, content, tree, layout, lambda place, why: None)
+
+    def _contents(self, record: Record) -> Iterator[Path | bytes]:
+        entry = self._log.get(record.key)
+        if entry is not None:
+            yield entry.source.content if isinstance(entry.source, Inline) else self._root / entry.source.place.path
+        with suppress(sqlite3.Error):  # told by `held`
+            places = ManifestReader(self._manifest).places(record.digest) if self._manifest is not None else ()
+            yield from (self._root / place.path for place in sorted(places, key=lambda place: not place.private))
+
+    def _entries(self, scratch: Path) -> list[Entry]:
+        shutil.copytree(self._folder / "wal", scratch / "wal")
+        entries = []
+        with closing(Wal.open(scratch / "wal", FileLayer())) as wal:
+            for _, payload in wal.live():
+                with suppress(EntryUnreadable):  # counted below, as damaged ones are
+                    entries.append(decode_entry(payload))
+            unreadable = wal.usage().live_entries - len(entries)
+        if unreadable:
+            self.troubles.append(
+                f"{unreadable} entries of its log cannot be read; `spore put` what is missing of {self._root}"
+            )
+        return entries
+
+    def _opened(self, scratch: Path) -> sqlite3.Connection | None:
+        if not (self._folder / MANIFEST).exists():
+            return None
+        try:
+            for name in (MANIFEST, MANIFEST + NEWEST):
+                if (self._folder / name).exists():
+                    shutil.copyfile(self._folder / name, scratch / name)
+            connection = sqlite3.connect(scratch / MANIFEST, isolation_level=None)
+            migrate(connection)
+        except SchemaTooNew as problem:
+            self.troubles.append(f"{problem}; until then only what its node still owed comes back")
+        except OSError as problem:
+            self.troubles.append(f"its manifest cannot be copied to {scratch} ({problem.strerror}); set TMPDIR")
+        except sqlite3.Error as problem:
+            self._damaged(problem)
+        else:
+            return connection
+        return None
+
+    def _damaged(self, problem: sqlite3.Error) -> None:
+        self.troubles.append(
+            f"its manifest is damaged ({problem}), so only a part came back; `spore verify --rebuild --dir "
+            f"{self._folder}`, then an agent started there, bring the rest"
+        )
