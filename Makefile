@@ -39,7 +39,7 @@ $(CONDA_ENV)/.installed: pyproject.toml | $(STAMP)
 	@touch $@
 
 demo-conda: $(CONDA_ENV)/.installed ## the demo on conda-forge's Python, which lacks some system calls
-	$(CONDA_ENV)/bin/python tests/optional_features.py
+	$(CONDA_ENV)/bin/python tests/tools/optional_features.py
 	$(CONDA_ENV)/bin/spore demo
 
 demo: $(STAMP)   ## six real agents, killed and restarted; every promise checked from outside
@@ -72,28 +72,28 @@ fleet-test-short: $(STAMP) ## what CI runs of it: three hosts, installed, upgrad
 	$(BIN)/python -m tests.fleet short
 
 bench: $(STAMP)  ## figures: pytest-benchmark, then whole agents
-	$(BIN)/pytest -q -p no:xdist tests/bench_*.py --benchmark-only --benchmark-columns=min,median,max,rounds
-	$(BIN)/python tests/bench_agents.py
-	$(BIN)/python tests/bench_agreement.py
+	$(BIN)/pytest -q -p no:xdist tests/benchmarks/bench_*.py --benchmark-only --benchmark-columns=min,median,max,rounds
+	$(BIN)/python tests/benchmarks/bench_agents.py
+	$(BIN)/python tests/benchmarks/bench_agreement.py
 
 bench-targets: $(STAMP) ## the figures by which speed is judged, as one table (root); TARGETS="join large" for some rows
-	$(BIN)/python -m tests.bench_targets $(TARGETS)
+	$(BIN)/python -m tests.benchmarks.bench_targets $(TARGETS)
 
 bench-swarm: $(STAMP) ## one to many over 200 Mbit/s each, in network namespaces (root); SWARM="push many" for a part
-	$(BIN)/python tests/bench_swarm.py $(SWARM)
+	$(BIN)/python tests/benchmarks/bench_swarm.py $(SWARM)
 
 bench-budgets: $(STAMP) ## three priorities on one uplink of 200 Mbit/s, then a critical one (root: network namespaces)
-	$(BIN)/python tests/bench_budgets.py
+	$(BIN)/python tests/benchmarks/bench_budgets.py
 
 bench-peers: $(STAMP) ## our data path beside rsync, nginx + curl, aria2 and Syncthing; PEERS="large --rounds 1" and FOLDERS="few" for less
-	$(BIN)/python tests/bench_peers.py $(PEERS)
-	$(BIN)/python tests/bench_folders.py $(FOLDERS)
+	$(BIN)/python tests/benchmarks/bench_peers.py $(PEERS)
+	$(BIN)/python tests/benchmarks/bench_folders.py $(FOLDERS)
 
 bench-buckets: $(STAMP) ## spore transfer beside rclone and s5cmd, then four nodes (root); needs minio; BUCKETS="large small" for a part
-	$(BIN)/python -m tests.bench_buckets $(BUCKETS)
+	$(BIN)/python -m tests.benchmarks.bench_buckets $(BUCKETS)
 
 bench-mirrors: $(STAMP) ## mirrors beside rsync and lsyncd; MIRRORS="first", "saves" or "saves --files 100000" for a part
-	$(BIN)/python -m tests.bench_mirrors $(MIRRORS)
+	$(BIN)/python -m tests.benchmarks.bench_mirrors $(MIRRORS)
 
 mutants: $(STAMP) ## break the code on purpose; every breakage must be caught
 	$(BIN)/python tests/mutants/run.py
@@ -102,7 +102,7 @@ soak: $(STAMP)   ## the long forms: 200 kills, 50 database versions, many seeds
 	$(BIN)/pytest -n $(WORKERS) -q -m soak
 
 nightly: $(STAMP) ## thousands of seeds; fleets of 1,000 and 10,000 nodes; the figures of agreement
-	from=$$($(BIN)/python tests/compiled.py) && $(BIN)/python "$$from/tests/nightly.py"
+	from=$$($(BIN)/python tests/tools/compiled.py) && $(BIN)/python "$$from/tests/nightly.py"
 
 clean:           ## remove what the other targets made
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .benchmarks

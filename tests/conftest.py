@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from node.demo.local_fleet import LocalFleet
-from tests import forkserver, released
+from tests.support import forkserver, released
 
 # A runner started in the background of a script ignores SIGINT, and so would every program that a test interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -21,10 +21,10 @@ from tempfile import TemporaryFile
 from typing import Any
 
 from node.demo.local_fleet import FOREIGN
-from tests import forkserver
 from tests.blackbox import fingerprints
 from tests.blackbox.oracle import Oracle, Rule
-from tests.netns import Machines, machines
+from tests.support import forkserver
+from tests.support.netns import Machines, machines
 
 SLOTS = ("a", "b", "c", "d")  # a replacement machine takes over the slot, and so the address, of its predecessor
 ISSUER = "a"

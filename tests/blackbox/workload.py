@@ -19,7 +19,7 @@ from random import Random
 from tests.blackbox import fingerprints
 from tests.blackbox.cluster import DATABASE_DIRECTORY, Cluster, Machine, Result, log
 from tests.blackbox.oracle import Rule, Version
-from tests.checkpoints import safetensors
+from tests.support.checkpoints import safetensors
 
 KIB = 1 << 10
 SIZES = (200, 30 * KIB, 100 * KIB, 1200 * KIB)  # on both sides of the inline limit and of the chunk size

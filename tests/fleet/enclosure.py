@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from tests.orphans import die_with_the_parent
+from tests.support.orphans import die_with_the_parent
 
 PREFIX = "sporefleet-"  # of cgroups and work folders; the number after it is the parent's process
 ENCLOSED = "SPORE_FLEET_WORK"  # set in the child: the work folder

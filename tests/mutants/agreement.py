@@ -27,7 +27,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/rumors.py",
         "        if holding.node == self.ctx.node:\n            self._correct(holding)",
         "        if False:\n            self._correct(holding)",
-        "-x tests/test_replica_spreading.py",
+        "-x tests/protocol/core/test_spreading.py",
     ),
     Breakage(
         GOSSIP,
@@ -35,7 +35,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/rumors.py",
         "        if better:\n",
         "        if False:\n",
-        "-x tests/test_replica_spreading.py tests/test_replica_comparing.py",
+        "-x tests/protocol/core/test_spreading.py tests/protocol/core/test_comparing.py",
     ),
     Breakage(
         GOSSIP,
@@ -43,7 +43,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/rumors.py",
         "        return own or not self.members.is_ephemeral(tombstone.origin)",
         "        return True",
-        "-x tests/test_replica_spreading.py",
+        "-x tests/protocol/core/test_spreading.py",
     ),
     Breakage(
         GOSSIP,
@@ -51,7 +51,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/rings.py",
         "        return (*first, *second[:1])",
         "        return tuple(first)",
-        "-x tests/test_rings.py",
+        "-x tests/protocol/test_rings.py",
     ),
     Breakage(
         GOSSIP,
@@ -59,7 +59,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/rings.py",
         'b"spore.ring.a", b"spore.ring.b"',
         'b"spore.ring.a", b"spore.ring.a"',
-        "-x tests/test_rings.py",
+        "-x tests/protocol/test_rings.py",
     ),
     Breakage(
         GOSSIP,
@@ -67,7 +67,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/rings.py",
         "    order_b = _interleave(sorted(domains, key=lambda node: _position(node, PERSON_B)), domains)",
         "    order_b = sorted(domains, key=lambda node: _position(node, PERSON_B))",
-        "-x tests/test_rings.py",
+        "-x tests/protocol/test_rings.py",
     ),
     Breakage(
         GOSSIP,
@@ -75,7 +75,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/state.py",
         "            self.lived_ms += min(max(0, now_ms - self.now_ms), STEP_MS_MAX)",
         "            self.lived_ms += max(0, now_ms - self.now_ms)",
-        "-x tests/test_swim.py tests/test_swim_returning.py",
+        "-x tests/protocol/test_swim.py tests/protocol/test_swim_returning.py",
     ),
     Breakage(
         GOSSIP,
@@ -83,7 +83,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/incarnation.py",
         "            self._refute(claim, peer)\n",
         "            pass\n",
-        "-x tests/test_swim.py -k refutes",
+        "-x tests/protocol/test_swim.py -k refutes",
     ),
     Breakage(
         GOSSIP,
@@ -91,7 +91,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/claims.py",
         "    return boot << REFUTATION_BITS",
         "    return 1 << REFUTATION_BITS",
-        "-x tests/test_swim_returning.py -k life",
+        "-x tests/protocol/test_swim_returning.py -k life",
     ),
     Breakage(
         GOSSIP,
@@ -99,7 +99,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/reconnection.py",
         "            self._seek_absent()\n",
         "            pass\n",
-        "-x tests/test_swim_returning.py -k dialled",
+        "-x tests/protocol/test_swim_returning.py -k dialled",
     ),
     Breakage(
         GOSSIP,
@@ -107,7 +107,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/reconnection.py",
         "for node in view.absent() if self._ephemeral(node)]",
         "for node in view.absent()]",
-        "-x tests/test_swim_returning.py -k reaped",
+        "-x tests/protocol/test_swim_returning.py -k reaped",
     ),
     Breakage(
         GOSSIP,
@@ -115,7 +115,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/anti_entropy.py",
         "        if theirs.fold == own.fold():\n",
         "        if True:\n",
-        "-x tests/test_replica_comparing.py",
+        "-x tests/protocol/core/test_comparing.py",
     ),
     Breakage(
         GOSSIP,
@@ -123,6 +123,6 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/anti_entropy.py",
         "            if now >= due_ms:\n",
         "            if True:\n",
-        "-x tests/test_replica_comparing.py",
+        "-x tests/protocol/core/test_comparing.py",
     ),
 )

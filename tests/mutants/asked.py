@@ -13,7 +13,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "node/pki/load_node.py",
         "    if identity.node not in fleet.hosts and not identity.facts.ephemeral:",
         "    if False:",
-        "-x tests/test_agents_starting.py",
+        "-x tests/e2e/test_starting.py",
     ),
     Breakage(
         GOSSIP,
@@ -21,7 +21,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "node/runtime/context.py",
         "            self._dead.append(for_ever)",
         "            pass",
-        "-x tests/test_unexpected.py",
+        "-x tests/node/agent/test_unexpected.py",
     ),
     Breakage(
         ASKED,
@@ -29,7 +29,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/placement/ranking.py",
         "    return len(counting) >= around.copies and len({seat.domain for seat in counting}) >= needed",
         "    return len(counting) >= around.copies and len(counting) >= needed",
-        "tests/test_placement.py",
+        "tests/protocol/test_placement.py",
     ),
     Breakage(
         ASKED,
@@ -37,7 +37,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "node/enrollment/join.py",
         "        context = pinned_join_context(fetched.body, token.ca_pin, token.issuer, clock)",
         "        context = unverified_join_context()",
-        "-x tests/test_join.py -k man_in_the_middle",
+        "-x tests/node/pki/test_join.py -k man_in_the_middle",
     ),
     Breakage(
         ASKED,
@@ -45,7 +45,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "node/workflows/progress.py",
         '            parts.append("stalled")',
         "            pass",
-        "tests/test_cli_files.py -k stalls",
+        "tests/node/cli/test_cli_files.py -k stalls",
     ),
     Breakage(
         ASKED,
@@ -53,7 +53,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/fleet.py",
         '        provider = PROVIDER_BANDWIDTH.get(host.provider or "")',
         "        provider = None",
-        "-x tests/test_fleet.py",
+        "-x tests/protocol/test_fleet.py",
     ),
     Breakage(
         ASKED,
@@ -61,7 +61,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "node/cli/cmd/simulate.py",
         "        _fleet(hosts) if hosts is not None else None,",
         "        None,",
-        "tests/test_rehearsal.py -k is_exit_0",
+        "tests/simulations/test_what_if.py -k is_exit_0",
     ),
     Breakage(
         ASKED,
@@ -69,7 +69,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/pending.py",
         "(debt for debt in self.open.values() if debt.own)",
         "(debt for debt in self.open.values() if debt.own and not debt.receipts)",
-        "-x tests/test_replica_waiting.py",
+        "-x tests/protocol/core/test_waiting.py",
     ),
     Breakage(
         ASKED,
@@ -77,7 +77,8 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/publication.py",
         "        if SNAPSHOT_MARK in job.record.meta and self._quick_check and job.source:",
         "        if False:",
-        "-x tests/test_publication.py tests/test_publication_together.py tests/test_published_files.py",
+        "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
+        " tests/storage/test_published_files.py",
     ),
     Breakage(
         CORRUPTING,
@@ -85,7 +86,8 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/watcher.py",
         "            async with asyncio.timeout(max(wait_seconds, pause_seconds)):",
         "            async with asyncio.timeout(None):",
-        "-x tests/test_watcher.py tests/test_watcher_scans.py tests/test_watcher_paths.py",
+        "-x tests/node/ingest/test_watcher.py tests/node/ingest/test_watcher_scans.py"
+        " tests/node/ingest/test_watcher_paths.py",
     ),
     Breakage(
         FILLING,
@@ -93,7 +95,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "node/runtime/group_commit.py",
         "            if logs or released or short:",
         "            if logs or released:",
-        "-x tests/test_commits.py",
+        "-x tests/node/agent/test_commits.py",
     ),
     Breakage(
         LOSING,
@@ -101,6 +103,6 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/publication.py",
         "        if self.ctx.host.nfs_group:",
         "        if False:",
-        "-x tests/test_replica_kills.py",
+        "-x tests/protocol/core/test_kills.py",
     ),
 )

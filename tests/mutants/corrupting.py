@@ -11,7 +11,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/partials.py",
         "        if chunk_digest(chunk) != self._leaves[index]:",
         "        if False:",
-        "-x tests/test_staging.py",
+        "-x tests/storage/test_staging.py",
     ),
     Breakage(
         CORRUPTING,
@@ -19,7 +19,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/blobs.py",
         "        if now != self.stamp:",
         "        if False:",
-        "-x tests/test_published_files.py tests/test_acceptance.py tests/test_bulk.py",
+        "-x tests/storage/test_published_files.py tests/storage/test_acceptance.py tests/node/bulk/test_bulk.py",
     ),
     Breakage(
         CORRUPTING,
@@ -27,7 +27,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/publication.py",
         "        self._files.fsync_dir(self._store.root / parent)\n",
         "",
-        "-x tests/test_power_loss_store.py",
+        "-x tests/storage/test_power_loss_store.py",
     ),
     Breakage(
         CORRUPTING,
@@ -35,7 +35,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/policy.py",
         "if kind is None or (newest is not None and newest.order > record.order and newest.digest != record.digest):",
         "if kind is None:",
-        "-x tests/test_replica_paths.py seeds partition",
+        "-x tests/protocol/core/test_paths.py seeds partition",
     ),
     Breakage(
         CORRUPTING,
@@ -43,7 +43,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "        forget = (*(place.path for place in removable if place.private), *news)",
         "        forget = tuple(place.path for place in gone)",
-        "tests/test_replica_kills.py seeds crash",
+        "tests/protocol/core/test_kills.py seeds crash",
     ),
     Breakage(
         CORRUPTING,
@@ -51,7 +51,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/ingest.py",
         "        if not same or stamp_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:",
         "        if False:",
-        "-x tests/test_acceptance.py",
+        "-x tests/storage/test_acceptance.py",
     ),
     Breakage(
         CORRUPTING,
@@ -59,6 +59,6 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/destinations.py",
         "            if possible and entry_status(self._files, around.folder.path / other):",
         "            if False:",
-        "-x tests/test_publication.py",
+        "-x tests/storage/test_publication.py",
     ),
 )

@@ -11,7 +11,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/direct_writes.py",
         "            self._changed.wait_for(lambda: not self._writing)\n",
         "",
-        "-x tests/test_direct_writes.py",
+        "-x tests/storage/test_direct_writes.py",
     ),
     Breakage(
         CORRUPTING,
@@ -19,7 +19,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/staged_bytes.py",
         "        self._direct[old].end()\n",
         "",
-        "-x tests/test_direct_writes.py",
+        "-x tests/storage/test_direct_writes.py",
     ),
     Breakage(
         CORRUPTING,
@@ -27,7 +27,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/hashing.py",
         "            self._changed.wait_for(lambda: self._next == index or self.ended)\n",
         "",
-        "-x tests/test_hashing.py",
+        "-x tests/storage/test_hashing.py",
     ),
     Breakage(
         CORRUPTING,
@@ -35,7 +35,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/partials.py",
         "        if chunk_digest(chunk) != self._leaves[index]:",
         "        if False:",
-        "-x tests/test_staging.py",
+        "-x tests/storage/test_staging.py",
     ),
     Breakage(
         CORRUPTING,
@@ -43,7 +43,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "node/bulk/range_reader.py",
         "            if not blocks:\n                raise",
         "            raise",
-        "-x tests/test_delta.py",
+        "-x tests/node/bulk/test_block_delta.py",
     ),
     Breakage(
         CORRUPTING,
@@ -51,7 +51,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "node/bulk/store.py",
         "    blob.check()\n    if at < len(view):",
         "    if at < len(view):",
-        "-x tests/test_delta.py tests/test_bulk.py",
+        "-x tests/node/bulk/test_block_delta.py tests/node/bulk/test_bulk.py",
     ),
     Breakage(
         FILLING,
@@ -59,7 +59,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "node/bulk/range_reader.py",
         "        return worth_comparing(self._speeds.of(peer))",
         "        return False",
-        "-x tests/test_delta.py",
+        "-x tests/node/bulk/test_block_delta.py",
     ),
     Breakage(
         FILLING,
@@ -67,7 +67,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/reuse.py",
         "            if not wanted.keys().isdisjoint(leaves):",
         "            if False:",
-        "-x tests/test_delta.py",
+        "-x tests/node/bulk/test_block_delta.py",
     ),
     Breakage(
         GOSSIP,
@@ -75,7 +75,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/links/breakers.py",
         "            breaker.failures, breaker.waits, now_ms + TRY_MS_MAX, trying=True, why=breaker.why",
         "            breaker.failures, breaker.waits, 1 << 62, trying=True, why=breaker.why",
-        "-x tests/test_breakers.py",
+        "-x tests/node/bulk/test_breakers.py",
     ),
     Breakage(
         GOSSIP,
@@ -83,7 +83,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/links/breakers.py",
         "        if now_ms < breaker.until_ms:\n            return False",
         "        if False:\n            return False",
-        "-x tests/test_breakers.py",
+        "-x tests/node/bulk/test_breakers.py",
     ),
     Breakage(
         CORRUPTING,
@@ -91,6 +91,6 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/scrub_round.py",
         '    return Round(int(parts[0]), int(parts[1]), parts[3], parts[2] == "1")',
         "    return Round(int(parts[0]), 0)",
-        "-x tests/test_scrubbing.py -k survives",
+        "-x tests/e2e/test_scrubbing.py -k survives",
     ),
 )

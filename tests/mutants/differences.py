@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from breakages import CORRUPTING, FILLING, Breakage
 
-_WIRE, _SAVES = "-x tests/test_differences.py", "-x tests/test_predecessors.py"
+_WIRE, _SAVES = "-x tests/node/bulk/test_xor_delta.py", "-x tests/storage/test_delta_base.py"
 
 DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(

@@ -19,7 +19,8 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/destinations.py",
         "        return known if known.published or known.digest in (item.record.digest, item.over) else None",
         "        return known",
-        "-x tests/test_publication.py tests/test_publication_together.py tests/test_published_files.py",
+        "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
+        " tests/storage/test_published_files.py",
     ),
     Breakage(
         LOSING,
@@ -27,7 +28,8 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/destinations.py",
         "        if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):\n",
         "        if relpath is None:\n",
-        "-x tests/test_publication.py tests/test_publication_together.py tests/test_published_files.py",
+        "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
+        " tests/storage/test_published_files.py",
     ),
     Breakage(
         LOSING,
@@ -35,7 +37,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         "        if not are_kept(self.ctx, version.name) or ranked[0].digest == version.digest:",
         "        if version.origin:",
-        "-x tests/test_replica_siblings.py seeds crash",
+        "-x tests/protocol/core/test_conflicts.py seeds crash",
     ),
     Breakage(
         LOSING,
@@ -43,7 +45,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/acceptance.py",
         "        rows = Rows((*siblings, record), held + self._withdrawals(replaced))",
         "        rows = Rows((record,), held + self._withdrawals(replaced))",
-        "-x tests/test_replica_siblings.py",
+        "-x tests/protocol/core/test_conflicts.py",
     ),
     Breakage(
         LOSING,
@@ -51,7 +53,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/conflicts.py",
         "        ours = [sibling for sibling in missing if self._is_our_turn(sibling)]",
         "        ours = list[Record]()",
-        "-x tests/test_replica_siblings.py",
+        "-x tests/protocol/core/test_conflicts.py",
     ),
     Breakage(
         LOSING,
@@ -59,7 +61,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/acceptance.py",
         "        begun_anew = [set_apart(version, label) for version, label in put.apart]",
         "        begun_anew = list[Record]()",
-        "-x tests/test_replica_siblings.py",
+        "-x tests/protocol/core/test_conflicts.py",
     ),
     Breakage(
         LOSING,
@@ -67,7 +69,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         "here and (owed or not (self.debts.enough(apart, 0, 0) or self._is_aged(apart))):",
         "apart.digest != record.digest:",
-        "-x tests/test_replica_siblings.py",
+        "-x tests/protocol/core/test_conflicts.py",
     ),
     Breakage(
         CORRUPTING,
@@ -75,7 +77,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/policy.py",
         "        others = record.origin != self.ctx.node and is_hidden(wished)",
         "        others = False",
-        "-x tests/test_replica_own_files.py",
+        "-x tests/protocol/core/test_own_files.py",
     ),
     Breakage(
         LOSING,
@@ -83,7 +85,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/sqlite/reset_detection.py",
         "return continues(copy, earlier, scan=scan, stop=stop)",
         "return True",
-        "-x tests/test_lineage.py",
+        "-x tests/node/ingest/test_reset_detection.py",
     ),
     Breakage(
         CORRUPTING,
@@ -91,7 +93,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/stability.py",
         "writer_of(descriptor), is_database(descriptor)",
         "writer_of(descriptor), False",
-        "-x tests/test_databases.py",
+        "-x tests/node/ingest/test_databases.py",
     ),
     Breakage(
         CORRUPTING,
@@ -99,7 +101,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/sqlite/scheduler.py",
         "if named is not None else opened_here(source)",
         "if named is not None else True",
-        "-x tests/test_databases.py -k shared_root",
+        "-x tests/node/ingest/test_databases.py -k shared_root",
     ),
     Breakage(
         LOSING,
@@ -107,7 +109,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "(d.receipts), d.record.hlc)",
         "(d.receipts), -d.record.hlc)",
-        "-x tests/test_replica_full_disk.py",
+        "-x tests/protocol/core/test_full_disk.py",
     ),
     Breakage(
         LOSING,
@@ -115,6 +117,6 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/preexisting.py",
         "        if complete:",
         "        if complete and not self.files and not unread:",
-        "-x tests/test_latecomers.py",
+        "-x tests/node/ingest/test_preexisting.py",
     ),
 )

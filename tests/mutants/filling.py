@@ -19,7 +19,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/disk_space.py",
         "        if not self._accepting or used_bytes > cap_bytes:",
         "        if not self._accepting:",
-        "-x tests/test_room.py",
+        "-x tests/storage/test_disk_space.py",
     ),
     Breakage(
         FILLING,
@@ -27,7 +27,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/inbound.py",
         "        self.ctx.emit(Unreserve(incoming.peer, incoming.transfer))\n\n    # --- upkeep ---",
         "        pass\n\n    # --- upkeep ---",
-        "tests/test_replica_receiving.py",
+        "tests/protocol/core/test_receiving.py",
     ),
     Breakage(
         FILLING,
@@ -35,7 +35,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/inbound.py",
         "x.peer == peer and not self.publications.is_under_way(x)]:\n            self._close(incoming)\n",
         "x.peer == peer and not self.publications.is_under_way(x)]:\n            pass\n",
-        "tests/test_replica_receiving.py",
+        "tests/protocol/core/test_receiving.py",
     ),
     Breakage(
         FILLING,
@@ -43,7 +43,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/disk_space.py",
         "        if usage is None:\n            self._accepting = self._local = False\n            return",
         "        if usage is None:\n            return",
-        "-x tests/test_room.py",
+        "-x tests/storage/test_disk_space.py",
     ),
     Breakage(
         FILLING,
@@ -51,7 +51,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/inbound.py",
         "        full = len(self.incoming) >= INCOMING_MAX or",
         "        full = ",
-        "tests/test_replica_receiving.py",
+        "tests/protocol/core/test_receiving.py",
     ),
     Breakage(
         FILLING,
@@ -59,7 +59,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "node/runtime/group_commit.py",
         "        group, self._queue = self._queue[:GROUP_MAX], self._queue[GROUP_MAX:]",
         "        group, self._queue = self._queue[:2], self._queue[2:]",
-        "-x tests/test_commits.py",
+        "-x tests/node/agent/test_commits.py",
     ),
     Breakage(
         FILLING,
@@ -67,7 +67,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/inbound.py",
         "            verdict = m.BUSY if record.digest in coming else self._verdict(record)",
         "            verdict = self._verdict(record)",
-        "tests/test_replica_receiving.py",
+        "tests/protocol/core/test_receiving.py",
     ),
     Breakage(
         FILLING,
@@ -75,6 +75,6 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/partials.py",
         "        marks = decode_map(content, self.record.digest, self.record.size) if content else None",
         "        marks = None",
-        "-x tests/test_staging.py",
+        "-x tests/storage/test_staging.py",
     ),
 )

@@ -19,7 +19,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/placement/ranking.py",
         "        if member.accepting and not member.excluded and receives",
         "        if member.accepting and receives",
-        "tests/test_placement.py",
+        "tests/protocol/test_placement.py",
     ),
     Breakage(
         GOSSIP,
@@ -43,7 +43,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/reconnection.py",
         "        self._retries[node] = (now_ms + interval_ms, min",
         "        self._retries[node] = (now_ms + (1 << 40), min",
-        "tests/test_swim_returning.py -k dialled_for_ever",
+        "tests/protocol/test_swim_returning.py -k dialled_for_ever",
     ),
     Breakage(
         GOSSIP,
@@ -51,7 +51,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/clock.py",
         "        if stamp_ms(hlc) <= now_ms + FUTURE_MS_MAX:",
         "        if True:",
-        "tests/test_clock.py",
+        "tests/protocol/test_clock.py",
     ),
     Breakage(
         GOSSIP,
@@ -67,7 +67,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/names.py",
         "        if part in NOT_PARTS:",
         "        if False:",
-        "-x tests/test_names.py",
+        "-x tests/protocol/test_names.py",
     ),
     Breakage(
         GOSSIP,
@@ -75,7 +75,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "storage/manifest/writer.py",
         "            for row, single in single_rows(batch):\n                reason = await self._try([single])",
         "            for row, single in single_rows(batch):\n                reason = str(row)",
-        "-x tests/test_manifest_rows.py",
+        "-x tests/storage/test_manifest_rows.py",
     ),
     Breakage(
         GOSSIP,
@@ -83,7 +83,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "node/network/sessions.py",
         "        if hello.member.node != peer:",
         "        if False:",
-        "-x tests/test_sessions_ending.py tests/test_agents_rogue.py",
+        "-x tests/node/network/test_sessions_ending.py tests/e2e/test_rogue.py",
     ),
     Breakage(
         GOSSIP,
@@ -92,7 +92,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "        if len(self._queue) >= self._limits.queue_messages_max or "
         "self._queued_bytes >= self._limits.queue_bytes_max:",
         "        if False:",
-        "-x tests/test_sessions.py tests/test_sessions_ending.py",
+        "-x tests/node/network/test_sessions.py tests/node/network/test_sessions_ending.py",
     ),
     Breakage(
         GOSSIP,
@@ -100,7 +100,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/wire/codec.py",
         "    if len(frame) > bytes_max:",
         "    if False:",
-        "-x tests/test_wire.py tests/test_wire_refusals.py",
+        "-x tests/protocol/test_wire.py tests/protocol/test_wire_errors.py",
     ),
     Breakage(
         GOSSIP,
@@ -108,7 +108,8 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/destinations.py",
         "        if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):",
         "        if not alone:",
-        "-x tests/test_publication.py tests/test_publication_together.py tests/test_published_files.py",
+        "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
+        " tests/storage/test_published_files.py",
     ),
     Breakage(
         GOSSIP,
@@ -116,7 +117,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "storage/manifest/rejoining.py",
         '_FORGET = ("records", "holdings",',
         '_FORGET = ("holdings",',
-        "-x tests/test_rejoining.py",
+        "-x tests/node/pki/test_rejoining.py",
     ),
     Breakage(
         GOSSIP,
@@ -140,7 +141,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         "return record.state is State.DELETED and self.ctx.now_ms - stamp_ms(record.hlc) > TOMBSTONE_MS",
         "return False",
-        "-x tests/test_replica_retention.py",
+        "-x tests/protocol/core/test_retention.py",
     ),
     Breakage(
         GOSSIP,
@@ -148,7 +149,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         "outlived = index == len(ranked) - 1 and self._outlived(version)",
         "outlived = self._outlived(version)",
-        "-x tests/test_replica_retention.py",
+        "-x tests/protocol/core/test_retention.py",
     ),
     Breakage(
         GOSSIP,
@@ -156,7 +157,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/withdrawals.py",
         " if not self.ctx.catalogue.sharers(digest) and not self.ctx.coming(digest)]",
         "]",
-        "-x tests/test_replica_withdrawals.py",
+        "-x tests/protocol/core/test_withdrawals.py",
     ),
     Breakage(
         GOSSIP,
@@ -164,7 +165,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/swim/machine.py",
         "        self.circle.out.append(Verdict(peer, challenge.instance, False, why))",
         "        self.circle.out.append(Verdict(peer, challenge.instance, True, why))",
-        "-x tests/test_swim.py tests/test_swim_returning.py",
+        "-x tests/protocol/test_swim.py tests/protocol/test_swim_returning.py",
     ),
     Breakage(
         GOSSIP,
@@ -172,6 +173,6 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "node/network/sessions.py",
         "        if current is None or current.hello.instance == hello.instance:\n            return\n        if key",
         "        if True:\n            return\n        if key",
-        "-x tests/test_sessions.py tests/test_sessions_ending.py",
+        "-x tests/node/network/test_sessions.py tests/node/network/test_sessions_ending.py",
     ),
 )

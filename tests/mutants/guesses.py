@@ -5,7 +5,7 @@ from __future__ import annotations
 from breakages import CORRUPTING, FILLING, Breakage
 
 DEPOT, ORIGIN = "storage/blobstore/speculative.py", "node/ingest/open_files.py"
-TESTS = "-x tests/test_guesses.py"
+TESTS = "-x tests/node/bulk/test_speculative.py"
 
 GUESS_BREAKAGES: tuple[Breakage, ...] = (
     Breakage(

@@ -11,7 +11,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/acceptance.py",
         "        if replaced is not None:",
         "        if replaced is not None and not self.ctx.excluded:",
-        "-x tests/test_replica_losing.py",
+        "-x tests/protocol/core/test_losing.py",
     ),
     Breakage(
         LOSING,
@@ -19,7 +19,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/publication.py",
         "self.ctx.holding(digest, False) for digest in last)",
         "self.ctx.holding(digest, False) for digest in last[:0])",
-        "-x tests/test_replica_losing.py",
+        "-x tests/protocol/core/test_losing.py",
     ),
     Breakage(
         LOSING,
@@ -27,7 +27,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/private.py",
         "            if recorded and not any(map(self._stands, recorded)):",
         "            if recorded and all(map(self._stands, recorded)):",
-        "-x tests/test_published_files.py",
+        "-x tests/storage/test_published_files.py",
     ),
     Breakage(
         LOSING,
@@ -35,7 +35,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/safe_paths.py",
         "    return place.inode == stamp.inode and ",
         "    return place.device == stamp.device and place.inode == stamp.inode and ",
-        "-x tests/test_recognition.py",
+        "-x tests/storage/test_revalidation.py",
     ),
     Breakage(
         LOSING,
@@ -43,7 +43,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/revalidation.py",
         "            likeness = self._read_some(fd, place, stamp)",
         "            likeness = Likeness.SAME",
-        "-x tests/test_recognition.py",
+        "-x tests/storage/test_revalidation.py",
     ),
     Breakage(
         LOSING,
@@ -51,7 +51,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/blobstore.py",
         "                blob = self._open_file(digest, Likeness.SAME)",
         "                blob = self._open_file(digest)",
-        "-x tests/test_recognition.py",
+        "-x tests/storage/test_revalidation.py",
     ),
     Breakage(
         LOSING,
@@ -59,7 +59,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/ingest.py",
         "        draft = self._private.second_name(self._store.root / relpath, stamp)",
         "        draft = None",
-        "-x tests/test_second_names.py",
+        "-x tests/storage/test_hard_links.py",
     ),
     Breakage(
         LOSING,
@@ -67,7 +67,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/core.py",
         "            self.outbound.on_disk_recovered()\n",
         "",
-        "-x tests/test_replica_pushing.py",
+        "-x tests/protocol/core/test_pushing.py",
     ),
     Breakage(
         LOSING,
@@ -102,7 +102,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/pending.py",
         "            debt.receipts[holding.store] = self._seat(holding)",
         "            debt.receipts[holding.node.encode()] = self._seat(holding)",
-        "tests/test_replica_pushing.py -k two_nodes_of_one_store_are_one_receipt",
+        "tests/protocol/core/test_pushing.py -k two_nodes_of_one_store_are_one_receipt",
     ),
     Breakage(
         LOSING,
@@ -126,7 +126,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         "        if len(ranked) <= keep or (kind is not None and not self.debts.enough(newest, 0, 0)):",
         "        if len(ranked) <= keep:",
-        "tests/test_replica_retention.py",
+        "tests/protocol/core/test_retention.py",
     ),
     Breakage(
         LOSING,
@@ -134,7 +134,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "if not self._is_shared(digest, dropped)]",
         "if digest]",
-        "tests/test_replica_retention.py",
+        "tests/protocol/core/test_retention.py",
     ),
     Breakage(
         LOSING,
@@ -150,7 +150,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/inbound.py",
         "        return held and self.ctx.catalogue.record(record.key) is None",
         "        return False",
-        "tests/test_replica_receiving.py",
+        "tests/protocol/core/test_receiving.py",
     ),
     Breakage(
         LOSING,
@@ -158,7 +158,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/acceptance.py",
         "        return stays or self._protected(put) or self.debts.enough(current, 0, 0)",
         "        return True",
-        "tests/test_replica_losing.py",
+        "tests/protocol/core/test_losing.py",
     ),
     Breakage(
         LOSING,
@@ -166,7 +166,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/sequence.py",
         "            self.ctx.emit(Exit(tuple(debt.record for debt in self.debts.own_open()), farewell))",
         "            self.ctx.emit(Exit((), farewell))",
-        "tests/test_replica_waiting.py seeds first-light",
+        "tests/protocol/core/test_waiting.py seeds first-light",
     ),
     Breakage(
         LOSING,
@@ -191,7 +191,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/wal/log.py",
         "            self._files.fdatasync(current.fd)",
         "            pass",
-        "-x tests/test_power_loss_wal.py",
+        "-x tests/storage/test_power_loss_wal.py",
     ),
     Breakage(
         LOSING,
@@ -199,7 +199,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/publication.py",
         "            self._guarded(job, self._keep_older)",
         "            pass",
-        "-x tests/test_publication.py",
+        "-x tests/storage/test_publication.py",
     ),
     Breakage(
         LOSING,
@@ -207,7 +207,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/store.py",
         '            return _read_id(files, self.own / "store") == self.uuid',
         "            return True",
-        "-x tests/test_disk_away.py",
+        "-x tests/storage/test_disk_unavailable.py",
     ),
     Breakage(
         LOSING,
@@ -215,7 +215,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/names.py",
         "        if origin != own_node:",
         "        if False:",
-        "-x tests/test_names.py tests/test_replica_paths.py",
+        "-x tests/protocol/test_names.py tests/protocol/core/test_paths.py",
     ),
     Breakage(
         LOSING,
@@ -231,7 +231,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/sequence.py",
         "        if working and self.ctx.now_ms < self._last.deadline_ms:",
         "        if working:",
-        "tests/test_replica_waiting.py",
+        "tests/protocol/core/test_waiting.py",
     ),
     Breakage(
         LOSING,
@@ -247,7 +247,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/publication.py",
         "        if not rows:\n            self._name(op, records)\n            return\n",
         "        self._name(op, records)\n        return\n",
-        "tests/test_replica_receiving.py seeds crash",
+        "tests/protocol/core/test_receiving.py seeds crash",
     ),
     Breakage(
         LOSING,
@@ -255,7 +255,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/context.py",
         "        return self.is_naming(record) or record.key in self._records.get(record.name, {})",
         "        return record.key in self._records.get(record.name, {})",
-        "tests/test_replica_kills.py",
+        "tests/protocol/core/test_kills.py",
     ),
     Breakage(
         LOSING,
@@ -263,7 +263,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         "        if self.ctx.now_ms < self._from_ms:\n            return\n",
         "",
-        "tests/test_replica_kills.py",
+        "tests/protocol/core/test_kills.py",
     ),
     Breakage(
         LOSING,
@@ -271,7 +271,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/core.py",
         "            Batch(rows, private if known else places),",
         "            Batch(rows, () if known else places),",
-        "tests/test_replica_kills.py",
+        "tests/protocol/core/test_kills.py",
     ),
     Breakage(
         LOSING,
@@ -279,7 +279,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/eviction.py",
         "        for node in sorted(questions):\n            self.ctx.send(node, Confirm(tuple(questions[node])))\n",
         "        for each in chosen:\n            self._drop(Asking(each.record, 0, {}, False, {b'': None}))\n",
-        "tests/test_replica_shedding.py",
+        "tests/protocol/core/test_eviction.py",
     ),
     Breakage(
         LOSING,
@@ -287,7 +287,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/eviction.py",
         "            if digest in named and peer in self.members.alive:",
         "            if peer in self.members.alive:",
-        "tests/test_replica_shedding.py",
+        "tests/protocol/core/test_eviction.py",
     ),
     Breakage(
         LOSING,
@@ -295,7 +295,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/eviction.py",
         "            if self.ctx.node < peer:\n                return False",
         "            if False:\n                return False",
-        "tests/test_replica_shedding.py",
+        "tests/protocol/core/test_eviction.py",
     ),
     Breakage(
         LOSING,
@@ -303,7 +303,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "if digest in self.promised or self.debts.of(digest)",
         "if self.debts.of(digest)",
-        "tests/test_replica_shedding.py",
+        "tests/protocol/core/test_eviction.py",
     ),
     Breakage(
         LOSING,
@@ -311,7 +311,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "    return place.private or place.published or",
         "    return True or",
-        "tests/test_replica_shedding.py",
+        "tests/protocol/core/test_eviction.py",
     ),
     Breakage(
         LOSING,
@@ -319,7 +319,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/eviction.py",
         "        if not self.members.policies_agree():\n            return False\n",
         "",
-        "tests/test_replica_shedding.py",
+        "tests/protocol/core/test_eviction.py",
     ),
     Breakage(
         LOSING,
@@ -327,7 +327,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/series.py",
         " and sum(map(self._is_durable, newer)) >= self.kept(record)",
         "",
-        "tests/test_replica_series.py",
+        "tests/protocol/core/test_series.py",
     ),
     Breakage(
         LOSING,
@@ -335,7 +335,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/eviction.py",
         "            if not durable(receipts, unranked(seats, copies), seats):",
         "            if not spared and not durable(receipts, unranked(seats, copies), seats):",
-        "tests/test_replica_series.py",
+        "tests/protocol/core/test_series.py",
     ),
     Breakage(
         LOSING,
@@ -359,7 +359,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/repair.py",
         "Danger(len(there), lasting, record.size, record.key)",
         "Danger(0, 0, 0, record.key)",
-        "tests/test_replica_repairing.py",
+        "tests/protocol/core/test_repairing.py",
     ),
     Breakage(
         LOSING,
@@ -367,7 +367,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/shared_root.py",
         "        if event.found:",
         "        if True:",
-        "tests/test_replica_sharing.py",
+        "tests/protocol/core/test_sharing.py",
     ),
     Breakage(
         FILLING,
@@ -375,7 +375,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/outbound.py",
         "        return excluded or not all(",
         "        return False and not all(",
-        "tests/test_replica_barred.py",
+        "tests/protocol/core/test_barred.py",
     ),
     Breakage(
         FILLING,
@@ -383,7 +383,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/disk_space.py",
         "        return self._held_bytes() + self._uncounted_bytes + self._reserved_bytes",
         "        return self._held_bytes() + self._reserved_bytes",
-        "tests/test_room.py",
+        "tests/storage/test_disk_space.py",
     ),
     Breakage(
         LOSING,
@@ -399,6 +399,6 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/capabilities.py",
         "            self._since_ms = {node: min(now, stamp_ms(rows[node].seq)) for",
         "            self._since_ms = {node: now for",
-        "tests/test_abilities.py",
+        "tests/protocol/test_capabilities.py",
     ),
 )

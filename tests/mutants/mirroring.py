@@ -13,7 +13,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/destination.py",
         "row.digest == digest or",
         "True or",
-        "-x tests/test_mirror_ends.py",
+        "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
     Breakage(
         MIRRORS,
@@ -21,7 +21,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/destination.py",
         "status.st_ino if self.whole else status.st_ctime_ns",
         "0",
-        "-x tests/test_mirror_ends.py",
+        "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
     Breakage(
         MIRRORS,
@@ -29,7 +29,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/destination.py",
         "if self.ledger.coming and not dry:",
         "if False:",
-        "-x tests/test_mirror_ends.py",
+        "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
     Breakage(
         MIRRORS,
@@ -37,7 +37,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/receiver.py",
         "staging.sync()",
         "pass",
-        "-x tests/test_mirror_ends.py",
+        "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
     Breakage(
         MIRRORS,
@@ -45,7 +45,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/sender.py",
         " and folder.status(path) is None",
         "",
-        "-x tests/test_mirror_ends.py",
+        "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
     Breakage(
         MIRRORS,
@@ -53,7 +53,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/sender.py",
         "if not self._tree.entries:",
         "if False:",
-        "-x tests/test_mirror_ends.py",
+        "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
     Breakage(
         MIRRORS,
@@ -61,7 +61,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/sender.py",
         "original.confirm(digest)",
         "pass",
-        "-x tests/test_mirror_ends.py",
+        "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
     Breakage(
         MIRRORS,
@@ -69,7 +69,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/staging.py",
         "self._digest.hexdigest() != digest or ",
         "",
-        "-x tests/test_mirror_ends.py",
+        "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
     Breakage(
         MIRRORS,
@@ -77,7 +77,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/generations.py",
         "elif identity(now := os.lstat(last, dir_fd=above)) in known or now.st_nlink > 1:",
         "else:",
-        "-x tests/test_mirror_ends.py",
+        "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
     Breakage(
         MIRRORS,
@@ -85,7 +85,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/folder.py",
         "os.O_DIRECTORY | os.O_NOFOLLOW",
         "os.O_DIRECTORY",
-        "-x tests/test_mirror_rights.py",
+        "-x tests/node/mirror/test_mirror_permissions.py",
     ),
     Breakage(
         MIRRORS,
@@ -93,7 +93,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/permissions.py",
         "min(right, READ) if",
         "right if",
-        "-x tests/test_mirror_rights.py",
+        "-x tests/node/mirror/test_mirror_permissions.py",
     ),
     Breakage(
         MIRRORS,
@@ -101,7 +101,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/gitignore.py",
         "self._ignores[last]",
         "self._ignores[0]",
-        "-x tests/test_mirror_rules.py",
+        "-x tests/node/mirror/test_mirror_rules.py",
     ),
     Breakage(
         MIRRORS,
@@ -109,6 +109,6 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/mirror.py",
         "min(self._latest, now + self._seconds_max)",
         "now + self._seconds_max",
-        "-x tests/test_mirror_plans.py",
+        "-x tests/node/mirror/test_mirror_plans.py",
     ),
 )

@@ -11,7 +11,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/drain.py",
         '        self.debts.without = b"" if self.members.has_mates() else self.ctx.store',
         '        self.debts.without = b""',
-        "tests/test_replica_draining.py",
+        "tests/protocol/core/test_draining.py",
     ),
     Breakage(
         LOSING,
@@ -19,7 +19,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/drain.py",
         "        if self._after != START:",
         "        if False:",
-        "tests/test_replica_draining.py",
+        "tests/protocol/core/test_draining.py",
     ),
     Breakage(
         LOSING,
@@ -27,7 +27,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/drain.py",
         "        self.hold_nothing_more(True, True)",
         "        self.hold_nothing_more(True, False)",
-        "tests/test_replica_draining.py",
+        "tests/protocol/core/test_draining.py",
     ),
     Breakage(
         LOSING,
@@ -35,7 +35,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/members.py",
         "        left = node in self.removed or self.standing(node) is Standing.LEFT",
         "        left = self.standing(node) is Standing.LEFT",
-        "tests/test_replica_removing.py",
+        "tests/protocol/core/test_removing.py",
     ),
     Breakage(
         GOSSIP,
@@ -43,7 +43,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/members.py",
         "self.swim.is_alive(node) and node != self.ctx.node and node not in self.removed:",
         "self.swim.is_alive(node) and node != self.ctx.node:",
-        "tests/test_replica_removing.py",
+        "tests/protocol/core/test_removing.py",
     ),
     Breakage(
         GOSSIP,
@@ -51,7 +51,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/removed_nodes.py",
         "            if said.get(name) and _removes(said[name][0]):",
         "            if False:",
-        "tests/test_replica_removing.py",
+        "tests/protocol/core/test_removing.py",
     ),
     Breakage(
         GOSSIP,
@@ -59,7 +59,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "node/pki/tls.py",
         "if certificate and not any(issued_by(certificate, authority) for authority in self.identity.authorities):",
         "if False:",
-        "tests/test_rotation.py",
+        "tests/node/pki/test_rotation.py",
     ),
     Breakage(
         GOSSIP,
@@ -67,6 +67,6 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "node/pki/identity.py",
         "    if not known & {ca_pin(trusted) for trusted in authorities}:",
         "    if False:",
-        "tests/test_rotation.py",
+        "tests/node/pki/test_rotation.py",
     ),
 )

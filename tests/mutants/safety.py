@@ -18,7 +18,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/agent/store_monitor.py",
         "                if self._running is not None:",
         "                if False:",
-        "-x tests/test_store_monitor.py",
+        "-x tests/node/agent/test_store_monitor.py",
     ),
     Breakage(
         VERDICT,
@@ -26,7 +26,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/store.py",
         "            if os.path.ismount(self.mount_point):",
         "            if True:",
-        "-x tests/test_store_monitor.py",
+        "-x tests/node/agent/test_store_monitor.py",
     ),
     Breakage(
         VERDICT,
@@ -34,7 +34,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/audit.py",
         "if seat is None or digest not in held:",
         "if seat is None:",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -42,7 +42,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/audit.py",
         "if record.state is not State.LIVE or record.kind == RESERVED_KIND:",
         "if record.state is not State.LIVE or record.kind == RESERVED_KIND or record.origin != self.ctx.node:",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -50,7 +50,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/audit.py",
         "if event.ending and matches_any(event.ending, node)]",
         "if False]",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -58,7 +58,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/verdict.py",
         "not (needs_persistent and seat.ephemeral)",
         "True",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -66,7 +66,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/audits.py",
         "not (self.inbound.stopping or self.members.own.failed)",
         "not self.members.own.failed",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -74,7 +74,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/members.py",
         "return self.ctx.now_ms < self._may_end_until_ms.get(node, 0)",
         "return False",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -82,7 +82,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/members.py",
         "(row is None or (row.store == store and not row.failed))",
         "True",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -90,7 +90,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/former_stores.py",
         "    if gone:",
         "    if False:",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -98,7 +98,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/confirmations.py",
         "answer.audit not in (0, self.number) or ",
         "",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -106,7 +106,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/context.py",
         " and not self.fleet.states_min_copies(kind, record.origin)",
         "",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         VERDICT,
@@ -114,7 +114,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/verdict.py",
         "if not copies.complete and not evidence.store_trouble:",
         "if False:",
-        "-x tests/test_verdict.py",
+        "-x tests/protocol/test_verdict.py",
     ),
     Breakage(
         VERDICT,
@@ -138,7 +138,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/conflicts.py",
         "    if not descends(newer, version):",
         "    if False:",
-        "-x tests/test_replica_replaced_machines.py",
+        "-x tests/protocol/core/test_replaced_machines.py",
     ),
     Breakage(
         DELETION,
@@ -146,7 +146,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/lineage.py",
         "    return not any(after < version.hlc < before for after, before in _unseen(newer))",
         "    return True",
-        "-x tests/test_replica_replaced_machines.py",
+        "-x tests/protocol/core/test_replaced_machines.py",
     ),
     Breakage(
         DELETION,
@@ -154,7 +154,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/conflicts.py",
         " and descends(grave, version)",
         "",
-        "-x tests/test_replica_replaced_machines.py",
+        "-x tests/protocol/core/test_replaced_machines.py",
     ),
     Breakage(
         DELETION,
@@ -162,7 +162,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/series.py",
         "        return self.ctx.expired(record) and not self.outlives_expiry(record)",
         "        return self.ctx.expired(record)",
-        "-x tests/test_replica_newest_kept.py",
+        "-x tests/protocol/core/test_newest_kept.py",
     ),
     Breakage(
         DELETION,
@@ -170,7 +170,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         "        shared = [version for version in left if version not in refused]",
         "        shared = left",
-        "-x tests/test_replica_newest_kept.py",
+        "-x tests/protocol/core/test_newest_kept.py",
     ),
     Breakage(
         DELETION,
@@ -178,7 +178,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/core.py",
         "        missed = any(not h.present or h.store != self.ctx.store for h in stated)",
         "        missed = any(not h.present for h in stated)",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         DELETION,
@@ -186,7 +186,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/series.py",
         "        return not any(map(self._has_copy, self.successors(record)))",
         "        return not any(self.successors(record))",
-        "-x tests/test_replica_newest_kept.py",
+        "-x tests/protocol/core/test_newest_kept.py",
     ),
     Breakage(
         DELETION,
@@ -194,7 +194,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/acceptance.py",
         "        if event.before_ms and self.series.outlives_expiry(current):",
         "        if False:",
-        "-x tests/test_replica_newest_kept.py",
+        "-x tests/protocol/core/test_newest_kept.py",
     ),
     Breakage(
         DELETION,
@@ -202,7 +202,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         "        if not self._was_deleted_by_trainer(record):",
         "        if False:",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -210,7 +210,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         "        return len(list(islice(durable, keep))) == keep",
         "        return True",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -218,7 +218,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         "            self._rounds[series] = made",
         "            pass",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -226,7 +226,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         "        return [node for node in allowed if self._is_full(node, debt, checkpoints)]",
         "        return list(allowed)",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -234,7 +234,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/core.py",
         "        self.rotation.tick()\n",
         "",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -242,7 +242,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "        if ROOM_MARK in grave.meta or not self._was_deleted(place.path):",
         "        if not self._was_deleted(place.path):",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -250,7 +250,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "        return all(debt.removed and self.debts.rests_outside(debt.record) for debt in self.debts.of(digest))",
         "        return True",
-        "-x tests/test_replica_deletion.py",
+        "-x tests/protocol/core/test_deletion.py",
     ),
     Breakage(
         DELETION,
@@ -258,7 +258,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "        self.ctx.emit(Unlink(unneeded, trash, freed))",
         "        self.ctx.emit(Unlink(unneeded, (), freed))",
-        "-x tests/test_replica_deletion.py",
+        "-x tests/protocol/core/test_deletion.py",
     ),
     Breakage(
         DELETION,
@@ -266,7 +266,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "        if all(store == self.ctx.store for store in confirmed) or not self.may_evict(digest):",
         "        if not self.may_evict(digest):",
-        "-x tests/test_replica_deletion.py",
+        "-x tests/protocol/core/test_deletion.py",
     ),
     Breakage(
         DELETION,
@@ -274,7 +274,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/series.py",
         "        return self.debts.stays_durable(record)",
         "        return self.debts.enough(record, 0, 0)",
-        "-x tests/test_replica_deletion.py",
+        "-x tests/protocol/core/test_deletion.py",
     ),
     Breakage(
         DELETION,
@@ -282,7 +282,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/removal.py",
         "moved = place.digest in wanted and self._trash.move_in(wanted[place.digest], path, listing)",
         "moved = False",
-        "-x tests/test_trash.py -k survives",
+        "-x tests/storage/test_trash.py -k survives",
     ),
     Breakage(
         DELETION,
@@ -290,7 +290,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/disk_space.py",
         "usage = self._usage_after_eviction(coming, own_bytes)",
         "usage = self._usage()",
-        "-x tests/test_trash.py -k as_many",
+        "-x tests/storage/test_trash.py -k as_many",
     ),
     Breakage(
         DELETION,
@@ -298,7 +298,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/disk_space.py",
         "sum(each for each in coming if each <= replica_max)",
         "sum(coming)",
-        "-x tests/test_trash.py -k hopeless",
+        "-x tests/storage/test_trash.py -k hopeless",
     ),
     Breakage(
         DELETION,
@@ -306,7 +306,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/trash.py",
         "if exact and self._store.shared:",
         "if False:",
-        "-x tests/test_trash.py -k shared_root",
+        "-x tests/storage/test_trash.py -k shared_root",
     ),
     Breakage(
         DELETION,
@@ -314,7 +314,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/trash.py",
         "if same_period and last.disk_bytes <= entry.disk_bytes:",
         "if False:",
-        "-x tests/test_trash.py -k live_database",
+        "-x tests/storage/test_trash.py -k live_database",
     ),
     Breakage(
         DELETION,
@@ -322,7 +322,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/undeletion.py",
         "if standing(ctx.versions(version.name)) and not replace_newest:",
         "if False:",
-        "-x tests/test_agents_trash.py -k another_path",
+        "-x tests/e2e/test_trash.py -k another_path",
     ),
     Breakage(
         DELETION,
@@ -330,7 +330,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/api/handlers/removal.py",
         " or (named and is_glob(plain)):",
         ":",
-        "-x tests/test_agents_trash.py -k globs_and",
+        "-x tests/e2e/test_trash.py -k globs_and",
     ),
     Breakage(
         DELETION,
@@ -338,7 +338,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/gossip/rumors.py",
         "if ROOM_MARK in tombstone.meta and kind and",
         "if False and kind and",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -346,7 +346,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         "if newer.name not in names and self.debts.enough(newer, 0, 0):",
         "if self.debts.enough(newer, 0, 0):",
-        "-x tests/test_replica_rotation.py -k count_once",
+        "-x tests/protocol/core/test_rotation.py -k count_once",
     ),
     Breakage(
         DELETION,
@@ -354,7 +354,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         " if text_in(each.meta, LINEAGE) == lineage)",
         ")",
-        "-x tests/test_replica_rotation.py -k earlier_machine",
+        "-x tests/protocol/core/test_rotation.py -k earlier_machine",
     ),
     Breakage(
         DELETION,
@@ -362,7 +362,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         "covered = [record] if are_kept(self.ctx, record.name) else versions",
         "covered = [record]",
-        "-x tests/test_replica_rotation.py -k handover",
+        "-x tests/protocol/core/test_rotation.py -k handover",
     ),
     Breakage(
         DELETION,
@@ -370,7 +370,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         " if place not in newest] or places:",
         "]:",
-        "-x tests/test_replica_full_disk.py",
+        "-x tests/protocol/core/test_full_disk.py",
     ),
     Breakage(
         DELETION,
@@ -378,7 +378,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/deletion.py",
         "(not self.debts.counting(d.receipts), d.record.hlc)",
         "d.record.hlc",
-        "-x tests/test_replica_full_disk.py",
+        "-x tests/protocol/core/test_full_disk.py",
     ),
     Breakage(
         DELETION,
@@ -386,7 +386,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         "        if not lineage:",
         "        if False:",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -394,7 +394,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         " if directory and text_in(each.meta, LISTED_DIRECTORY) == directory)",
         ")",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -402,7 +402,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/rotation.py",
         "if UNDELETED_MARK in record.meta:",
         "if False:",
-        "-x tests/test_replica_rotation.py",
+        "-x tests/protocol/core/test_rotation.py",
     ),
     Breakage(
         DELETION,
@@ -428,7 +428,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/release.py",
         "        if self._was_deleted_from_root(record, places):",
         "        if False:",
-        "-x tests/test_replica_deleted_files.py",
+        "-x tests/protocol/core/test_deleted_files.py",
     ),
     Breakage(
         REPLICAS,
@@ -436,7 +436,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/publication.py",
         "        return [path for path in paths if path != self.policy.wished_path(record)]",
         "        return paths",
-        "-x tests/test_replica_deleted_files.py",
+        "-x tests/protocol/core/test_deleted_files.py",
     ),
     Breakage(
         REPLICAS,
@@ -444,7 +444,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/publication.py",
         "        if was_rescued(paths, places):",
         "        if False:",
-        "-x tests/test_replica_deleted_files.py",
+        "-x tests/protocol/core/test_deleted_files.py",
     ),
     Breakage(
         REPLICAS,
@@ -452,7 +452,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/release.py",
         "if place.private and not is_rescued(place.path))",
         "if place.private)",
-        "-x tests/test_replica_deleted_files.py",
+        "-x tests/protocol/core/test_deleted_files.py",
     ),
     Breakage(
         REPLICAS,
@@ -460,7 +460,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/publication.py",
         "for record, place in found if self.ctx.knows_record(record)]",
         "for record, place in found]",
-        "-x tests/test_replica_deleted_files.py",
+        "-x tests/protocol/core/test_deleted_files.py",
     ),
     Breakage(
         REPLICAS,
@@ -468,7 +468,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/replica_links.py",
         "            self.protect(place)",
         "            pass",
-        "-x tests/test_replica_links.py -k still_held",
+        "-x tests/storage/test_replica_links.py -k still_held",
     ),
     Breakage(
         REPLICAS,
@@ -476,7 +476,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/replica_links.py",
         "        return os.path.lexists(self._marker(path, digest))",
         "        return False",
-        "-x tests/test_replica_links.py -k deleted",
+        "-x tests/storage/test_replica_links.py -k deleted",
     ),
     Breakage(
         REPLICAS,
@@ -484,7 +484,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/replica_links.py",
         "            if stamp.size != expected.size or hash_from_disk(trees.files, fd, pace) != expected.digest:",
         "            if stamp.size != expected.size:",
-        "-x tests/test_replica_links.py -k other_bytes",
+        "-x tests/storage/test_replica_links.py -k other_bytes",
     ),
     Breakage(
         REPLICAS,
@@ -492,7 +492,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/revalidation.py",
         "        self.trees.open(place)\n",
         "        pass\n",
-        "-x tests/test_replica_links.py -k restored",
+        "-x tests/storage/test_replica_links.py -k restored",
     ),
     Breakage(
         REPLICAS,
@@ -500,7 +500,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/publication.py",
         " & ~umask_of(job.record)",
         "",
-        "-x tests/test_replica_links.py -k as_private",
+        "-x tests/storage/test_replica_links.py -k as_private",
     ),
     Breakage(
         REPLICAS,
@@ -508,7 +508,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/folder_publication.py",
         "        if umask := umask_of(record):",
         "        if umask := 0:",
-        "-x tests/test_replica_links.py -k is_private",
+        "-x tests/storage/test_replica_links.py -k is_private",
     ),
     Breakage(
         REPLICAS,
@@ -516,7 +516,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/policy.py",
         "in saved[:1] or versions):",
         "in versions):",
-        "-x tests/test_replica_own_files.py",
+        "-x tests/protocol/core/test_own_files.py",
     ),
     Breakage(
         RESTORE,
@@ -524,7 +524,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/save_times.py",
         "    return ctx.clock.stamp_at(written_ns // 1_000_000)",
         "    return record.hlc",
-        "-x tests/test_save_times.py",
+        "-x tests/protocol/test_save_times.py",
     ),
     Breakage(
         RESTORE,
@@ -532,7 +532,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/save_times.py",
         "_of_original(ctx, record) or _by_file_time(ctx, record)",
         "_by_file_time(ctx, record)",
-        "-x tests/test_save_times.py -k copies_with",
+        "-x tests/protocol/test_save_times.py -k copies_with",
     ),
     Breakage(
         RESTORE,
@@ -540,7 +540,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/clock.py",
         "max(then_ms, next(seen, 0))",
         "then_ms",
-        "-x tests/test_save_times.py -k slow",
+        "-x tests/protocol/test_save_times.py -k slow",
     ),
     Breakage(
         RESTORE,
@@ -548,7 +548,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/series.py",
         "member.key.hlc >= SCANNED_MAX or member.order[2] > order[2]",
         "True",
-        "-x tests/test_save_times.py -k disagree",
+        "-x tests/protocol/test_save_times.py -k disagree",
     ),
     Breakage(
         RESTORE,
@@ -556,7 +556,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/api/handlers/folder.py",
         "save_order(record), record.order",
         "record.hlc, record.order",
-        "-x tests/test_agents_folders_in_use.py -k survives",
+        "-x tests/e2e/test_folders_in_use.py -k survives",
     ),
     Breakage(
         RESTORE,
@@ -564,7 +564,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/checkpoints/ingest.py",
         "    tree = with_link_targets(folder, tree)",
         "    return tree, ''",
-        "-x tests/test_linked_weights.py -k cut_off",
+        "-x tests/node/ingest/test_linked_weights.py -k cut_off",
     ),
     Breakage(
         RESTORE,
@@ -572,7 +572,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/checkpoints/ingest.py",
         "if draft else broken",
         'if draft else ""',
-        "-x tests/test_linked_weights.py -k directory",
+        "-x tests/node/ingest/test_linked_weights.py -k directory",
     ),
     Breakage(
         RESTORE,
@@ -580,7 +580,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/archive/link_targets.py",
         "users |= {status.st_uid, steps[-1].status.st_uid}",
         "pass",
-        "-x tests/test_linked_weights.py -k no_access",
+        "-x tests/node/ingest/test_linked_weights.py -k no_access",
     ),
     Breakage(
         RESTORE,
@@ -588,7 +588,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/workflows/get/download.py",
         "            database = target",
         "            database = None",
-        "-x tests/test_leftover_logs.py",
+        "-x tests/client/test_leftover_logs.py",
     ),
     Breakage(
         RESTORE,
@@ -596,7 +596,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/mirror/endpoint/commit.py",
         "entry.kind == FILE and self._would_meet_log(path, staged)",
         "False",
-        "-x tests/test_leftover_logs.py -k mirror",
+        "-x tests/client/test_leftover_logs.py -k mirror",
     ),
     Breakage(
         RESTORE,
@@ -604,7 +604,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/api/verified_chunks.py",
         "if not self._is_right(index, chunk_digest(chunk)):",
         "if False:",
-        "-x tests/test_agents_damage.py -k damaged_directory",
+        "-x tests/e2e/test_damage.py -k damaged_directory",
     ),
     Breakage(
         RESTORE,
@@ -612,7 +612,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/sqlite/checks.py",
         "for pattern in (_COLLATION, _FUNCTION, _UNTRUSTED, _MODULE)",
         "for pattern in (_MODULE,)",
-        "-x tests/test_custom_sqlite.py",
+        "-x tests/node/ingest/test_custom_sqlite.py",
     ),
     Breakage(
         RESTORE,
@@ -620,7 +620,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/sqlite/checks.py",
         "found[:limit] or list(islice(_structural_findings(connection), limit))",
         "found[:limit]",
-        "-x tests/test_custom_sqlite.py -k damaged_page",
+        "-x tests/node/ingest/test_custom_sqlite.py -k damaged_page",
     ),
     Breakage(
         RESTORE,
@@ -628,7 +628,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/ingest/checkpoints/ingest.py",
         "            if found.live:  #",
         "            if False:  #",
-        "-x tests/test_closed_logs.py -k finished",
+        "-x tests/node/ingest/test_closed_logs.py -k finished",
     ),
     Breakage(
         RESTORE,
@@ -636,7 +636,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/archive/link_targets.py",
         "_walk(link if os.path.isabs(link) else os.path.join(os.getcwd(), link))",
         "_walk(str(directory / os.path.basename(link)))",
-        "-x tests/test_linked_weights.py -k parent_dir",
+        "-x tests/node/ingest/test_linked_weights.py -k parent_dir",
     ),
     Breakage(
         RESTORE,
@@ -644,7 +644,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/cli/cmd/rm.py",
         "if whole_kind and not",
         "if False and not",
-        "-x tests/test_cli_removing.py",
+        "-x tests/node/cli/test_cli_rm.py",
     ),
     Breakage(
         RUNTIME,
@@ -652,7 +652,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/runtime/context.py",
         "        self.halted = why",
         "        self.halted = ''",
-        "-x tests/test_restart.py -k failed_event",
+        "-x tests/node/agent/test_restart.py -k failed_event",
     ),
     Breakage(
         RUNTIME,
@@ -660,7 +660,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/runtime/context.py",
         '        async for page in self.manifest.queries.all_artifacts(prefix + "*"):',
         '        for page in [await self.manifest.queries.list_artifacts(prefix + "*")]:',
-        "-x tests/test_restart.py -k revocations",
+        "-x tests/node/agent/test_restart.py -k revocations",
     ),
     Breakage(
         RUNTIME,
@@ -668,7 +668,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/api/connection.py",
         "        if why := self._halted():",
         '        if why := "":',
-        "-x tests/test_admin_limits.py -k halted",
+        "-x tests/node/api/test_limits.py -k halted",
     ),
     Breakage(
         RUNTIME,
@@ -676,7 +676,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/host/restart.py",
         "        return Restarts(1 if time.monotonic() - self._began > STABLE_SECONDS else self.count + 1, over_at)",
         "        return Restarts(1, over_at)",
-        "-x tests/test_restart.py -k back_off",
+        "-x tests/node/agent/test_restart.py -k back_off",
     ),
     Breakage(
         RUNTIME,
@@ -684,7 +684,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/config/local_host.py",
         "    expanded = os.path.expanduser(stated)",
         "    expanded = stated",
-        "-x tests/test_home_paths.py",
+        "-x tests/node/config/test_home_paths.py",
     ),
     Breakage(
         RUNTIME,
@@ -692,7 +692,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "storage/files.py",
         '        if hasattr(os, "copy_file_range"):',
         "        if True:",
-        "-x tests/test_optional_features.py -k kernel",
+        "-x tests/compat/test_optional_features.py -k kernel",
     ),
     Breakage(
         RUNTIME,
@@ -700,7 +700,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "node/config/reloading.py",
         '        "root": host.root or "files",',
         '        "root": "",',
-        "-x tests/test_reloading.py",
+        "-x tests/node/config/test_reloading.py",
     ),
     Breakage(
         OVERLAPS,
@@ -708,7 +708,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/drain.py",
         "if holding.store == self.ctx.store:  # our own copy",
         "if False:  # our own copy",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -716,7 +716,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/core.py",
         " or self.shutdown.has_notice",
         "",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -724,7 +724,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/core.py",
         " or self.drain.active",
         "",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -732,7 +732,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/outbound.py",
         "        self._retract_abandoned()\n",
         "",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -740,7 +740,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/inbound.py",
         "if self.arriving.get(incoming.offered[index].digest) == incoming.key:",
         "if True:",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -748,7 +748,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/repair.py",
         "not self.ctx.places(debt.record.digest):",
         "False:",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -756,7 +756,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/pending.py",
         "self.members.peers[node].store if node in self.members.sessions else member.store",
         "member.store",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -764,7 +764,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/core.py",
         "(known and missed)",
         "False",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -772,7 +772,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/pending.py",
         "if debt.own and debt.knowing is not None)",
         "if debt.own)",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -780,7 +780,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/former_stores.py",
         " or _is_doubtful(ctx, members, h)]",
         "]",
-        "-x tests/test_replica_audit.py",
+        "-x tests/protocol/core/test_audit.py",
     ),
     Breakage(
         OVERLAPS,
@@ -788,7 +788,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/upload_requests.py",
         "                self.failed(record.digest, verdict)",
         "                pass",
-        "-x tests/test_replica_errands.py",
+        "-x tests/protocol/core/test_upload_requests.py",
     ),
     Breakage(
         OVERLAPS,
@@ -796,7 +796,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/maintenance/sweep.py",
         "        if self._is_adopted_without_copy(record):",
         "        if False:",
-        "-x tests/test_replica_adopting.py",
+        "-x tests/protocol/core/test_adopting.py",
     ),
     Breakage(
         OVERLAPS,
@@ -804,7 +804,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/publication.py",
         "        if self._replaces_replica(record):",
         "        if False:",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -812,7 +812,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         ".was_durable = not unsent",
         ".was_durable = False",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -820,7 +820,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         ".was_durable = not unsent",
         ".was_durable = True",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -828,7 +828,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/placement/ranking.py",
         "if not explicit_domains and len(seats.persistent) < around.copies and",
         "if False and",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
     Breakage(
         OVERLAPS,
@@ -836,6 +836,6 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/replication/retention.py",
         " or self._is_aged(apart)",
         "",
-        "-x tests/test_replica_overlaps.py",
+        "-x tests/protocol/core/test_overlaps.py",
     ),
 )

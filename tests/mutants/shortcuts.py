@@ -85,6 +85,6 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
         _DECIDING,
         "pool(stand_in(name).encode(),",
         "pool(name.encode(),",
-        "-x tests/test_simulator_weights.py -k header",
+        "-x tests/simulations/test_simulator_weights.py -k header",
     ),
 )

@@ -13,7 +13,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/evacuation.py",
         "        return 2 * len(debt.receipts) + self._on_the_way(debt)",
         "        return -2 * len(debt.receipts) - self._on_the_way(debt)",
-        "-x tests/test_replica_leaving.py",
+        "-x tests/protocol/core/test_shutdown.py",
     ),
     Breakage(
         SPOT,
@@ -21,7 +21,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/evacuation.py",
         "            if others and transfer in late:",
         "            if False:",
-        "-x tests/test_replica_leaving.py",
+        "-x tests/protocol/core/test_shutdown.py",
     ),
     Breakage(
         SPOT,
@@ -29,7 +29,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/evacuation.py",
         "            if offer.taken and soon:",
         "            if offer.taken:",
-        "-x tests/test_replica_leaving.py",
+        "-x tests/protocol/core/test_shutdown.py",
     ),
     Breakage(
         SPOT,
@@ -37,7 +37,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/adoption.py",
         "        if len(newer) >= kind.versions and self._is_there(newer[0]):",
         "        if False:",
-        "-x tests/test_replica_adopting.py",
+        "-x tests/protocol/core/test_adopting.py",
     ),
     Breakage(
         SPOT,
@@ -45,7 +45,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/core.py",
         "            self.ctx.adopted[record.key] = None",
         "            pass",
-        "-x tests/test_replica_adopting.py",
+        "-x tests/protocol/core/test_adopting.py",
     ),
     Breakage(
         SPOT,
@@ -53,6 +53,6 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/shutdown/evacuation.py",
         "        lost = [debt for debt in own if not self.debts.counting(debt.receipts)]",
         "        lost = []",
-        "-x tests/test_replica_leaving.py",
+        "-x tests/protocol/core/test_shutdown.py",
     ),
 )

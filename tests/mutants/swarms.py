@@ -11,7 +11,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/swarm.py",
         "        if near and not new:\n            return (lacking,)",
         "        if near:\n            return (lacking,)",
-        "-x tests/test_swarm.py",
+        "-x tests/protocol/test_swarm.py",
     ),
     Breakage(
         FILLING,
@@ -19,7 +19,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/swarm.py",
         "        new_here = lacking & ~(spread.near | spread.near_asked)",
         "        new_here = lacking",
-        "-x tests/test_swarm.py",
+        "-x tests/protocol/test_swarm.py",
     ),
     Breakage(
         LOSING,
@@ -27,7 +27,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/swarm.py",
         "        return (self._brought & ~beside_us).bit_count() + coming >= self._alone_max()",
         "        return False",
-        "-x tests/test_swarm.py",
+        "-x tests/protocol/test_swarm.py",
     ),
     Breakage(
         LOSING,
@@ -35,7 +35,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/swarm.py",
         "            if near and not source.seed:\n",
         "            if not source.serves:\n                continue\n            if near and not source.seed:\n",
-        "-x tests/test_swarm.py",
+        "-x tests/protocol/test_swarm.py",
     ),
     Breakage(
         CORRUPTING,
@@ -43,7 +43,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/swarms.py",
         "swarm.on_failure(event.number, event.error, self.ctx.now_ms, event.lied, event.unreached)",
         "swarm.on_failure(event.number, event.error, self.ctx.now_ms, False, event.unreached)",
-        "-x tests/test_replica_swarm.py",
+        "-x tests/protocol/core/test_swarm.py",
     ),
     Breakage(
         CORRUPTING,
@@ -51,7 +51,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "storage/blobstore/blobs.py",
         "        return first < end and not self._partial.lacking(chunks)",
         "        return True",
-        "-x tests/test_pulling.py",
+        "-x tests/node/bulk/test_pulling.py",
     ),
     Breakage(
         LOSING,
@@ -59,7 +59,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/outbound.py",
         "            offer.fetching, offer.deadline_ms = True, self.ctx.now_ms + PULL_MS_MAX",
         "            offer.fetching, offer.deadline_ms = True, self.ctx.now_ms + (1 << 40)",
-        "-x tests/test_replica_swarm.py",
+        "-x tests/protocol/core/test_swarm.py",
     ),
     Breakage(
         LOSING,
@@ -67,7 +67,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/swarms.py",
         "            if introduce:\n                self._introduce(peer, message.digest)",
         "            pass",
-        "-x tests/test_replica_swarm.py tests/test_simulator_broadcast.py",
+        "-x tests/protocol/core/test_swarm.py tests/simulations/test_simulator_broadcast.py",
     ),
     Breakage(
         LOSING,
@@ -75,6 +75,6 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/inbound.py",
         "            self.ctx.emit(Fetch(transfer, record, tuple(sources), direct=incoming.direct))\n        else:",
         "            pass\n        else:",
-        "-x tests/test_replica_swarm.py",
+        "-x tests/protocol/core/test_swarm.py",
     ),
 )

@@ -11,7 +11,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "node/transports/scratch.py",
         "            wrong = chunk_digest(chunk) != leaves[index] if chunk else True\n",
         "            wrong = False\n",
-        "tests/test_transports_rsync.py -k wrong_bytes_over_ssh",
+        "tests/node/transports/test_transports_rsync.py -k wrong_bytes_over_ssh",
     ),
     Breakage(
         CORRUPTING,
@@ -19,7 +19,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "node/transports/ssh.py",
         '        "StrictHostKeyChecking yes",\n',
         '        "StrictHostKeyChecking no",\n',
-        "tests/test_transports_rsync.py -k changed_host_key",
+        "tests/node/transports/test_transports_rsync.py -k changed_host_key",
     ),
     Breakage(
         CORRUPTING,
@@ -27,7 +27,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "node/transports/relay_server.py",
         "            if errand is None or peer not in errand.asked_at:\n                return None\n",
         "            if errand is None:\n                return None\n",
-        "tests/test_transports.py -k only_to_whom",
+        "tests/node/transports/test_transports.py -k only_to_whom",
     ),
     Breakage(
         LOSING,
@@ -35,7 +35,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/outbound.py",
         "            self.ctx.emit(ReadAgain(digest))\n",
         "            pass\n",
-        "tests/test_replica_push_failures.py -k read_again",
+        "tests/protocol/core/test_push_failures.py -k read_again",
     ),
     Breakage(
         LOSING,
@@ -43,7 +43,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/upload_requests.py",
         "if not self._came(record) or self.policy.wants(record)]",
         "if not self._came(record) or True]",
-        "tests/test_replica_errands.py -k excluded_node_carries",
+        "tests/protocol/core/test_upload_requests.py -k excluded_node_carries",
     ),
     Breakage(
         LOSING,
@@ -51,7 +51,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/transfers/inbound.py",
         " and not wanted.alone(now):",
         ":",
-        "tests/test_replica_errands.py -k no_holder_has_a_session",
+        "tests/protocol/core/test_upload_requests.py -k no_holder_has_a_session",
     ),
     Breakage(
         FILLING,
@@ -59,7 +59,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/links/egress.py",
         "            bucket.tokens -= ask.size_bytes\n",
         "            bucket.tokens -= ask.size_bytes / 2\n",
-        "tests/test_egress.py -k no_window_of_five_seconds",
+        "tests/protocol/test_egress.py -k no_window_of_five_seconds",
     ),
     Breakage(
         FILLING,
@@ -67,7 +67,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "protocol/links/egress.py",
         "key=lambda r: (r.finish, r.order)",
         "key=lambda r: (r.order, r.finish)",
-        "tests/test_egress.py -k never_starves",
+        "tests/protocol/test_egress.py -k never_starves",
     ),
     Breakage(
         FILLING,
@@ -75,7 +75,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "node/transports/subprocesses.py",
         "                start_new_session=True,\n",
         "",
-        "tests/test_transports.py -k ended_with_all_it_started",
+        "tests/node/transports/test_transports.py -k ended_with_all_it_started",
     ),
     Breakage(
         FILLING,
@@ -83,6 +83,6 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "node/transports/relay_server.py",
         "                if len(self._errands) >= most:\n",
         "                if not most:\n",
-        "tests/test_transports.py -k errands_are_bounded",
+        "tests/node/transports/test_transports.py -k errands_are_bounded",
     ),
 )

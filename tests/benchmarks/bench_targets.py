@@ -1,0 +1,46 @@
+"""The figures by which speed is judged, as one table. It needs root, for the rows on shaped links.
+
+    python -m tests.benchmarks.bench_targets [--rounds 5] [ROW ...]
+
+Each row is measured by the benchmark of its subject, in turns with what it is compared to. Figures are medians.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from contextlib import redirect_stdout
+
+from tests.benchmarks import bench_agents, bench_million, bench_peers, bench_speculative, bench_swarm, bench_weights
+
+ROWS = {
+    "closed": bench_speculative.safe_after_close,
+    "large": bench_peers.large_file,
+    "weights": bench_weights.changed_weights,
+    "join": bench_million.joining,
+    "loose": bench_peers.loose_files,
+    "eight": bench_swarm.one_to_eight,
+    "trickle": bench_agents.four_a_second,
+    "latency": bench_agents.one_mebibyte,
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"of {', '.join(ROWS)}; all by default")
+    parser.add_argument("--rounds", type=int, default=5)
+    asked = parser.parse_args()
+    if unknown := [name for name in asked.rows if name not in ROWS]:
+        parser.error(f"there is no row {unknown[0]}; there are {', '.join(ROWS)}")
+    print("| row | what | wanted | measured |\n|---|---|---|---|", flush=True)
+    for name in asked.rows or ROWS:
+        os.sync()  # what the row before has left to write is not this one's
+        with redirect_stdout(sys.stderr):  # single rounds are told there
+            lines = ROWS[name](asked.rounds)
+        for cells in lines:
+            print("|", " | ".join((f"`{name}`", *cells)), "|", flush=True)
+
+
+if __name__ == "__main__":
+    main()

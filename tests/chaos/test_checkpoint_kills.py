@@ -1,0 +1,16 @@
+"""The long form of `checkpoint_kills.py`. `e2e/test_folders.py` has the short one: kills at chosen moments."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.checkpoint_kills import ordeal
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+@pytest.mark.timeout(7200)
+def test_a_thousand_kills_lose_no_checkpoint_and_leave_none_half(tmp_path: Path) -> None:
+    broken, counts = ordeal(tmp_path, kills=1000, seed=1)
+    assert broken == []
+    assert [what for what, count in counts.items() if not count] == []

@@ -1,0 +1,76 @@
+"""The ephemeral third of a fleet is taken away within a minute: nothing durable is lost, copies are made again soon."""
+
+from dataclasses import replace
+from itertools import combinations
+
+import pytest
+
+from simulations import Request
+from simulations.reporting.further_failures import Copies
+from simulations.reporting.losses import durable_losses, judge_storm
+from simulations.scenarios import build, build_case, run
+from tests.simulations.test_what_if import fleet_of, rehearsal
+
+RESTORED_MS_MAX = 180_000  # from the last machine taken until every artifact has its copies again
+
+
+def storm(seed: int, nodes: int | None = None) -> int:
+    """Milliseconds of virtual time from the last machine taken to everything restored; raises on a broken promise."""
+    world = build("spot-storm", nodes, seed)
+    world.run()
+    assert world.oracle.violations == []
+    assert world.verdict.lost == []
+    taken = world.oracle.gone
+    assert len(taken) >= len(world.nodes) // 3
+    assert max(taken.values()) - min(taken.values()) <= 60_000
+    if not world.around.bites.get("died_besides"):
+        assert durable_losses(world.oracle) == ()
+    return world.settled_ms - max(taken.values())
+
+
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_a_storm_loses_nothing_durable_and_is_repaired_within_three_minutes(seed: int) -> None:
+    assert storm(seed) <= RESTORED_MS_MAX
+
+
+def test_a_storm_is_judged_by_whether_ephemeral_machines_took_durable_artifacts_along() -> None:
+    fleet = fleet_of("a", "b", "c", "d", min_copies=1)
+    world = build_case(rehearsal(fleet, Request("kill", "[ab]:90")))
+    world.run()
+    judge_storm(world.oracle)
+    assert world.oracle.violations == []  # they are persistent: that is reported, with what it may cost
+    hosts = {name: replace(host, ephemeral=name in "ab") for name, host in fleet.hosts.items()}
+    world.oracle.fleet = replace(fleet, hosts=hosts)
+    judge_storm(world.oracle)
+    assert "ephemeral machines took it along: a, b" in world.oracle.violations[0]
+
+
+def test_what_further_deaths_would_lose_is_counted_over_all_ways_to_die() -> None:
+    holders = [{0, 1}, {0, 1}, {2, 3}, {1, 2, 4}, {0, 2, 3, 4}]
+    copies = Copies(6, ((2, 3), (3, 1), (4, 1)))
+    for peril in copies.perils():
+        lost = [sum(who <= set(dead) for who in holders) for dead in combinations(range(6), peril.deaths)]
+        assert peril.lost_mean == pytest.approx(sum(lost) / len(lost), abs=1e-4)
+        assert peril.lost_most >= max(lost)
+    assert [(peril.deaths, peril.lost_most) for peril in copies.perils()] == [(1, 0), (2, 3), (3, 4)]
+
+
+def test_persistent_machines_that_die_besides_are_reported_with_what_that_may_cost() -> None:
+    report = run("spot-storm", seed=15)
+    assert dict(report.bites)["died_besides"] > 0
+    assert report.passed
+    assert [peril.deaths for peril in report.perils] == [1, 2, 3]
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3_600)
+@pytest.mark.parametrize("seed", range(1, 501))
+def test_storms_over_a_hundred_nodes(seed: int) -> None:
+    assert storm(seed, 60 + seed % 41) <= RESTORED_MS_MAX
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(7_200)
+@pytest.mark.parametrize("seed", range(1, 6))
+def test_storms_over_a_thousand_nodes(seed: int) -> None:
+    assert storm(seed, 1_000) <= RESTORED_MS_MAX

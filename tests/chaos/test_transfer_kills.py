@@ -1,0 +1,162 @@
+"""Transfers by three nodes while agents, workers, the store's server and the network are killed at random.
+
+The oracle is outside: the store's contents by boto3, and what passed the gate. The store is MinIO where that is
+installed, killed with SIGKILL; else it is moto, which forgets everything when it dies, and the gate is closed instead.
+"""
+
+import json
+import os
+import random
+import shutil
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from tests.support.buckets import Store, s3_store
+from tests.support.gates import Asked
+from tests.support.minio import minio
+from tests.support.transfers import MIB, Command, contents_of, fill, fleet_for, some_files, workers_of
+
+pytestmark = pytest.mark.processes
+NODES = ["gpu-1", "gpu-2", "gpu-3"]
+HOSTS = {"desk": {}, **{node: {} for node in NODES}}
+FILES = some_files(120, middle=12, large=20, shared=66)
+STREAMS = 2
+FLYING_BYTES = STREAMS * 8 * MIB  # of one node
+KILLS = ("agent", "worker", "server", "network")
+
+
+@contextmanager
+def killable_store(folder: Path) -> Iterator[tuple[Store, Callable[[float], None]]]:
+    """And how its server is dead for so long."""
+    if not shutil.which("minio"):
+        with s3_store() as store:
+
+            def closed(seconds: float) -> None:
+                store.gate.down = True
+                store.gate.cut()
+                time.sleep(seconds)
+                store.gate.down = False
+
+            yield store, closed
+        return
+    with minio(folder) as server:
+
+        def killed(seconds: float) -> None:
+            server.kill()
+            time.sleep(seconds)
+            server.start()
+
+        store = Store(server.port)
+        try:
+            yield store, killed
+        finally:
+            store.close()
+
+
+class Storm:
+    def __init__(self, store: Store, kill_server: Callable[[float], None], fleet: LocalFleet, seed: int) -> None:
+        self.store, self.kill_server, self.fleet, self.chance = store, kill_server, fleet, random.Random(seed)
+        self.kills: Counter[str] = Counter()
+        self.figures: Counter[str] = Counter()
+
+    def transfer(self, places: tuple[object, object], report: Path, kills: int) -> tuple[list[dict], int]:
+        """Its failures, and the bytes that were in flight at its kills, at most."""
+        options = ("--nodes", "gpu-*", "--streams", STREAMS, "--patience", self.chance.choice([0.5, 20, 20]))
+        command, flying_bytes = self.command(*places, *options, "--report", report), 0
+        for _ in range(kills):
+            due = len(self.store.gate.seen) + self.chance.randint(1, 30)
+            while len(self.store.gate.seen) < due and command.process.poll() is None:
+                time.sleep(0.005)
+            if command.process.poll() is None:
+                flying_bytes += self.kill() * FLYING_BYTES
+        done = command.ended()
+        failures = json.loads(report.read_text())["failures"]
+        assert done.returncode == bool(failures), done.stderr
+        self.figures.update({"transfers": 1, "with failures": bool(failures)})
+        return failures, flying_bytes
+
+    def command(self, *arguments: object) -> Command:
+        return Command(self.store.env, *arguments, directory=self.fleet.nodes["desk"].folder)
+
+    def kill(self) -> int:
+        """How many nodes it has hit."""
+        kind, node = KILLS[self.kills.total() % len(KILLS)], self.chance.choice(NODES)
+        self.kills[kind] += 1
+        if kind == "agent":
+            self.fleet.kill(node)
+            time.sleep(self.chance.choice([0, 0, 6]))  # it is back before or after the others have given it up
+            self.fleet.start(node)
+        elif kind == "worker":
+            for worker in workers_of(self.fleet, node):
+                with suppress(psutil.Error):
+                    worker.kill()
+        elif kind == "server":
+            self.kill_server(self.chance.uniform(0, 1))
+        else:
+            for _ in range(self.chance.randint(1, 3)):
+                self.store.gate.cut()
+                time.sleep(0.01)
+        return 1 if kind in ("agent", "worker") else len(NODES)
+
+    def round(self, source: Path, url: str, target: Path, kills: int) -> None:
+        report = target.with_suffix(".json")
+        for places, found in (
+            ((source, url), lambda: self.store.contents(url)),
+            ((url, target), lambda: named(target)),
+        ):
+            self.store.gate.reset()
+            failures, flying_bytes = self.transfer(places, report, kills)
+            there, failed = found(), {failure["name"] for failure in failures}
+            assert [name for name, content in there.items() if FILES.get(name) != content] == []
+            assert "" in failed or FILES.keys() - there.keys() <= failed
+            if failures:
+                assert self.command("--retry", report, "--streams", STREAMS).ended().returncode == 0
+            assert found() == FILES
+            twice_bytes = stored_twice(self.store.gate.seen)
+            assert twice_bytes <= flying_bytes
+            self.figures["MiB stored twice"] += twice_bytes // MIB
+        shutil.rmtree(target)
+
+
+def named(folder: Path) -> dict[str, bytes]:
+    return {name: content for name, content in contents_of(folder).items() if ".spore-part-" not in name}
+
+
+def stored_twice(seen: list[Asked]) -> int:
+    """Bytes of files and parts that were sent again after the store had taken them."""
+    taken, twice = set(), 0
+    for asked in seen:
+        if asked.method == "PUT" and int((what := (asked.key, asked.query.get("partNumber", "0")))[1]) < 9_990:
+            twice += asked.size * (what in taken)
+            taken |= {what} if asked.status == 200 else set()
+    return twice
+
+
+def storm(folder: Path, kills: int, seed: int) -> None:
+    source = fill(folder / "shared/source", FILES)
+    with killable_store(folder / "store") as (store, kill_server):
+        bucket = store.new_bucket()
+        with fleet_for(store, folder / "shared", [bucket], HOSTS) as fleet:
+            weather = Storm(store, kill_server, fleet, seed)
+            while weather.kills.total() < kills:
+                weather.round(source, f"{bucket}/{os.urandom(4).hex()}", folder / "shared/target", min(8, kills // 2))
+                for key in store._keys(name := bucket.removeprefix("s3://"), ""):
+                    store.sdk.delete_object(Bucket=name, Key=key)
+                print(dict(weather.kills), dict(weather.figures), flush=True)
+
+
+def test_killed_four_times_everything_arrives_whole(tmp_path: Path) -> None:
+    storm(tmp_path, kills=4, seed=1)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_killed_two_hundred_times_everything_arrives_whole(tmp_path: Path) -> None:
+    storm(tmp_path, kills=200, seed=2)

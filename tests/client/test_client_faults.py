@@ -1,0 +1,185 @@
+"""`import spore` where the agent is missing, closed to its user, of the first release, or restarts during a call."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sqlite3
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import spore
+from node.demo.local_fleet import FOREIGN, LocalFleet, free_ports
+from spore import connection
+from spore.hooks import Run
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, ROUTING, running, started, stopped
+from tests.support.folders import write_folder
+from tests.support.paths import ROOT
+from tests.support.released import keep_released
+
+pytestmark = pytest.mark.processes
+NOBODY = 65534
+
+
+@pytest.fixture(scope="module")
+def agents() -> Iterator[LocalFleet]:
+    with running(flush_seconds=1) as fleet:
+        yield fleet
+
+
+@pytest.fixture
+def fleet(agents: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalFleet:
+    monkeypatch.setenv("SPORE_DIR", str(agents.nodes["a"].folder))
+    monkeypatch.chdir(tmp_path)
+    return agents
+
+
+def test_the_folder_is_the_named_one_else_the_user_s_else_the_machine_s(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("SPORE_DIR", raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(connection, "SYSTEM_FOLDER", tmp_path / "system")
+    assert connection.node_folder(None) == tmp_path / ".spore"
+    (tmp_path / "system").mkdir()
+    assert connection.node_folder(None) == tmp_path / "system"
+    (tmp_path / ".spore/identity").mkdir(parents=True)
+    assert connection.node_folder(None) == tmp_path / ".spore"
+    monkeypatch.setenv("SPORE_DIR", "~/set")
+    assert (connection.node_folder(None), connection.node_folder("said")) == (tmp_path / "set", Path("said"))
+
+
+def test_without_an_agent_the_error_says_how_to_get_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "BETWEEN_SECONDS", 0.1)
+    folder = tmp_path / ("long" * 30)
+    with pytest.raises(spore.NoAgent, match=r"no node lives at .*`spore init` or `spore join`"):
+        spore.status(directory=folder)
+    with pytest.raises(spore.Refused, match="give token="):
+        spore.start(directory=folder)
+    (folder / "identity").mkdir(parents=True)
+    with pytest.raises(spore.NoAgent, match=r"start it with spore\.start\(\)"):
+        spore.put(b"x", kind="npz", name="x", directory=folder)
+    with pytest.raises(spore.SporeError, match=r"the agent does not start: .*distributed_hosts"):
+        spore.start(directory=folder)
+
+
+def test_a_socket_without_permission_names_the_group_to_join(tmp_path: Path) -> None:
+    with socket.socket(socket.AF_UNIX) as closed, connection.address_of(tmp_path / "agent.sock") as address:
+        closed.bind(address)
+        (tmp_path / "agent.sock").chmod(0)
+        program = f"import os, grp; from spore import status; os.getuid() or os.setuid({NOBODY}); status()"
+        env = {**os.environ, "PYTHONPATH": str(ROOT / "client"), "SPORE_DIR": str(tmp_path)}
+        done = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, text=True, check=False)
+    assert "NotAllowed: this user may not use the agent" in done.stderr
+    assert "usermod -aG" in done.stderr
+
+
+def restarted(fleet: LocalFleet, node: str) -> None:
+    fleet.kill(node)
+    fleet.start(node)
+
+
+def test_a_put_and_a_get_begin_anew_when_the_agent_is_killed_in_the_middle(fleet: LocalFleet) -> None:
+    folder, beginnings = write_folder(Path("large"), {"weights": os.urandom(12 << 20)}), []
+
+    def kill_once(told: spore.Progress) -> None:
+        if told.doing != "waiting" and told.doing not in beginnings:
+            beginnings.append(told.doing)
+            restarted(fleet, "a")
+
+    saved = spore.put(folder, kind="checkpoint", progress=kill_once)
+    assert spore.compare(folder, spore.get(saved, "back", progress=kill_once))
+    assert (beginnings, sorted(os.listdir())) == (["reading", "fetching"], ["back", "large"])
+
+
+def test_a_wait_for_copies_outlasts_a_restart_and_makes_no_second_version(fleet: LocalFleet) -> None:
+    waiting = threading.Event()
+    with ThreadPoolExecutor(1) as program:
+        with stopped(fleet, "b"):
+            tell = lambda told: told.doing == "waiting" and waiting.set()  # noqa: E731
+            put = program.submit(spore.put, b"x", kind="npz", name="kept", wait=2, timeout=240, progress=tell)
+            assert waiting.wait(GENEROUS_SECONDS)
+            fleet.terminate("a")
+            fleet.start("a")
+        assert put.result().copies == 3
+    assert len(fleet.ask("a", "versions", name="npz/kept")) == 1
+
+
+def test_an_agent_that_hangs_or_stays_away_ends_the_call(fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "LATE_SECONDS", 0.3)
+    with stopped(fleet, "a"), pytest.raises(spore.TimedOut, match="does not answer"):
+        spore.safe(deadline=0.3)
+    monkeypatch.undo()
+    monkeypatch.setattr(connection, "RESTART_SECONDS", 0.3)
+    at = fleet.nodes["c"].folder
+    with pytest.raises(spore.NoAgent, match="ended during this call"):
+        spore.put(bytes(8 << 20), kind="npz", name="cut", progress=lambda _: fleet.kill("c"), directory=at)
+    started(fleet, "c")
+
+
+def test_a_notebook_joins_starts_and_stops_an_agent(
+    fleet: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in [name for name in os.environ if name.startswith(FOREIGN)]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("SPORE_LISTEN", f"127.0.0.1:{free_ports(1)[0]}")
+    token, at = fleet.ask("a", "token", ttl_seconds=600, ephemeral=True)["token"], tmp_path / "node"
+    with pytest.raises(spore.SporeError, match="cannot join"):
+        spore.start(token="spore1-wrong", node="notebook", directory=at)
+    with spore.start(token=token, node="notebook", directory=at) as agent:
+        with spore.start(directory=at) as again:
+            assert (agent.started, again.started) == (True, False)
+        assert spore.put(b"cell", kind="npz", name="cell", wait=1, timeout=GENEROUS_SECONDS, directory=at).copies > 1
+    assert not (at / "agent.sock").exists()
+    spore.stop(directory=at)
+
+
+def test_the_agent_of_the_first_release_is_served_as_far_as_it_can(
+    released_code: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    routing = {name: value for name, value in ROUTING.items() if name != "linger_seconds"}
+    with LocalFleet(tmp_path / "fleet", HOSTS, routing) as fleet:
+        keep_released(fleet, released_code, *HOSTS)
+        started(fleet)
+        monkeypatch.setenv("SPORE_DIR", str(fleet.nodes["a"].folder))
+        monkeypatch.chdir(tmp_path)
+        models = write_folder(Path("models"), {"hex8_2p-1.pth": b"one", "hex8_2p-0.pth": os.urandom(2 << 20)})
+        spore.put(models / "hex8_2p-1.pth", wait=2)
+        saved = spore.put(models / "hex8_2p-0.pth", wait=2)
+        assert (saved.name, saved.copies) == ("model/hex8_2p-0.pth", 3)
+        fetched = spore.get(spore.newest("model/*"))
+        assert (bool(spore.compare(models / "hex8_2p-0.pth", fetched)), fetched.verified) == (True, True)
+        monkeypatch.setitem(sys.modules, "blake3", None)
+        assert not spore.get(saved).verified
+
+        with closing(sqlite3.connect("live.db", isolation_level=None)) as games:
+            games.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(id); INSERT INTO games VALUES (1)")
+            assert spore.check_database(spore.get(spore.put("live.db", kind="game", wait=2), "copy.db"))
+        assert spore.sync(configuration="hex8_2p", to=["b", "c"]).there == 4
+        assert (spore.where(saved).durable, spore.wait(saved), spore.risk(), len(spore.ls())) == (True, 2, [], 3)
+        assert {each.node for each in spore.plan(saved)} >= {"b", "c"}
+        assert (spore.status().nodes_alive, isinstance(spore.recommend(), list)) == (3, True)
+        standing = spore.configurations()["hex8_2p"]
+        assert (standing.newest, standing.games, "upgrade it" in standing.games_why) == (saved.name, None, True)
+        assert standing.age_hours == pytest.approx(0, abs=0.2)
+        assert ("too old" in spore.safe().why, bool(spore.safe()), bool(spore.safe(ignore="*"))) == (True, False, True)
+        run = Run("old", wait=2, required=True)
+        run.after_save(models / "hex8_2p-1.pth")
+        assert Path(run.resume("cache") or "").read_bytes() == b"one"
+        for call in (
+            lambda: spore.safe(outside=True),
+            lambda: spore.put(models),
+            lambda: spore.find(1),
+            lambda: spore.get(saved, version="ab"),
+        ):
+            with pytest.raises(spore.OldAgent, match="upgrade it"):
+                call()
+        with pytest.raises(spore.NotFound):
+            spore.where("model/none")

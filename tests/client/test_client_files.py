@@ -1,0 +1,177 @@
+"""What the client does with files by itself: archives equal to the agent's, databases in use, checks of copies."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import os
+import sqlite3
+import subprocess
+import sys
+import tarfile
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import spore
+from node.workflows.put.folder_source import opened_folder
+from node.workflows.put.sources import Source
+from spore import archives, databases
+from spore.looking import _fits
+from storage.archive import layout
+from tests.support.folders import write_folder
+
+NAMES = ["a", "a.b", "a b", "é", "x" * 99, "y" * 101, os.fsdecode(b"\xff"), "new\nline", ".hidden", "-"]
+SIZES = [0, 1, 511, 512, 513, 70_000]
+WRITE = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('BEGIN IMMEDIATE')"
+
+
+def any_folder(folder: Path, random: Random, depth: int = 0) -> Path:
+    folder.mkdir(random.choice([0o700, 0o755]))
+    for name in random.sample(NAMES, random.randrange(6)):
+        what = random.randrange(6)
+        if what == 0 and depth < 3:
+            any_folder(folder / name, random, depth + 1)
+        elif what == 1:
+            (folder / name).symlink_to("../" * random.randint(0, depth) + random.choice(NAMES))
+        else:
+            (folder / name).write_bytes(random.randbytes(random.choice(SIZES)))
+            (folder / name).chmod(random.choice([0o600, 0o644, 0o755]))
+    return folder
+
+
+def archived(folder: Path) -> bytes:
+    """By the client; the command line makes the same."""
+    archive = archives.Archive(folder)
+    ours = b"".join(archive.blocks())
+    with opened_folder(Source(folder, "kind", "name")) as theirs:
+        assert (ours == theirs.whole(), archive.size, archive.mode) == (True, theirs.size, theirs.mode)
+    return ours
+
+
+def unpacked(content: bytes, folder: Path, step: int = 1000) -> Path:
+    folder.mkdir()
+    archives.unpack((bytearray(content[at : at + step]) for at in range(0, len(content), step)), folder)
+    return folder
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_any_folder_has_the_archive_that_the_agent_makes_and_comes_back_from_it(tmp_path: Path, seed: int) -> None:
+    random = Random(seed)
+    folder = any_folder(tmp_path / "folder", random)
+    assert spore.compare(folder, unpacked(archived(folder), tmp_path / "back", random.randint(1, 5000))).problems == ()
+
+
+@pytest.mark.parametrize("before", [1, (1 << 20) - 1536, (1 << 20) - 1024], ids=["any", "one block short", "at it"])
+def test_large_files_begin_where_the_agent_expects_them(tmp_path: Path, before: int) -> None:
+    folder = write_folder(tmp_path / "folder", {"a": bytes(before), "b": b"\1" * layout.ALIGNED_BYTES, "c": b"c"})
+    assert spore.compare(folder, unpacked(archived(folder), tmp_path / "back", 1 << 20))
+    assert archives.ENTRIES_MAX == layout.ENTRIES_MAX
+
+
+@pytest.mark.parametrize(("name", "target"), [("../out", ""), ("/out", ""), ("link", "../out"), ("a/link", "b/../..")])
+def test_nothing_of_an_archive_leaves_its_folder(tmp_path: Path, name: str, target: str) -> None:
+    member, content = tarfile.TarInfo(name.replace("/out", f"{tmp_path}/out") if name == "/out" else name), io.BytesIO()
+    member.type, member.linkname = tarfile.SYMTYPE if target else tarfile.REGTYPE, target
+    with tarfile.open(fileobj=content, mode="w") as archive:
+        archive.addfile(member)
+    with pytest.raises(spore.Damaged, match="does not stay in its folder"):
+        unpacked(content.getvalue(), tmp_path / "back")
+    assert [path.name for path in tmp_path.rglob("*")] == ["back"]
+
+
+def database(path: Path, journal: str, games: int = 2000) -> sqlite3.Connection:
+    connection = sqlite3.connect(path, isolation_level=None)
+    connection.executescript(f"PRAGMA journal_mode={journal}; CREATE TABLE games(id PRIMARY KEY); BEGIN")
+    connection.executemany("INSERT INTO games VALUES (?)", [(f"game-{n}",) for n in range(games)])
+    connection.execute("COMMIT")
+    return connection
+
+
+def games_in(path: Path) -> int:
+    with closing(sqlite3.connect(path)) as connection:
+        return int(connection.execute("SELECT count(*) FROM games").fetchone()[0])
+
+
+@pytest.mark.parametrize("journal", ["WAL", "DELETE"])
+@pytest.mark.parametrize("name", ["games.db", "what? #1"])
+def test_a_database_of_this_very_program_is_copied_and_keeps_its_locks(tmp_path: Path, name: str, journal: str) -> None:
+    path, copy = tmp_path / name, tmp_path / "copy"
+    with closing(database(path, journal)) as ours:
+        ours.executescript("BEGIN IMMEDIATE; INSERT INTO games VALUES ('not committed')")
+        assert databases.gently(databases.is_database, path)
+        databases.apart(databases.snapshot, path, copy)
+        assert (games_in(copy), bool(spore.check_database(path)), len(spore.checksum(path))) == (2000, True, 64)
+        assert f":{path.stat().st_ino} " in Path("/proc/locks").read_text()
+        other = subprocess.run([sys.executable, "-c", WRITE, path], capture_output=True, text=True, check=False)
+        assert "database is locked" in other.stderr
+
+
+@pytest.mark.parametrize("journal", ["WAL", "DELETE"])
+def test_a_database_at_rest_is_copied_as_it_is_and_gets_no_sidecar(tmp_path: Path, journal: str) -> None:
+    database(tmp_path / "games.db", journal).close()
+    assert databases.apart(databases.snapshot, tmp_path / "games.db", tmp_path / "copy") == "plain"
+    assert spore.compare(tmp_path / "games.db", tmp_path / "copy")
+    assert sorted(os.listdir(tmp_path)) == ["copy", "games.db"]
+
+
+def test_what_a_crash_left_in_the_log_is_in_the_copy_and_missed_in_a_plain_one(tmp_path: Path) -> None:
+    with closing(database(tmp_path / "live.db", "WAL")):
+        for source, target in (("live.db", "left.db"), ("live.db-wal", "left.db-wal"), ("live.db", "plain.db")):
+            subprocess.run(["cp", source, target], cwd=tmp_path, check=True)
+    assert databases.apart(databases.snapshot, tmp_path / "left.db", tmp_path / "copy") == "snapshot"
+    assert (games_in(tmp_path / "copy"), (tmp_path / "left.db-shm").exists()) == (2000, False)
+    assert "logs" in spore.compare(tmp_path / "left.db", tmp_path / "plain.db").problems[0]
+
+
+def test_a_damaged_database_is_told_from_a_sound_one_even_by_its_equal_copy(tmp_path: Path) -> None:
+    path = tmp_path / "games.db"
+    database(path, "DELETE").close()
+    sound = path.read_bytes()
+    for content in (sound.replace(b"game-1000", b"game-100x", 1), sound[: len(sound) // 2], b"", b"id,moves\n"):
+        path.write_bytes(content)
+        assert not spore.check_database(path)
+    path.write_bytes(sound[:8192] + bytes(4096) + sound[12288:])
+    assert not spore.compare(path, path)
+
+
+def test_checksums_and_comparisons_say_what_differs(tmp_path: Path) -> None:
+    first = write_folder(tmp_path / "first", {"same": b"x", "size": b"12", "bytes": b"ab", "gone": b"", "kind": b""})
+    second = write_folder(tmp_path / "second", {"same": b"x", "size": b"1", "bytes": b"ba", "new": b"", "kind/a": b""})
+    assert [line.replace(f"{tmp_path}/", "") for line in spore.compare(first, second).problems] == [
+        "second/gone is missing",
+        "second/kind/a is not in first",
+        "second/new is not in first",
+        "second/bytes has other bytes than first/bytes",
+        "second/kind is a folder, not a file",
+        "second/size has 1 bytes, not 2",
+    ]
+    assert spore.checksum(first / "bytes") == hashlib.sha256(b"ab").hexdigest()
+    assert spore.checksum(first / "bytes", "md5") == hashlib.md5(b"ab").hexdigest()
+    with pytest.raises(spore.Refused, match="use one of"):
+        spore.checksum(first / "bytes", "crc")
+    with pytest.raises(FileNotFoundError):
+        spore.check_database(tmp_path / "none.db")
+
+
+@pytest.mark.parametrize(
+    ("ephemeral", "notice", "rate", "ends_in", "fits"),
+    [
+        (False, 0, 1000, None, None),
+        (True, 0, None, None, 0),
+        (True, 100, None, None, None),
+        (True, 100, 1000, None, 79_000),
+        (True, 1, 1000, None, 0),
+        (True, 100, 1000, 10, 7_000),
+        (False, 0, 1000, 10, 7_000),
+    ],
+)
+def test_what_still_fits_is_what_the_notice_carries_less_what_is_at_risk(
+    monkeypatch: pytest.MonkeyPatch, ephemeral: bool, notice: int, rate: int, ends_in: int, fits: int
+) -> None:
+    monkeypatch.setattr("time.time", lambda: 5000.0)
+    meter = {"notice_seconds": notice, "uplink_bytes_per_second": rate, "lost_bytes": 1000}
+    coming = [{"at": 5000 + ends_in}] if ends_in else []
+    assert _fits({"ephemeral": ephemeral, "survival": meter, "notices": {"coming": coming}}) == fits

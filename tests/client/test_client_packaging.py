@@ -1,0 +1,102 @@
+"""The client as it is installed: alone, under one name, quick to import; and its pages say what it does."""
+
+from __future__ import annotations
+
+import ast
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tomllib
+import zipfile
+from pathlib import Path
+
+import pytest
+
+import spore
+from deploy import bundle
+from tests.support.paths import ROOT
+
+PROJECT = tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]
+SOURCES = sorted((ROOT / "client/spore").rglob("*.py"))
+# What is imported only where it is there, by the hook that is for it, or by type checkers.
+OPTIONAL = {
+    "getting.py": {"blake3"},
+    "aio.py": {"typing_extensions"},
+    "ranks.py": {"torch"},
+    "huggingface.py": {"transformers"},
+    "filesystem.py": {"fsspec"},
+}
+LOADED = "import sys; before = {*sys.modules}; import spore; %s; print(*sorted({*sys.modules} - before))"
+
+
+def run(*command: object, cwd: Path | None = None) -> str:
+    done = subprocess.run([*map(str, command)], cwd=cwd, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.name)
+def test_a_module_is_python_3_9_and_needs_the_standard_library_alone(path: Path) -> None:
+    nodes = list(ast.walk(ast.parse(path.read_text(), feature_version=(3, 9))))
+    names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+    names += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
+    foreign = {name.partition(".")[0] for name in names} - {*sys.stdlib_module_names, "spore"}
+    assert foreign == OPTIONAL.get(path.name, set())
+
+
+def test_pip_installs_it_from_git_under_one_name_and_its_import_loads_nothing(tmp_path: Path) -> None:
+    repository, site = tmp_path / "repository", tmp_path / "site"
+    for part in ("client", "storage/archive", "node/ipc", "node/ingest"):
+        unwanted = shutil.ignore_patterns("__pycache__", "build", "*.egg-info")
+        shutil.copytree(ROOT / part, repository / part, symlinks=True, ignore=unwanted)
+    shutil.copy(ROOT / "LICENSE", repository)
+    for words in ("init -q", "add .", "-c user.name=test -c user.email=test@example.org commit -qm all"):
+        run("git", *words.split(), cwd=repository)
+    address = f"git+file://{repository}#subdirectory=client"
+    run(sys.executable, "-m", "pip", "install", "--no-index", "--no-build-isolation", "--target", site, address)
+    shutil.rmtree(repository)
+    assert sorted(path.name for path in site.iterdir()) == ["spore", f"spore_client-{PROJECT['version']}.dist-info"]
+    assert (site / "spore/py.typed").exists()
+
+    def loaded(statement: str) -> set[str]:
+        return set(run(sys.executable, "-S", "-c", LOADED % statement, cwd=site).split())
+
+    assert {name for name in loaded("pass") if not name.startswith(("importlib", "warnings"))} == {"spore"}
+    assert not loaded("spore.put") & {"asyncio", "sqlite3", "tarfile", "subprocess", "hashlib", "spore.hooks"}
+    registered = "import fsspec; print(type(fsspec.filesystem('spore')).__name__)"
+    assert run(sys.executable, "-c", registered, cwd=site) == "SporeFileSystem\n"
+
+
+def test_the_bundle_has_its_wheel_and_the_agent_does_not_get_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pip = bundle._pip
+
+    def without_an_index(*arguments: str) -> None:
+        if arguments[0] == "wheel":
+            pip(*arguments, "--no-index", "--no-build-isolation")
+        else:
+            Path(arguments[arguments.index("--dest") + 1]).mkdir(exist_ok=True)
+
+    monkeypatch.setattr(bundle, "_pip", without_an_index)
+    with tarfile.open(bundle.build(ROOT, tmp_path)) as archive:
+        wheel = archive.extractfile(f"client/spore_client-{PROJECT['version']}-py3-none-any.whl")
+        required = archive.extractfile("requirements.txt")
+        assert wheel is not None
+        assert required is not None
+        assert zipfile.ZipFile(wheel).read("spore/headers.py") == (ROOT / "storage/archive/headers.py").read_bytes()
+        assert b"spore-client" not in required.read()
+
+
+def test_it_has_the_version_of_the_agent_and_no_dependencies() -> None:
+    agent = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert (PROJECT["version"], PROJECT["dependencies"]) == (agent["version"], [])
+
+
+def test_its_page_names_all_that_it_offers_and_no_page_names_anything_else() -> None:
+    page = (ROOT / "docs/python.md").read_text()
+    assert [name for name in spore.__all__ if not re.search(rf"`(spore\.)?{name}\b", page)] == []
+    pages = "".join((ROOT / f"docs/{name}.md").read_text() for name in ("python", "trainers", "coming-from"))
+    assert set(re.findall(r"(?<![\w/.-])spore\.(?:aio\.)?(\w+)\(", pages)) <= {*spore.__all__}

@@ -1,0 +1,224 @@
+"""A fleet in the middle of an upgrade: two agents of the released version, two of the work tree's, and all promises."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from node.config import load_fleet
+from node.demo.game import SelfPlay, count_games
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    copies_below,
+    durable,
+    holders,
+    holds,
+    lines,
+    running,
+    started,
+    written,
+)
+from tests.support.checkpoints import COMPLETE
+from tests.support.folders import write_folder
+from tests.support.paths import ROOT
+from tests.support.released import keep_released, python, released_spore, upgrade
+
+pytestmark = pytest.mark.processes
+FOUR = {**HOSTS, "d": {"provider": "four"}}
+CHECKPOINT = COMPLETE["Hugging Face Trainer"][1]
+RELEASED, TODAY = ("a", "b"), ("c", "d")
+HASH_OF_EACH = "import sys; from node.config import load_fleet; print(*(load_fleet(f).hash for f in sys.argv[1:]))"
+
+
+@contextmanager
+def half_upgraded(code: Path) -> Iterator[LocalFleet]:
+    with running(FOUR, only=TODAY, linger_seconds=None) as fleet:  # the released agents do not know it
+        keep_released(fleet, code, *RELEASED)
+        started(fleet, *RELEASED)
+        assert {node: runs(fleet, node) for node in FOUR} == {"a": code, "b": code, "c": ROOT, "d": ROOT}
+        yield fleet
+
+
+def runs(fleet: LocalFleet, node: str) -> Path:
+    """From which folder an agent took its packages."""
+    process = fleet.nodes[node].process
+    assert process is not None
+    return Path(os.readlink(f"/proc/{process.pid}/cwd"))
+
+
+def test_a_fleet_is_upgraded_in_halves_and_one_node_goes_back(released_code: Path, tmp_path: Path) -> None:
+    """Whatever one half accepts the other has as well; and each version goes on with what the other left on a disk."""
+    models = {f"models/{node}.pth": os.urandom(300_000) for node in FOUR}
+    usual = {"models/run/best.safetensors": os.urandom(300_000)}  # what the released defaults do not match
+    with half_upgraded(released_code) as fleet:
+        for path, model in models.items():
+            written(fleet, Path(path).stem, path, model)
+        written(fleet, "c", *usual, *usual.values())
+        models |= usual
+        hidden_got_by_the_released(fleet, released_code, tmp_path)
+        put_by_each_half_and_got_by_the_other(fleet, released_code, tmp_path)
+        games = played(fleet, "b")
+        fleet.kill("b")
+        released_spore(fleet, released_code, "a", "rm", "npz/from-today")
+        fleet.spore("c", "rm", "npz/from-released")
+        started(fleet, "b")
+        whole(fleet, models, games, tmp_path)
+        assert {row["policy"] for node in FOUR for row in fleet.ask(node, "peers")} == {"same"}
+
+        for node in RELEASED:
+            assert fleet.terminate(node) == 0
+            upgrade(fleet, node)
+        started(fleet, *RELEASED)
+        assert {runs(fleet, node) for node in FOUR} == {ROOT}
+        games += played(fleet, "b")
+        whole(fleet, models, games, tmp_path)
+
+        assert fleet.terminate("c") == 0
+        keep_released(fleet, released_code, "c")
+        started(fleet, "c")
+        models["models/later.pth"] = os.urandom(100_000)
+        written(fleet, "c", "models/later.pth", models["models/later.pth"])
+        whole(fleet, models, games, tmp_path)
+        assert [line for node in FOUR for line in lines(fleet, node) if "Traceback" in line] == []
+
+
+def test_checkpoints_in_a_half_upgraded_fleet_and_after_a_rollback(released_code: Path, tmp_path: Path) -> None:
+    """Released agents hold no folders: each file goes by itself to them, and none ever gets a folder's tar."""
+    step, put = "checkpoints/checkpoint-500", write_folder(tmp_path / "checkpoint-7", CHECKPOINT)
+    with half_upgraded(released_code) as fleet:
+        write_folder(fleet.nodes["c"].root / step, CHECKPOINT)
+        for path in CHECKPOINT:
+            durable(fleet, "a", f"checkpoint/{step}/{path}")
+        fleet.spore("d", "put", str(put), "--kind", "checkpoint")
+        fleet.until(lambda: holders(fleet, "c", "checkpoint/checkpoint-7") >= {"c"}, "c has it whole", GENEROUS_SECONDS)
+        for node in RELEASED:
+            assert not (fleet.nodes[node].root / "checkpoint-7").exists()
+        fleet.terminate("d")
+        keep_released(fleet, released_code, "d")
+        started(fleet, "d")
+        for path, content in CHECKPOINT.items():
+            released_spore(fleet, released_code, "d", "get", f"checkpoint/{step}/{path}", "-o", str(tmp_path / "file"))
+            assert (tmp_path / "file").read_bytes() == content
+        assert [line for node in FOUR for line in lines(fleet, node) if "Traceback" in line] == []
+
+
+def test_a_checkpoint_goes_file_by_file_after_a_restart_at_which_no_older_agent_answers(released_code: Path) -> None:
+    """As a folder it would stay at risk: only one other node could hold it."""
+    step = "checkpoints/checkpoint-500"
+    with half_upgraded(released_code) as fleet:
+        written(fleet, "c", "models/c.pth", b"after this, all that c has heard before is committed")
+        durable(fleet, "c", "model/models/c.pth")
+        for node in FOUR:
+            fleet.kill(node)
+        write_folder(fleet.nodes["c"].root / step, CHECKPOINT)
+        fleet.start("c")
+        fleet.until(lambda: fleet.ask("c", "risk"), "c has taken it in", GENEROUS_SECONDS)
+        started(fleet, *RELEASED)
+        for path in CHECKPOINT:
+            durable(fleet, "c", f"checkpoint/{step}/{path}")
+        fleet.until(lambda: not fleet.ask("c", "risk"), "nothing is at risk", GENEROUS_SECONDS)
+
+
+def put_by_each_half_and_got_by_the_other(fleet: LocalFleet, code: Path, folder: Path) -> None:
+    (folder / "put").write_bytes(os.urandom(200_000))
+    put = ("put", str(folder / "put"), "--kind", "npz", "--wait", "2", "--timeout", "90", "--name")
+    released_spore(fleet, code, "a", *put, "from-released")
+    fleet.spore("c", *put, "from-today")
+    fleet.spore("d", "get", "npz/from-released", "-o", str(folder / "got-1"))
+    released_spore(fleet, code, "a", "get", "npz/from-today", "-o", str(folder / "got-2"))
+    assert (folder / "got-1").read_bytes() == (folder / "got-2").read_bytes() == (folder / "put").read_bytes()
+
+
+def hidden_got_by_the_released(fleet: LocalFleet, code: Path, folder: Path) -> None:
+    """What a checkpoint of torch.distributed needs beside its shards."""
+    written(fleet, "d", "checkpoints/step-7/.metadata", b"which shard has what")
+    durable(fleet, "a", "checkpoint/checkpoints/step-7/.metadata")
+    released_spore(fleet, code, "a", "get", "checkpoint/checkpoints/step-7/.metadata", "-o", str(folder / "metadata"))
+    assert (folder / "metadata").read_bytes() == b"which shard has what"
+
+
+def played(fleet: LocalFleet, node: str) -> int:
+    """A live database grows for a while; by how many games."""
+    play = SelfPlay(fleet.nodes[node].root / "games/live.db", seed=1)
+    play.start()
+    fleet.until(lambda: play.games > 60, "some games are played", GENEROUS_SECONDS)  # of more than one snapshot
+    play.stop()
+    return play.games
+
+
+def whole(fleet: LocalFleet, models: dict[str, bytes], games: int, folder: Path) -> None:
+    """Every node has every model and nothing that was removed; both halves get every game."""
+    removed = (folder / "put").read_bytes()
+    for node in FOUR:
+        for path, model in models.items():
+            holds(fleet, node, path, model)
+        fleet.until(partial(is_gone, fleet, node, removed), f"{node} has dropped what was removed", GENEROUS_SECONDS)
+    for path in models:
+        durable(fleet, "a", f"model/{path}")
+    for node in ("a", "c"):
+        fleet.until(lambda node=node: got(fleet, node, folder) == games, f"{node} gets all games", GENEROUS_SECONDS)  # type: ignore[misc]
+
+
+def is_gone(fleet: LocalFleet, node: str, content: bytes) -> bool:
+    known = [fleet.where(node, name) for name in ("npz/from-today", "npz/from-released")]
+    return known == [None, None] and not copies_below(fleet, node, content)
+
+
+def got(fleet: LocalFleet, node: str, folder: Path) -> int:
+    """How many games the newest version has that a node gets; 0 when it has heard of one and of no holder yet."""
+    done = fleet.spore(node, "get", "game/b/games/live.db", "-o", str(folder / "copy.db"), check=False)
+    return 0 if done.returncode else count_games(folder / "copy.db")
+
+
+# --- one policy ---
+
+HOSTS_FILES = {
+    "least": {"cluster": "c", "hosts": {"a": {"address": "10.0.0.1:7946", "issuer": True}}},
+    "routing": {
+        "cluster": "c",
+        "sync_routing": {
+            "min_copies": 3,
+            "max_disk_usage_percent": 60,
+            "min_free_bytes": "2 GiB",
+            "bandwidth_limit": "200 Mbit/s",
+            "flush_seconds": 3,
+            "exclude_from_sync": ["a"],
+            "ephemeral_hosts": ["spot-*"],
+            "nfs_sharing_groups": [["b", "c"]],
+        },
+        "hosts": {
+            "a": {"address": "10.0.0.1:7946", "issuer": True, "domain": "here"},
+            "b": {"address": "10.0.0.2:7946", "max_concurrent_syncs": 2, "root": "/data"},
+            "c": {"address": "10.0.0.3:7946", "root": "/data"},
+            "spot-1": {"provider": "vast"},
+        },
+    },
+    "kinds": {
+        "cluster": "c",
+        "kinds": {
+            "model": {"paths": ["models/*.pth"], "strategy": "broadcast", "versions": 5, "priority": "high"},
+            "log": {"paths": ["logs/**"], "namespace": "node", "strategy": "pull", "delete": "propagate"},
+            "set": {"min_copies": 1, "expire_after": "30d"},
+        },
+        "hosts": {"a": {"address": "10.0.0.1:7946", "issuer": True, "receive": {"model": False}}},
+    },
+}
+
+
+def test_an_unchanged_hosts_file_is_one_policy_to_both_versions(released_code: Path, tmp_path: Path) -> None:
+    """Nothing is given up between nodes that go by different ones: a fleet that is half upgraded would fill up."""
+    files = [ROOT / "distributed_hosts.yaml"]
+    for name, content in HOSTS_FILES.items():
+        files.append(tmp_path / f"{name}.yaml")
+        files[-1].write_text(json.dumps(content))  # every JSON text is YAML
+    said = python(released_code, "-c", HASH_OF_EACH, *map(str, files)).split()
+    assert dict(zip(files, said, strict=True)) == {file: load_fleet(file).hash for file in files}
+    assert len(set(said)) == len(files)

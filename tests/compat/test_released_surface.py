@@ -1,0 +1,167 @@
+"""What others have written against the released version is still there: commands, options, fields, settings, names.
+
+Each table is asked of both versions by the same function, so that there is no list of it to keep. What is new may come;
+nothing that was there may go, become something else, or need more than it did.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from simulations.compat.history import sources
+from simulations.compat.released import COMMIT
+from tests.support.agents import GENEROUS_SECONDS, running, started, written
+from tests.support.paths import ROOT
+from tests.support.released import keep_released, python, released_spore
+
+Table = dict[str, Any]
+
+
+def lost(before: Any, after: Any, at: str = "") -> list[str]:
+    """What of a table is gone or is another thing now. None stands for what cannot be told from this answer."""
+    if isinstance(before, dict) and isinstance(after, dict):
+        gone = [f"{at}/{name} is gone" for name in before if name not in after]
+        return gone + [
+            line for name in before if name in after for line in lost(before[name], after[name], f"{at}/{name}")
+        ]
+    if at.endswith("/needs") and {*after} <= {*before}:  # `wait --outside` does without `--copies`
+        return []
+    return [] if None in (before, after) or before == after else [f"{at} was {before} and is {after}"]
+
+
+def test_what_is_gone_or_another_thing_is_named_and_what_is_new_is_not() -> None:
+    before = {"put": {"needs": ["path"], "--wait": {"values": 1}, "--kind": {"values": 1}}, "rm": {"needs": []}}
+    after = {"put": {"needs": ["path", "kind"], "--wait": {"values": 2}, "--new": {"values": 1}}, "new": {}}
+    assert lost(before, after) == [
+        "/rm is gone",
+        "/put/--kind is gone",
+        "/put/needs was ['path'] and is ['path', 'kind']",
+        "/put/--wait/values was 1 and is 2",
+    ]
+    assert lost(before, before) == []
+
+
+# --- what the code says of itself ---
+
+
+def commands() -> Table:
+    """By command and option: what it takes. What a command cannot do without is a list, which must not grow."""
+    from node.cli.app import spore
+
+    def taken(parameter: Any) -> Table:
+        choices = dict.fromkeys(getattr(parameter.type, "choices", ()), True)
+        flag = getattr(parameter, "is_flag", False)
+        return {"flag": flag, "values": parameter.nargs, "repeated": getattr(parameter, "multiple", False), **choices}
+
+    return {
+        name: {
+            "needs": [parameter.name for parameter in command.params if parameter.required],
+            "arguments": [p.name for p in command.params if p.param_type_name == "argument"],
+            **{word: taken(p) for p in command.params for word in (*p.opts, *p.secondary_opts)},
+        }
+        for name, command in {"": spore, **spore.commands}.items()
+    }
+
+
+def requests() -> Table:
+    """By command of the local socket: its arguments."""
+    from node.ipc.requests import COMMANDS
+
+    return {
+        command: {
+            "needs": [name for name, argument in arguments.items() if argument.default is ...],
+            **{name: argument.type.__name__ for name, argument in arguments.items()},
+        }
+        for command, arguments in COMMANDS.items()
+    }
+
+
+def settings() -> Table:
+    """By setting of the hosts file: what stands there."""
+    from node.config.schema import all_settings
+
+    return {f"{setting.section}.{setting.name}": setting.unit for setting in all_settings()}
+
+
+def metrics() -> Table:
+    from node.agent.metrics import GAUGES
+
+    return dict.fromkeys(GAUGES, True)
+
+
+@pytest.mark.parametrize("table", [commands, requests, settings, metrics])
+def test_nothing_that_the_released_version_has_is_gone(table: Callable[[], Table], released_code: Path) -> None:
+    program = f"from __future__ import annotations\nimport json\n{inspect.getsource(table)}\n"
+    released = json.loads(python(released_code, "-c", f"{program}print(json.dumps({table.__name__}()))"))
+    assert len(released) > 10
+    assert lost(released, json.loads(json.dumps(table()))) == []
+
+
+# --- what stands in other files ---
+
+
+def test_every_variable_of_the_released_role_is_still_one() -> None:
+    for path, released in sources(COMMIT, "deploy/ansible/roles").items():
+        if "/defaults/" in path:
+            defaults = [yaml.safe_load(text) for text in (released, (ROOT / path).read_bytes())]
+            before, after = ({name: type(value).__name__ for name, value in found.items()} for found in defaults)
+            assert len(before) > 10
+            assert lost(before, after) == []
+
+
+def test_every_variable_of_the_environment_that_the_released_pages_name_is_still_read() -> None:
+    released = variables(
+        "".join(text.decode(errors="replace") for text in sources(COMMIT, "README.md", "docs").values())
+    )
+    assert len(released) > 10
+    files = [path for folder in ("protocol", "node", "deploy") for path in (ROOT / folder).rglob("*") if path.is_file()]
+    read = "".join(path.read_text() for path in files if path.suffix in (".py", ".sh", ".yml", ".yaml", ".j2"))
+    assert released - variables(read) == set()
+
+
+def variables(text: str) -> set[str]:
+    return set(re.findall(r"\bSPORE_[A-Z_]+\b", text))
+
+
+# --- what agents answer ---
+
+READING = ("status --cluster", "ls", "where model/models/one.pth", "risk --cluster", "peers", "events")
+
+
+KINDS = {bool: "true or false", int: "number", float: "number", str: "text"}
+
+
+def shape(value: Any) -> Any:
+    """The fields of an answer and what stands in them; of a list, all that its rows have. None where nothing stands."""
+    if isinstance(value, dict):
+        return {name: shape(field) for name, field in value.items()}
+    if isinstance(value, list) and value and isinstance(value[0], dict):
+        fields = [field for row in value for field in shape(row).items()]
+        return {"each": dict(sorted(fields, key=lambda field: field[1] is not None))}  # what is known counts
+    return KINDS.get(type(value))
+
+
+@pytest.mark.processes
+def test_every_field_that_released_agents_answer_with_is_still_there(released_code: Path) -> None:
+    hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}
+    with running(hosts, only=("b",), linger_seconds=None, min_copies=2) as fleet:
+        keep_released(fleet, released_code, "a")
+        started(fleet, "a")
+        for node, name in (("a", "one"), ("b", "two")):  # of two copies each has one: both are at risk
+            written(fleet, node, f"models/{name}.pth", node.encode())
+        fleet.until(lambda: all(len(fleet.rows(node, "ls")) == 2 for node in "ab"), "both know both", GENEROUS_SECONDS)
+        for line in READING:
+            command = (*line.split(), "--json")
+            released = shape(json.loads(released_spore(fleet, released_code, "a", *command)))
+            today = shape(json.loads(fleet.spore("b", *command).stdout))
+            assert released, line
+            assert today, line
+            assert lost(released, today) == [], line

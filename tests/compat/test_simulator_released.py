@@ -1,0 +1,186 @@
+"""Fleets of which one half still runs the released version: its own core, and what crosses between the two."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import make_dataclass
+from enum import IntEnum
+from pathlib import Path
+from random import Random
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from protocol import effects, events, messages, values
+from protocol.fleet import Fleet, Host, Kind
+from protocol.wire import codec as wire
+from simulations import Case, run
+from simulations.compat.released import PACKAGE, ReleasedDepot, ReleasedReplica, released
+from simulations.compat.value_mapping import Crossing, Unknown
+from simulations.engine.disks import LocalDisk, StoreDisk
+from simulations.fakes.manifest import MemoryCatalogue
+from simulations.scenarios import build_case
+from tests.support.paths import ROOT
+
+SEEDS, CHUNK = 16, 4
+RECORD = values.Record("model/a", 7, "a", bytes(32), bytes(32), 5, state=values.State.EXPIRED, meta=(("later", 1),))
+HOLDING = values.Holding("a", bytes(16), bytes(32), 9)
+
+
+@pytest.mark.parametrize("first", range(1, SEEDS + 1, CHUNK))
+def test_a_fleet_that_is_half_upgraded_breaks_no_promise(first: int) -> None:
+    for seed in range(first, first + CHUNK):
+        report = run("half-upgraded", seed=seed)
+        assert report.violations == (), report.reproduce
+        assert (report.coverage, report.accepted > 0) == (1.0, True)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(633, id="a node that has not met the older ones cannot tell who knows folders"),
+        pytest.param(644, id="both halves drop a version that has a name of its own, however few have its bytes"),
+    ],
+)
+def test_a_seed_that_found_a_fault_stays_clean(seed: int) -> None:
+    assert run("half-upgraded", seed=seed).violations == ()
+
+
+def test_every_second_node_runs_the_released_core() -> None:
+    world = build_case(Case("half-upgraded", nodes=8))
+    world.start()
+    world.schedule.run_until(1_000)
+    cores = [node.replica for node in world.nodes.values()]
+    old = [core for core in cores if isinstance(core, ReleasedReplica)]
+    assert (len(old), len(cores)) == (4, 8)
+    assert {type(core.members).__module__ for core in old} == {f"{PACKAGE}.membership"}
+
+
+def test_the_released_core_uses_nothing_of_todays() -> None:
+    released()
+    modules = [module for name, module in sys.modules.items() if name.partition(".")[0] == PACKAGE]
+    homes = {str(getattr(value, "__module__", "")) for module in modules for value in vars(module).values()}
+    assert f"{PACKAGE}.values" in homes
+    assert [home for home in homes if home.partition(".")[0] == "protocol"] == []
+
+
+# --- what crosses ---
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        events.Put(1, "model/a", bytes(32), bytes(32), 5, 0o644, effects.Inline(b"bytes"), known=False),
+        events.Boot((effects.Entry(RECORD, effects.Inline(b"")),), 7),
+        events.Scanned(1, ((RECORD, (HOLDING,)),), last=True),
+        effects.Commit(3, values.Batch(values.Rows((RECORD,), (HOLDING,), (values.Member("a", 1),)))),
+        effects.Send("b", messages.RowsMessage(values.Rows((RECORD,), (HOLDING,)), backlog=True)),
+        Fleet("cluster", kinds=(Kind("model"),), hosts={"a": Host("a", overrides={"min_copies": 3})}),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_value_comes_back_as_it_went(value: Any) -> None:
+    there = released().out(value)
+    assert type(there).__module__.startswith(f"{PACKAGE}.")
+    assert released().back(there) == value
+
+
+def test_a_message_crosses_by_the_codecs_of_both(monkeypatch: pytest.MonkeyPatch) -> None:
+    frames: list[bytes] = []
+    crossing = Crossing("protocol", PACKAGE)
+    monkeypatch.setattr(crossing, "_encode", lambda message: frames.append(wire.encode(message)) or frames[-1])
+    crossing(events.Received("a", messages.Goodbye("it is late")))
+    assert frames == [wire.encode(messages.Goodbye("it is late"))]
+
+
+@pytest.fixture
+def versions() -> Iterator[tuple[ModuleType, ModuleType]]:
+    """The values of two versions: the later one has a field more and a class more, and has moved another."""
+    made = []
+    for name in ("earlier", "later"):
+        for module in ("", ".wire", ".messages", ".values", ".effects"):
+            sys.modules[name + module] = ModuleType(name + module)
+        sys.modules[f"{name}.wire"].__dict__.update(encode=bytes, decode=bytes)
+        sys.modules[f"{name}.messages"].__dict__.update(Message=int | str)
+        made.append(sys.modules[f"{name}.values"])
+    earlier, later = made
+    put(earlier, "Row", [("name", str)])
+    put(later, "Row", [("name", str), ("more", int, 5)])
+    put(earlier, "Moved", [("rows", tuple)])
+    put(sys.modules["later.effects"], "Moved", [("rows", tuple)])
+    put(later, "Added", [])
+    for module, state in ((earlier, "GONE"), (later, "LIVE GONE")):
+        module.__dict__["State"] = IntEnum("State", state, module=module.__name__)
+    yield earlier, later
+    for module in [name for name in sys.modules if name.partition(".")[0] in ("earlier", "later")]:
+        del sys.modules[module]
+
+
+def put(module: ModuleType, name: str, fields: list[Any]) -> None:
+    setattr(module, name, make_dataclass(name, fields, frozen=True, namespace={"__module__": module.__name__}))
+
+
+def test_a_field_that_the_other_version_lacks_is_left_out_and_has_its_default_on_the_way_back(versions: Any) -> None:
+    earlier, later = versions
+    there = Crossing("later", "earlier")(later.Row("a", more=9))
+    assert there == earlier.Row("a")
+    assert Crossing("earlier", "later")(there) == later.Row("a", more=5)
+
+
+def test_a_class_is_found_where_it_has_moved_and_a_member_of_an_enumeration_by_its_name(versions: Any) -> None:
+    earlier, later = versions
+    there = Crossing("earlier", "later")(earlier.Moved((earlier.Row("a"), earlier.State.GONE)))
+    assert type(there).__module__ == "later.effects"
+    assert there.rows == (later.Row("a"), later.State.GONE)
+
+
+def test_a_class_that_the_other_version_lacks_is_named(versions: Any) -> None:
+    with pytest.raises(Unknown, match="earlier has no Added"):
+        Crossing("later", "earlier")(versions[1].Added())
+
+
+def test_what_the_released_agent_does_not_know_its_core_never_hears_of() -> None:
+    catalogue = MemoryCatalogue("cluster", "a")
+    replica = ReleasedReplica("a", bytes(16), Fleet("cluster", hosts={"a": Host("a")}), catalogue, Random(1), 1)
+    replica.handle(events.Boot((), 0), 1_000)
+    later = make_dataclass("Later", [])()
+    assert replica.handle(later, 2_000) == []
+
+
+# --- files ---
+
+
+def test_the_released_agent_accepts_a_file_that_it_does_not_know_before_it_replaces_it() -> None:
+    fleet = Fleet("cluster", hosts={"a": Host("a")})
+    disk, store = LocalDisk(MemoryCatalogue("cluster", "a")), StoreDisk(bytes(16), False, 1 << 40)
+    depot = ReleasedDepot("a", store, disk, fleet.routing_for("a"), Random(1))
+    store.write("models/a", b"u" * 32, 3, 0).users = True
+    depot.reserve("b", 1, (values.Parcel(RECORD),))
+    assert depot.write(RECORD, values.ChunkRange(0, 1))
+    work = depot.rename((effects.Publication(RECORD, "models/a"),), 0)
+    assert (work.renamed, work.local) == ([], [("models/a", RECORD)])
+    assert store.files["models/a"].digest == b"u" * 32
+
+
+# --- without a history ---
+
+
+def test_where_there_is_no_history_the_scenario_is_refused_in_a_sentence(tmp_path: Path) -> None:
+    for package in ("protocol", "simulations", "node"):
+        shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))
+    ended = subprocess.run(
+        [sys.executable, "-P", "-m", "node.cli", "simulate", "half-upgraded"],
+        env={**os.environ, "PYTHONPATH": str(tmp_path), "GIT_CEILING_DIRECTORIES": str(tmp_path)},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (ended.returncode, ended.stdout) == (2, "")
+    (sentence,) = ended.stderr.splitlines()
+    assert "this needs a checkout of the repository with its whole history: version 77f4cbb comes out of it" in sentence

@@ -1,0 +1,56 @@
+# `promtool test rules`: for each way of failing one node that fails so, and is told for that reason; one that is well, and
+# one that was a moment ago not, are not told. Values are a minute apart.
+rule_files: [../../deploy/monitoring/spore-alerts.yml]
+evaluation_interval: 1m
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="spore/gone", node="gone", ephemeral="false"}', values: "1x10 0x600"}
+      - {series: 'up{job="spore/spot-gone", node="spot-gone", ephemeral="true"}', values: "1x10 0x600"}
+      - {series: 'spore_not_running{node="works"}', values: "0x10 1x600"}
+      - {series: 'spore_at_risk_oldest_seconds{node="stuck"}', values: "0+60x610"}
+      - {series: 'spore_at_risk_bytes{node="slow"}', values: "0+100000000x610"}
+      - {series: 'spore_members_alive{node="alone"}', values: "5x10 1x600"}
+      - {series: 'spore_members_known{node="alone"}', values: "5x610"}
+      - {series: 'spore_session_received_bytes{node="deaf"}', values: "0+900x100 90000x510"}
+      - {series: 'spore_members_known{node="deaf"}', values: "5x610"}
+      - {series: 'spore_uptime_seconds{node="deaf"}', values: "0+60x610"}
+      - {series: 'spore_members_alive{node="misses"}', values: "5x10 4x600"}
+      - {series: 'spore_members_known{node="misses"}', values: "5x610"}
+      - {series: 'spore_accepting{node="full"}', values: "1x10 0x600"}
+      - {series: 'spore_draining{node="full"}', values: "0x610"}
+      - {series: 'spore_accepting{node="drained"}', values: "1x10 0x600"}
+      - {series: 'spore_draining{node="drained"}', values: "0x10 1x600"}
+      - {series: 'spore_certificate_seconds{node="expiring", ephemeral="false"}', values: "1740000-60x610"}
+      - {series: 'spore_certificate_seconds{node="spot-fresh", ephemeral="true"}', values: "604800-60x610"}
+      - {series: 'spore_uptime_seconds{node="restarts"}', values: "0 60 0 60 0 60 0 60 0 60 0 60 0 60x600"}
+      - {series: 'up{job="spore/well", node="well", ephemeral="false"}', values: "1x610"}
+      - {series: 'spore_not_running{node="well"}', values: "0x610"}
+      - {series: 'spore_at_risk_oldest_seconds{node="well"}', values: "0 20 40 0x607"}
+      - {series: 'spore_at_risk_bytes{node="well"}', values: "2000000000x5 0x605"}
+      - {series: 'spore_members_alive{node="well"}', values: "5x100 4x5 5x505"}
+      - {series: 'spore_members_known{node="well"}', values: "5x610"}
+      - {series: 'spore_session_received_bytes{node="well"}', values: "0+900x610"}
+      - {series: 'spore_accepting{node="well"}', values: "1x610"}
+      - {series: 'spore_draining{node="well"}', values: "0x610"}
+      - {series: 'spore_certificate_seconds{node="well", ephemeral="false"}', values: "7776000-60x610"}
+      - {series: 'spore_uptime_seconds{node="well"}', values: "0+60x610"}
+    promql_expr_test:
+      - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="SporeRestarting", node="restarts"}', value: 1}
+      - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
+        eval_time: 10h
+        exp_samples:
+          - {labels: '{alertname="SporeAlone", node="alone"}', value: 1}
+          - {labels: '{alertname="SporeAtRiskForLong", node="stuck"}', value: 1}
+          - {labels: '{alertname="SporeAtRiskGrowing", node="slow"}', value: 1}
+          - {labels: '{alertname="SporeCertificateExpiring", node="expiring"}', value: 1}
+          - {labels: '{alertname="SporeDiskAtCap", node="full"}', value: 1}
+          - {labels: '{alertname="SporeDrainingForLong", node="drained"}', value: 1}
+          - {labels: '{alertname="SporeMembersMissing", node="alone"}', value: 1}
+          - {labels: '{alertname="SporeMembersMissing", node="misses"}', value: 1}
+          - {labels: '{alertname="SporeNoGossip", node="deaf"}', value: 1}
+          - {labels: '{alertname="SporeNodeDown", node="gone"}', value: 1}
+          - {labels: '{alertname="SporeWorkEnded", node="works"}', value: 1}

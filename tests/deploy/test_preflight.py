@@ -1,0 +1,221 @@
+"""What the role checks on a host before it installs anything: every failure is one sentence that says what to do."""
+
+import json
+import os
+import runpy
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.paths import ROOT
+
+SCRIPT = ROOT / "deploy/ansible/roles/spore_agent/files/preflight.py"
+
+
+@pytest.fixture
+def facts(tmp_path: Path) -> Iterator[dict[str, Any]]:
+    """A host on which nothing is wrong, and an agent runs."""
+    prefix = tmp_path / "opt"
+    (prefix / "releases/1.0").mkdir(parents=True)
+    (prefix / "current").symlink_to("releases/1.0")
+    with socket.create_server(("0.0.0.0", 0)) as agent:
+        yield {
+            "node": "a",
+            "dir": str(tmp_path / "node"),
+            "root": str(tmp_path / "node" / "files"),
+            "prefix": str(prefix),
+            "port": agent.getsockname()[1],
+            "mates": [],
+            "excluded": False,
+            "join_anew": False,
+            "now": time.time(),
+            "clock_offset_seconds_max": 600,
+            "disk_cap_percent": 100.0,
+            "min_free_bytes": 1,
+            "seconds": 1,
+            "peers": {},
+        }
+
+
+def says(stage: str, facts: dict[str, Any]) -> str:
+    """What is wrong; nothing if the exit code is 0. Then only a host says more: what is there."""
+    code, said = run(stage, facts)
+    assert code or stage == "host" or said == ""
+    return said if code else ""
+
+
+def run(stage: str, facts: dict[str, Any]) -> tuple[int, str]:
+    done = subprocess.run(
+        [sys.executable, str(SCRIPT), stage, json.dumps(facts)],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=120,
+    )
+    assert done.stderr == ""
+    assert done.returncode == 0 or done.stdout.strip()
+    return done.returncode, done.stdout.strip()
+
+
+def test_a_host_on_which_nothing_is_wrong_says_what_is_there(facts: dict[str, Any], tmp_path: Path) -> None:
+    from node.pki.identity import init_identity
+
+    systemd = {"systemd": Path("/run/systemd/system").is_dir(), "service": False, "running": False}
+    systemd["python"] = sys.executable
+    nothing = systemd | {"identity": False, "authority": False, "releases": [], "in_use": ["1.0"]}
+    code, said = run("host", facts)
+    assert (code, json.loads(said)) == (0, nothing | {"root": False})
+    init_identity(tmp_path / "node", "fleet", "a", now=time.time())
+    Path(facts["root"]).mkdir()
+    for release in ("2.0", "half"):
+        (tmp_path / "opt/releases" / release).mkdir()
+    for complete in ("1.0", "2.0"):
+        (tmp_path / "opt/releases" / complete / "requirements.txt").touch()
+    (tmp_path / "opt/previous").symlink_to("releases/0.9")
+    there = systemd | {"identity": True, "authority": True, "releases": ["1.0", "2.0"], "in_use": ["1.0", "0.9"]}
+    assert [json.loads(run(stage, facts)[1]) for stage in ("look", "host")] == [there, there | {"root": True}]
+    (tmp_path / "opt/current").unlink()  # somebody did that: the release is to be linked again
+    assert json.loads(run("look", facts)[1])["in_use"] == []
+
+
+def test_an_agent_that_runs_without_systemd_is_seen_by_the_process_of_its_script(
+    facts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    preflight = runpy.run_path(str(SCRIPT))
+    monkeypatch.setitem(preflight["_runs"].__globals__, "SYSTEMD", "/nowhere")
+    folder = tmp_path / "node"
+    folder.mkdir()
+    assert not preflight["_runs"](facts)
+    with subprocess.Popen(["sh", "-c", "read line", "spore-spot.sh"], stdin=subprocess.PIPE) as script:
+        (folder / "spot.pid").write_text(f"{script.pid}\n")
+        while not Path(f"/proc/{script.pid}/cmdline").read_bytes():
+            time.sleep(0.01)  # it is named a moment after it has begun
+        assert preflight["_runs"](facts)
+    (folder / "spot.pid").write_text(f"{os.getpid()}\n")  # somebody else has the number by now
+    assert not preflight["_runs"](facts)
+
+
+@pytest.mark.parametrize(
+    ("changed", "sentence"),
+    [
+        ({"now": 1_700_000_000.0}, "s off that of the deploying machine: set it, and run a time service"),
+        ({"min_free_bytes": 1 << 60}, "below min_free_bytes"),
+        ({"disk_cap_percent": 0.0}, "above the cap of 0%"),
+        ({"mates": ["b"], "root": "/nowhere/shared"}, "/nowhere/shared does not exist: mount the folder shared with b"),
+    ],
+)
+def test_what_is_wrong_is_said(facts: dict[str, Any], changed: dict[str, Any], sentence: str) -> None:
+    assert sentence in says("host", facts | changed)
+
+
+def test_an_excluded_host_needs_no_room_for_others(facts: dict[str, Any]) -> None:
+    assert says("host", facts | {"excluded": True, "disk_cap_percent": 0.0}) == ""
+
+
+def test_an_identity_of_another_node_is_noticed(facts: dict[str, Any], tmp_path: Path) -> None:
+    from node.pki.identity import init_identity
+
+    init_identity(tmp_path / "node", "fleet", "somebody", now=time.time())
+    assert "holds the identity of ['somebody'], not of a: is this the right machine?" in says("host", facts)
+    assert says("host", facts | {"node": "somebody"}) == ""
+
+
+def test_a_peer_that_does_not_answer_is_named_with_its_address(facts: dict[str, Any]) -> None:
+    with socket.socket() as closed, socket.create_server(("127.0.0.1", 0)) as open_port:
+        closed.bind(("127.0.0.1", 0))
+        there, not_there = (f"127.0.0.1:{sock.getsockname()[1]}" for sock in (open_port, closed))
+        said = says("peers", facts | {"peers": {"a": "127.0.0.1:1", "b": there, "c": not_there, "d": ""}})
+    assert said.startswith(f"c does not answer at {not_there} (")
+    assert said.endswith("open that port, or correct its address")
+
+
+def test_mates_that_do_not_share_their_root_are_noticed(facts: dict[str, Any], tmp_path: Path) -> None:
+    one, other = tmp_path / "one", tmp_path / "other"
+    one.mkdir()
+    other.mkdir()
+    a = facts | {"mates": ["b"], "root": str(one), "peers": {"a": "", "b": ""}}
+    b = facts | {"node": "b", "mates": ["a"], "root": str(one), "peers": {"a": "", "b": ""}}
+    assert [says("host", a), says("host", b), says("peers", a), says("peers", b)] == [""] * 4
+    assert "is not the folder that b has there" in says("peers", a | {"root": str(other)})
+    says("end", a)
+    says("end", b)
+    assert list(one.iterdir()) == []
+
+
+@pytest.mark.root
+@pytest.mark.skipif(os.geteuid() != 0, reason="the listener notes in /run, which is root's, that it listens")
+def test_a_host_listens_for_its_peers_until_it_is_told_to_stop(facts: dict[str, Any]) -> None:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    there, peers = facts | {"port": port, "prefix": "/nothing/yet"}, {"b": f"127.0.0.1:{port}"}
+    assert says("host", there) == ""
+    assert says("host", there) == ""  # a play that was cut short left it
+    assert says("peers", facts | {"peers": peers}) == ""
+    says("end", there)
+    deadline = time.monotonic() + 60
+    while not (said := says("peers", facts | {"peers": peers})) and time.monotonic() < deadline:
+        time.sleep(0.1)
+    assert said.startswith("b does not answer")
+
+
+def test_a_port_that_another_program_has_is_said(facts: dict[str, Any]) -> None:
+    assert f"port {facts['port']} is used by another program" in says("host", facts | {"prefix": "/nothing/yet"})
+    assert says("host", facts) == ""  # it is our agent
+
+
+# What cannot be made wrong on the machine that runs the tests is made to look wrong to the script.
+LOOKS = {
+    "Python 3.10.1 is too old: install Python 3.11 or later": """
+        preflight.PYTHONS = (); sys.version_info = (3, 10, 1); platform.python_version = lambda: "3.10.1" """,
+    "Python's module venv is missing: install the package python3-venv": """
+        importlib.util.find_spec = lambda name: None""",
+    "has 100 MB free, an installation needs 400": """
+        shutil.disk_usage = lambda path: type("Usage", (), {"used": 1, "free": 100 << 20})""",
+    "lies on a network file system: the node's folder must be on a local disk": """
+        preflight._file_system = lambda path: "nfs4" """,
+    "cannot be written: ": """
+        preflight._mark = lambda facts, node: "/proc/no-such/mark"; FACTS |= {"mates": ["b"], "root": "/tmp"}""",
+}
+
+
+@pytest.mark.parametrize("sentence", LOOKS)
+def test_what_is_wrong_with_a_machine_is_said(facts: dict[str, Any], sentence: str) -> None:
+    program = f"""
+import importlib.util, platform, shutil, sys
+specification = importlib.util.spec_from_file_location("preflight", {str(SCRIPT)!r})
+preflight = importlib.util.module_from_spec(specification)
+specification.loader.exec_module(preflight)
+FACTS = {facts!r}
+{LOOKS[sentence].strip()}
+print(*preflight.host(FACTS), sep="\\n")
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=120)
+    assert done.stderr == ""
+    (said,) = done.stdout.splitlines()
+    assert sentence in said
+
+
+@pytest.mark.parametrize("beside", ["python3.12", ""])
+def test_a_newer_python_beside_an_old_one_is_used(facts: dict[str, Any], tmp_path: Path, beside: str) -> None:
+    """Ubuntu 22.04 has 3.10 as `python3`, RHEL 9 and Amazon Linux 2023 have 3.9; newer ones have names of their own."""
+    programs = tmp_path / "bin"
+    programs.mkdir()
+    for name, runs in {"python3.11": "exit 127", beside or "python3": f'exec {sys.executable} "$@"'}.items():
+        (programs / name).write_text(f"#!/bin/sh\n{runs}\n")
+        (programs / name).chmod(0o755)
+    old = "import runpy, sys; sys.version_info = (3, 10, 12); runpy.run_path(sys.argv.pop(1), None, '__main__')"
+    command = [sys.executable, "-c", old, str(SCRIPT), "host", json.dumps(facts)]
+    done = subprocess.run(
+        command, capture_output=True, text=True, check=False, env={"PATH": str(programs)}, timeout=120
+    )
+    if beside:
+        assert json.loads(done.stdout)["python"] == str(programs / beside)
+    else:
+        assert "is too old: install Python 3.11 or later" in done.stdout

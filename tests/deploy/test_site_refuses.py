@@ -1,0 +1,41 @@
+"""`site.yml` hands a hosts file to nobody while one host runs a release that would refuse it."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.support.paths import ROOT
+
+ANSIBLE = ROOT / "deploy/ansible"
+
+
+@pytest.mark.parametrize(("kind", "taken"), [({"paths": ["runs/**"]}, True), ({"folders": ["runs/*/"]}, False)])
+def test_a_new_setting_waits_for_the_last_upgrade(tmp_path: Path, released_code: Path, kind: dict, taken: bool) -> None:
+    hosts = {"cluster": "x", "hosts": {"a": {"address": "127.0.0.1"}}, "kinds": {"run": kind}}
+    (tmp_path / "my hosts.yaml").write_text(json.dumps(hosts))
+    for name, code in (("old", released_code), ("new", ROOT)):
+        program = tmp_path / name / "current/bin/spore"
+        program.parent.mkdir(parents=True)
+        program.write_text(f'#!/bin/sh\ncd "{code}" && exec "{sys.executable}" -m node.cli "$@"\n')
+        program.chmod(0o755)
+    (check,) = [
+        task for task in yaml.safe_load((ANSIBLE / "site.yml").read_text())[0]["tasks"] if "understood" in str(task)
+    ]
+    facts = {
+        "ansible_python_interpreter": sys.executable,
+        "spore_agent_prefix": f"{tmp_path}/{{{{ inventory_hostname }}}}",
+        "spore_agent_found": {"in_use": ["one"]},
+        "spore_hosts_file": str(tmp_path / "my hosts.yaml"),
+    }
+    play = {"hosts": "all", "connection": "local", "gather_facts": False, "vars": facts}
+    plays = [play | {"tasks": [task]} for task in (check, {"debug": {"msg": "handed out"}})]
+    (tmp_path / "play.yml").write_text(yaml.safe_dump(plays))
+    (tmp_path / "roles").symlink_to(ANSIBLE / "roles")
+    command = [Path(sys.executable).with_name("ansible-playbook"), "-i", "old,new", "play.yml"]
+    done = subprocess.run(command, cwd=tmp_path, input="", capture_output=True, text=True, check=False)
+    assert (done.returncode == 0, done.stdout.count("handed out")) == (taken, 2 * taken), done.stdout + done.stderr
+    assert ("old runs a release that refuses" in done.stdout) != taken

@@ -1,0 +1,111 @@
+"""Real agents fetch a large artifact from two others by aria2, also when one dies or has rotted, or room is short.
+
+a and b hold it; c is excluded, only gets, and has a small disk of its own.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from node.transports.selection import ARIA2_BYTES_MIN
+from tests.e2e.test_broken_transports import rot, written_below
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, running, tool, written
+from tests.support.loop_disks import loop_disk
+from tests.support.paths import ROOT
+
+pytestmark = [pytest.mark.processes, pytest.mark.root]
+MIB = 1 << 20
+SIZE = ARIA2_BYTES_MIN + 1
+DISK_MIB = 1_000  # what `get` fetched stays in staging for a while
+
+
+@dataclass
+class World:
+    fleet: LocalFleet
+    programs: Path
+    disk: Path
+
+    def put(self, name: str) -> bytes:
+        """A new artifact that a and b hold."""
+        content = os.urandom(SIZE)
+        written(self.fleet, "a", f"bulk/{name}", content)
+        durable(self.fleet, "c", f"bulk/bulk/{name}")
+        return content
+
+    def get(self, name: str, content: bytes, to: Path) -> list[tuple[str, str]]:
+        """c gets it, and it is what was written; the ways that were tried, and how they ended."""
+        self.fleet.spore("c", "get", f"bulk/bulk/{name}", "-o", str(to))
+        assert to.read_bytes() == content
+        to.unlink()
+        facts = self.fleet.where("c", f"bulk/bulk/{name}")
+        assert facts is not None
+        return [(way["transport"], way["outcome"]) for way in facts["transfers"]]
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    folder = tmp_path_factory.mktemp("aria2")
+    (folder / "aria2c").symlink_to(tool("aria2c"))
+    kinds = {"kinds": {"bulk": {"paths": ["bulk/*"], "strategy": "pull"}}}
+    with loop_disk(folder, DISK_MIB * MIB) as disk:
+        hosts = {**HOSTS, "c": {**HOSTS["c"], "excluded": True, "root": str(disk.at), "min_free_bytes": "1 MiB"}}
+        with running(hosts, kinds, env={"PATH": str(folder)}, min_copies=1) as fleet:
+            yield World(fleet, folder, disk.at)
+
+
+def test_a_large_artifact_that_several_hold_is_fetched_by_aria2(world: World, tmp_path: Path) -> None:
+    content = world.put("first")
+    assert world.get("first", content, tmp_path / "got") == [("aria2", "arrived")]
+    shown = world.fleet.spore("c", "where", "bulk/bulk/first", "--transfers").stdout
+    assert f"{SIZE} bytes lie on 2 nodes that are reached" in shown
+
+
+def test_what_rotted_at_one_source_is_fetched_from_the_other(world: World, tmp_path: Path) -> None:
+    content = world.put("second")
+    assert rot(world.fleet.nodes["b"].root, content)  # aria2 takes all sources on one address for one, and asks b
+    ways = world.get("second", content, tmp_path / "got")
+    assert [way for way, _ in ways] == ["aria2", "p2p_http"]
+    assert "wrong bytes" in ways[0][1]
+
+
+def test_without_the_program_it_comes_by_our_own_protocol_and_status_says_why(world: World, tmp_path: Path) -> None:
+    content = world.put("third")
+    (world.programs / "aria2c").rename(world.programs / "away")
+    try:
+        assert world.get("third", content, tmp_path / "got") == [("p2p_http", "arrived")]
+        assert world.fleet.ask("c", "status")["transports"]["aria2"] == "aria2c not installed"
+    finally:
+        (world.programs / "away").rename(world.programs / "aria2c")
+
+
+def test_where_a_second_file_has_no_room_it_comes_by_our_own_protocol(world: World, tmp_path: Path) -> None:
+    content, filler = world.put("fourth"), world.disk / "somebody's"
+    disk = os.statvfs(world.disk)
+    subprocess.run(["fallocate", "-l", str(disk.f_bavail * disk.f_frsize - SIZE * 3 // 2), str(filler)], check=True)
+    try:
+        ways = world.get("fourth", content, tmp_path / "got")
+        assert [way for way, _ in ways] == ["aria2", "p2p_http"]
+        assert "its cap is" in ways[0][1]
+    finally:
+        filler.unlink()
+
+
+def test_a_source_that_dies_on_the_way_leaves_it_to_the_other(world: World, tmp_path: Path) -> None:
+    fleet, content = world.fleet, world.put("fifth")
+    for node in "ab":
+        fleet.spore(node, "limit", "12")
+    command = fleet.command("c", "get", "bulk/bulk/fifth", "-o", str(tmp_path / "got"))
+    with subprocess.Popen(command, cwd=ROOT) as getting:
+        workshop = world.disk / ".spore/transports/c"
+        fleet.until(lambda: written_below(workshop) > 10 * MIB, "aria2 brings some", GENEROUS_SECONDS)
+        fleet.kill("b")
+        fleet.spore("a", "limit", "default")
+        assert getting.wait(GENEROUS_SECONDS) == 0
+    assert (tmp_path / "got").read_bytes() == content

@@ -1,0 +1,151 @@
+"""Disks that rot and manifests that are lost: what `spore verify` finds, mends and rebuilds."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import spore
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holds, plain, running, started, written
+from tests.support.folders import read_folder, write_folder
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[LocalFleet]:
+    with running() as made:
+        yield made
+
+
+def flip(path: Path, offset: int) -> None:
+    """Change one byte as a bad disk does: size and mtime stay."""
+    before = path.stat()
+    with path.open("r+b") as file:
+        file.seek(offset)
+        byte = file.read(1)
+        file.seek(offset)
+        file.write(bytes([byte[0] ^ 0x40]))
+        file.flush()
+        os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))  # before anybody hears of the close
+    after = path.stat()
+    assert (after.st_ino, after.st_size, after.st_mtime_ns) == (before.st_ino, before.st_size, before.st_mtime_ns)
+
+
+def test_a_replica_that_rotted_is_set_aside_reported_and_fetched_again(fleet: LocalFleet) -> None:
+    content = os.urandom(3 << 20)
+    written(fleet, "a", "models/rots.pth", content)
+    durable(fleet, "a", "model/models/rots.pth")
+    replica = fleet.nodes["b"].root / "models/rots.pth"
+    holds(fleet, "b", "models/rots.pth", content)
+    flip(replica, 2_500_000)
+    done = fleet.spore("b", "verify", "--json", check=False)
+    assert done.returncode == 1
+    assert "fetched again" in done.stderr
+    (damage,) = json.loads(done.stdout)["damaged"]
+    assert damage["path"] == "models/rots.pth"
+    holds(fleet, "b", "models/rots.pth", content)
+    durable(fleet, "a", "model/models/rots.pth", plain(content))
+    assert fleet.spore("b", "verify").returncode == 0
+    for node in ("a", "c"):
+        holds(fleet, node, "models/rots.pth", content)
+
+
+@pytest.mark.parametrize("size", [5_000, 3 << 20])
+def test_get_takes_from_other_holders_what_is_damaged_here(fleet: LocalFleet, tmp_path: Path, size: int) -> None:
+    content, path = os.urandom(size), f"models/get-{size}.pth"
+    written(fleet, "a", path, content)
+    durable(fleet, "a", f"model/{path}")
+    for node in ("b", "c"):
+        holds(fleet, node, path, content)
+        flip(fleet.nodes[node].root / path, size - 1)
+    fleet.spore("b", "get", f"model/{path}", "-o", str(tmp_path / "got"))
+    assert (tmp_path / "got").read_bytes() == content
+    assert spore.read(f"model/{path}", directory=fleet.nodes["c"].folder) == content
+    for node in ("b", "c"):  # the damaged copies are repaired too
+        holds(fleet, node, path, content)
+
+
+def test_get_of_a_damaged_directory_or_of_one_file_in_it_uses_other_holders(fleet: LocalFleet, tmp_path: Path) -> None:
+    files = {"config": b"small", "weights": os.urandom(3 << 20)}
+    given = write_folder(tmp_path / "given", files)
+    fleet.spore("a", "put", str(given), "--kind", "checkpoint", "--name", "rotting", "--wait", "2")
+    for node in ("b", "c"):
+        holds(fleet, node, "rotting/weights", files["weights"])
+        flip(fleet.nodes[node].root / "rotting/weights", 1_500_000)
+    fleet.spore("b", "get", "checkpoint/rotting", "-o", str(tmp_path / "got"))
+    assert read_folder(tmp_path / "got") == files
+    assert spore.read("checkpoint/rotting/weights", directory=fleet.nodes["c"].folder) == files["weights"]
+    for node in ("b", "c"):
+        holds(fleet, node, "rotting/weights", files["weights"])
+
+
+def test_get_fails_and_writes_nothing_when_every_copy_is_damaged(fleet: LocalFleet, tmp_path: Path) -> None:
+    content = os.urandom(200_000)
+    written(fleet, "a", "models/all.pth", content)
+    durable(fleet, "a", "model/models/all.pth")
+    for node in HOSTS:
+        holds(fleet, node, "models/all.pth", content)
+    for node in HOSTS:
+        flip(fleet.nodes[node].root / "models/all.pth", 100)
+    with pytest.raises(spore.Damaged, match="no other holder sent them"):
+        spore.get("model/models/all.pth", tmp_path / "got", directory=fleet.nodes["b"].folder)
+    assert not list(tmp_path.iterdir())
+    fleet.spore("a", "rm", "model/models/all.pth")
+
+
+def test_the_original_that_rotted_is_mended_from_a_replica(fleet: LocalFleet) -> None:
+    content = os.urandom(200_000)
+    original = written(fleet, "c", "checkpoints/rots", content)
+    durable(fleet, "c", "checkpoint/checkpoints/rots")
+    for node in HOSTS:
+        holds(fleet, node, "checkpoints/rots", content)
+    flip(original, 100_000)
+    assert fleet.spore("c", "verify", check=False).returncode == 1
+    holds(fleet, "c", "checkpoints/rots", content)
+    for node in HOSTS:
+        facts = durable(fleet, node, "checkpoint/checkpoints/rots", plain(content))
+        assert facts["versions"] == 1  # damage is no new version
+
+
+def test_a_manifest_is_not_rebuilt_under_a_running_agent(fleet: LocalFleet) -> None:
+    done = fleet.spore("b", "verify", "--rebuild", check=False)
+    assert done.returncode == 2
+    assert "is running; stop it" in done.stderr
+
+
+def test_a_rebuilt_manifest_comes_back_from_files_and_peers_and_old_never_beats_new(fleet: LocalFleet) -> None:
+    first, new, own, unheard = (os.urandom(size) for size in (80_000, 90_000, 150_000, 70_000))
+    for name in ("step", "other"):
+        written(fleet, "a", f"checkpoints/{name}", first)
+        durable(fleet, "a", f"checkpoint/checkpoints/{name}", plain(first))
+        written(fleet, "a", f"checkpoints/{name}", new)
+        durable(fleet, "a", f"checkpoint/checkpoints/{name}", plain(new))
+        holds(fleet, "b", f"checkpoints/{name}", new)
+    written(fleet, "b", "checkpoints/own", own)
+    durable(fleet, "b", "checkpoint/checkpoints/own", plain(own))
+    before = _listed(fleet, "a")
+    assert fleet.terminate("b") == 0
+    # Somebody restores old files over the newest versions, and the manifest is lost with them.
+    (fleet.nodes["b"].root / "checkpoints/step").write_bytes(first)
+    (fleet.nodes["b"].root / "checkpoints/other").write_bytes(unheard)
+    done = fleet.spore("b", "verify", "--rebuild", "--json")
+    assert json.loads(done.stdout)["aside"]
+    started(fleet, "b")
+
+    def back() -> bool:
+        return before.items() <= _listed(fleet, "b").items()
+
+    fleet.until(back, "the manifest of b came back", GENEROUS_SECONDS)
+    holds(fleet, "b", "checkpoints/own", own)
+    holds(fleet, "b", "checkpoints/step", new)  # what another node had made under this name is a copy, and follows
+    assert (fleet.nodes["b"].root / "checkpoints/other").read_bytes() == unheard  # nobody knew it: its user's own
+
+
+def _listed(fleet: LocalFleet, node: str) -> dict[str, str]:
+    return {row["name"]: row["digest"] for row in fleet.rows(node, "ls")}

@@ -1,0 +1,110 @@
+"""A folder on its way to its name, while the process is killed or the disk fills up."""
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from protocol.effects import Publication
+from storage.files import FileLayer
+from tests.e2e import test_mounts
+from tests.support.agents import tool
+from tests.support.blobstores import Bench, some_bytes
+from tests.support.folders import CHECKPOINT, PATH, bring, read_folder, write_folder
+from tests.support.loop_disks import MIB, loop_disk
+from tests.support.sshd import sshd_in
+
+
+@pytest.fixture
+def origin(tmp_path: Path) -> Bench:
+    return Bench(tmp_path / "origin", node="origin")
+
+
+@pytest.fixture
+def disk(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, mounted: bool) -> Iterator[Path]:
+    """`mounted`: through sshfs, which like NFS knows neither an exchange nor a rename that replaces nothing."""
+    if not mounted:
+        yield tmp_path
+        return
+    tool("sshfs")
+    with (
+        sshd_in(tmp_path_factory.mktemp("sshd")) as sshd,
+        test_mounts.mounted(sshd, tmp_path_factory.mktemp("far"), tmp_path / "mount") as at,
+    ):
+        yield at
+
+
+class Killed(FileLayer):
+    """Its process dies, as of SIGKILL, before one of the steps that change what has a name."""
+
+    left = 0
+
+
+for each in ("exchange", "rename", "rename_new", "fsync_dir", "syncfs", "unlink", "mkdir"):
+
+    def step(self: Killed, *arguments: object, name: str = each) -> object:
+        self.left -= 1
+        if not self.left:
+            os._exit(9)
+        return getattr(FileLayer, name)(self, *arguments)
+
+    setattr(Killed, each, step)
+
+
+@pytest.mark.parametrize("mounted", [False, True])
+def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_whole(origin: Bench, disk: Path, mounted: bool) -> None:
+    write_folder(origin.root / PATH)
+    first = origin.depot.accept_folder(PATH)
+    shutil.rmtree(origin.root / PATH)
+    write_folder(origin.root / PATH, CHECKPOINT | {"model.safetensors": b"new"})
+    second = origin.depot.accept_folder(PATH)
+    ends = set()
+    for left in range(1, 100):
+        folder = disk / f"killed-{left}"
+        receiver = Bench(folder, files=(files := Killed()))
+        old = bring(origin, receiver, first)
+        receiver.publish(old, PATH)
+        new = bring(origin, receiver, second, hlc=2)
+        if (child := os.fork()) == 0:
+            files.left = left
+            receiver.depot.publish([Publication(new, PATH, old.digest)])
+            os._exit(0)
+        killed = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 9
+        after = Bench(folder, manifest=receiver.manifest)
+        for place in after.depot.unrecorded():
+            after.manifest.places[place.path] = place
+        after.depot.sweep(keep=frozenset())
+        there = read_folder(after.root / PATH)
+        assert there in (CHECKPOINT, CHECKPOINT | {"model.safetensors": b"new"}), left
+        assert after.read(old.digest) is not None, left
+        if after.publish(new, PATH, old.digest).failed:  # its bytes were used up: they come again
+            after.publish(bring(origin, after, second, hlc=2), PATH, old.digest)
+        assert (after.read(old.digest) is None, after.read(new.digest) is None) == (False, False), left
+        ends.add((killed, there == CHECKPOINT))
+        if not killed:
+            break
+    assert ends == {(True, True), (False, mounted)} | ({(True, False)} if not mounted else set())
+
+
+@pytest.mark.root
+def test_a_disk_that_fills_up_half_way_keeps_the_older_version_and_what_has_arrived(
+    origin: Bench, tmp_path: Path
+) -> None:
+    newer = {f"{number}.npz": some_bytes(100_000, number) for number in range(40)}
+    with loop_disk(tmp_path, 32 * MIB) as small:
+        receiver = Bench(small.at)
+        write_folder(origin.root / PATH)
+        old = bring(origin, receiver, origin.depot.accept_folder(PATH))
+        receiver.publish(old, PATH)
+        write_folder(origin.root / PATH, newer)
+        new = bring(origin, receiver, origin.depot.accept_folder(PATH), hlc=2)
+        (small.at / "filler").write_bytes(bytes(shutil.disk_usage(small.at).free - 2 * MIB))
+        ((_, why),) = receiver.publish(new, PATH, old.digest).failed
+        assert "full" in why
+        assert read_folder(receiver.root / PATH) == CHECKPOINT
+        assert list(receiver.store.own.glob("folders/draft-*")) == []
+        (small.at / "filler").unlink()
+        assert receiver.publish(new, PATH, old.digest).failed == ()
+        assert read_folder(receiver.root / PATH) == CHECKPOINT | newer

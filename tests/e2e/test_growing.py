@@ -1,0 +1,106 @@
+"""Files that nobody closes: what they have so far is copied now and then, the less often the larger they are."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from node.ingest import open_logs
+from node.ingest.open_logs import Pace, copied_so_far, stays_open
+from protocol.effects import Inline, PrivateCopy
+from protocol.values import NO_DIGEST, OPEN_MARK
+from storage.errors import FileGone
+from tests.support.agents import durable, holds, lines, running
+from tests.support.blobstores import Bench
+from tests.support.ingestors import Node
+
+
+def test_an_open_log_is_taken_as_it_is_and_again_once_it_has_grown(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.live()
+    (node.root / "runs").mkdir()
+    name = "run/runs/train.log"
+    with (node.root / "runs/train.log").open("a") as log, (node.root / "runs/half.pt").open("a") as half:
+        half.write("not of use yet")
+        half.flush()
+        for text, whole in (("step 1\nste", b"step 1\n"), ("p 2\n", b"step 1\nstep 2\n")):
+            log.write(text)
+            log.flush()
+            node.live(name)
+            put = node.puts[name]
+            assert put.source == Inline(whole)
+            assert OPEN_MARK in put.meta
+            assert put.place is not None
+            assert put.place.digest == NO_DIGEST
+        node.live()
+        assert node.puts == {}
+        log.write("killed he")
+    node.live(name, "run/runs/half.pt")  # closed: from now on files like others
+    assert node.puts[name].source == Inline(b"step 1\nstep 2\nkilled he")
+
+
+def test_half_a_line_that_a_copy_left_out_is_taken_once_the_file_is_closed(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.live()
+    (node.root / "runs").mkdir()
+    with (node.root / "runs/train.log").open("a") as log:
+        log.write("step 1\nkilled he")
+        log.flush()
+        node.live("run/runs/train.log")
+    node.live("run/runs/train.log")
+    assert node.puts["run/runs/train.log"].source == Inline(b"step 1\nkilled he")
+
+
+def test_of_a_large_text_the_whole_lines_are_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(open_logs, "BLOCK_BYTES", 1_000)
+    bench = Bench(tmp_path)
+    whole = os.urandom(100_000).replace(b"\n", b"-") + b"\n"
+    bench.write("a.jsonl", whole + b"x" * 5_000)
+    accepted = copied_so_far(bench.depot, "a.jsonl")
+    assert accepted.size == len(whole)
+    assert isinstance(accepted.source, PrivateCopy)
+    assert (bench.root / accepted.source.place.path).read_bytes() == whole
+    bench.write("b.jsonl", b"x" * 5_000)
+    with pytest.raises(FileGone, match="has nothing yet"):
+        copied_so_far(bench.depot, "b.jsonl")
+
+
+def test_the_next_copy_waits_a_second_for_each_megabyte_and_an_interval_at_least(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now = 1_000.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    pace = Pace()
+    sizes = {"small.log": 10, "large.log": 2_000_000_000}
+    copied: dict[str, list[float]] = {path: [] for path in sizes}
+    for now in range(1_000, 1_000 + 3_600, 2):
+        for path, size in sizes.items():
+            if pace.is_due(path, size, 60.0):
+                copied[path].append(now)
+    assert len(copied["small.log"]) == 60
+    assert copied["large.log"] == [1_000, 3_000]
+
+
+def test_only_what_is_of_use_while_it_grows_is_copied_so() -> None:
+    usual = ("runs/events.out.tfevents.17.host", "a/train.log", "metrics.jsonl")
+    assert all(map(stays_open, usual))
+    assert not any(map(stays_open, ("a/last.pt", "tfevents/model.pt", "a/log")))
+
+
+@pytest.mark.processes
+def test_what_an_open_log_has_is_on_other_nodes_and_the_last_lines_follow_before_the_end() -> None:
+    with running(sections={"kinds": {"run": {"paths": ["runs/**"]}}}, auto_sync_interval_seconds=3600) as fleet:
+        (fleet.nodes["a"].root / "runs").mkdir()
+        with (fleet.nodes["a"].root / "runs/train.log").open("a") as log:
+            print("step 1", file=log, flush=True)
+            fleet.spore("a", "flush")
+            durable(fleet, "b", "run/runs/train.log")
+            holds(fleet, "b", "runs/train.log", b"step 1\n")
+            print("step 2", file=log, flush=True)
+            assert fleet.terminate("a") == 0
+        holds(fleet, "b", "runs/train.log", b"step 1\nstep 2\n")
+        assert [path.name for path in fleet.nodes["a"].root.rglob("train.log*")] == ["train.log"]
+        assert [line for line in lines(fleet, "a") if "Traceback" in line] == []

@@ -1,0 +1,41 @@
+"""Hosts that have IPv6 alone: what is bound, dialled, joined and copied."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from node.config import HOSTS_FILE_NAME
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import ROUTING, durable, started, written
+
+
+@pytest.mark.processes
+def test_a_node_joins_and_gets_copies_where_all_addresses_are_ipv6(tmp_path: Path) -> None:
+    content = os.urandom((9 << 20) + 1)
+    with LocalFleet(tmp_path, {"a": {}, "b": {}}, {**ROUTING, "min_copies": 1}) as fleet:
+        for node in fleet.nodes.values():
+            hosts = node.folder / HOSTS_FILE_NAME
+            hosts.write_text(hosts.read_text().replace('"127.0.0.1:', '"[::1]:'))
+        shutil.rmtree(fleet.nodes["b"].folder)
+        fleet.start("a")
+        token = json.loads(fleet.spore("a", "token", "--json").stdout)["token"]
+        join = [sys.executable, "-m", "node.cli", "join", token, str(fleet.nodes["b"].folder), "--node", "b"]
+        assert subprocess.run(join, check=False).returncode == 0
+        started(fleet, "b")
+        written(fleet, "a", "models/large.pth", content)
+        durable(fleet, "a", "model/models/large.pth")
+
+
+@pytest.mark.root
+@pytest.mark.skipif(os.geteuid() != 0 or not all(map(shutil.which, ("unshare", "ip"))), reason="needs root and ip")
+def test_a_first_node_finds_its_own_address_where_it_has_no_other() -> None:
+    network = "ip link set lo up && ip address add 2001:db8:5::7/64 dev lo && ip -6 route add default dev lo"
+    ask = "from node.cli.cmd.setup import _own_address; print(_own_address())"
+    enclosed = ["unshare", "--net", "sh", "-c", f'{network} && exec "$0" -c "$1"', sys.executable, ask]
+    done = subprocess.run(enclosed, capture_output=True, text=True, check=False, timeout=60)
+    assert (done.stdout.strip(), done.stderr) == ("[2001:db8:5::7]", "")

@@ -1,0 +1,46 @@
+"""What operators do by hand on real agents: a relative root, a sparse file, an ASCII locale, a roll-over."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from node.config.local_host import root_of
+from protocol.fleet import Host
+from tests.support.agents import running
+from tests.support.folders import write_folder
+
+pytestmark = pytest.mark.processes
+
+
+def test_a_relative_root_lies_in_the_nodes_folder() -> None:
+    with running({"a": {"root": "relative-root"}}) as fleet:
+        assert (fleet.nodes["a"].folder / "relative-root/.spore").is_dir()
+
+
+def test_a_store_below_the_working_directory_stays_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(write_folder(tmp_path, {"data/.spore/store": b""}))
+    assert root_of(Host("a", root="data"), tmp_path / "node") == tmp_path / "data"
+
+
+def test_get_leaves_holes_where_a_file_has_only_zeros(tmp_path: Path) -> None:
+    content = b"a" + bytes(16 << 20)
+    (tmp_path / "holes").write_bytes(content)
+    with running({"a": {}}) as fleet:
+        fleet.spore("a", "put", str(tmp_path / "holes"), "--kind", "npz")
+        fleet.spore("a", "get", "npz/holes", "-o", str(tmp_path / "got"))
+    assert (tmp_path / "got").read_bytes() == content
+    assert (tmp_path / "got").stat().st_blocks * 512 < len(content) / 2
+
+
+def test_what_a_locale_cannot_print_is_escaped(tmp_path: Path) -> None:
+    (tmp_path / "hosts.yaml").write_bytes("hosts: {a: {ssh_host: 192.0.2.1, owner: Zoë}}".encode())
+    command = [sys.executable, "-m", "node.cli", "check", "--convert", str(tmp_path / "hosts.yaml")]
+    assert rb'"Zo\xeb"' in subprocess.check_output(command, env={**os.environ, "PYTHONIOENCODING": "ascii"})
+
+
+def test_rotate_warns_of_a_second_issuer() -> None:
+    with running({"a": {}, "b": {"issuer": True}}) as fleet:
+        assert "b would go on signing with the old key" in fleet.spore("a", "rotate", "begin").stderr

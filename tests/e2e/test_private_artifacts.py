@@ -1,0 +1,61 @@
+"""Machines with several accounts: what a user has closed to others, the agent does not hand to them."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.agents import durable, running
+from tests.support.checkpoints import COMPLETE
+from tests.support.folders import write_folder
+
+OWNER, MEMBER = 54_321, 54_322  # two users, both in the agent's group
+
+
+def got_by(user: int, folder: str, name: str) -> str:
+    """What the agent answers to a `get` of another user in its group: only the connection is made as that user."""
+    line = f'{{"id":1,"do":"get","name":"{name}"}}\n'
+    program = (
+        f"import os, socket; os.setgroups([]); os.setgid({os.getegid()}); os.setuid({user}); "
+        f"sock = socket.socket(socket.AF_UNIX); sock.connect({folder + '/agent.sock'!r}); "
+        f"sock.sendall({line!r}.encode()); print(sock.makefile('rb').readline().decode())"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+    return done.stdout
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can be several users")
+def test_a_private_file_goes_to_its_owner_and_to_no_other_member_of_the_group() -> None:
+    with running() as fleet:
+        here = fleet.nodes["a"]
+        for name, mode in (("private", 0o600), ("shared", 0o640)):
+            path = here.root / f"models/{name}.pth"
+            path.parent.mkdir(exist_ok=True)
+            path.write_bytes(name.encode() * 20_000)
+            os.chmod(path, mode)
+            os.chown(path, OWNER, -1)
+            durable(fleet, "a", f"model/models/{name}.pth")
+        os.chmod(here.folder.parent, 0o755)
+        folder = str(here.folder)
+        assert '"answer"' in got_by(OWNER, folder, "model/models/private.pth")
+        assert '"answer"' in got_by(MEMBER, folder, "model/models/shared.pth")
+        refusal = "is, or has, a private file of another user here"
+        assert refusal in got_by(MEMBER, folder, "model/models/private.pth")
+        run = write_folder(here.root / "checkpoints/run", COMPLETE["Hugging Face Trainer"][1])
+        os.chmod(run / "trainer_state.json", 0o600)
+        os.chown(run / "trainer_state.json", OWNER, -1)
+        durable(fleet, "a", "checkpoint/checkpoints/run")
+        for name in ("run", "run/trainer_state.json"):
+            assert refusal in got_by(MEMBER, folder, f"checkpoint/checkpoints/{name}")
+        others = next(path for path in COMPLETE["Hugging Face Trainer"][1] if path != "trainer_state.json")
+        assert '"answer"' in got_by(MEMBER, folder, f"checkpoint/checkpoints/run/{others}")
+        linked = here.folder / "linked"
+        write_folder(linked, {"config.json": b"{}"}).joinpath("model.bin").symlink_to("../../models/private.pth")
+        os.lchown(linked / "model.bin", OWNER, -1)
+        linked.rename(here.root / "checkpoints/step-1")
+        durable(fleet, "a", "checkpoint/checkpoints/step-1")
+        assert '"answer"' in got_by(OWNER, folder, "checkpoint/checkpoints/step-1/model.bin")
+        for name in ("step-1", "step-1/model.bin"):
+            assert refusal in got_by(MEMBER, folder, f"checkpoint/checkpoints/{name}")

@@ -1,0 +1,106 @@
+"""Real agents that go and come: drained, removed and admitted anew; and a cluster whose authority is replaced."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from node.pki.identity import Identity
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, logged, running, spore, started, written
+
+pytestmark = pytest.mark.processes
+FOUR = {**HOSTS, "d": {"provider": "four"}}
+
+
+def state_of(fleet: LocalFleet, asked: str, node: str) -> str:
+    return next(str(row["state"]) for row in fleet.ask(asked, "peers") if row["node"] == node)
+
+
+def test_a_drained_node_is_left_with_nothing_that_depends_on_it_and_can_be_removed_for_good() -> None:
+    """Its copies are made elsewhere first; then it is gone, and joining anew makes it a member again."""
+    with running(FOUR) as fleet:
+        written(fleet, "a", "checkpoints/step-1", b"weights" * 50_000)
+        durable(fleet, "a", "checkpoint/checkpoints/step-1")
+        drained = fleet.spore("c", "drain", "--deadline", "90", "--json")
+        assert json.loads(drained.stdout)["safe"] is True
+        fleet.until(
+            lambda: len(holders(fleet, "b", "checkpoint/checkpoints/step-1") - {"a", "c"}) >= 2,
+            "two others hold it, says b",
+            GENEROUS_SECONDS,
+        )
+        written(fleet, "c", "checkpoints/step-2", b"later weights" * 50_000)
+        durable(fleet, "c", "checkpoint/checkpoints/step-2")
+        assert "drained  it takes no copies for others" in fleet.spore("c", "status").stdout
+        alive = spore("remove", "c", "--dir", fleet.nodes["a"].folder)
+        assert "c is alive; drain and stop it first" in alive.stderr
+
+        fleet.terminate("c")
+        fleet.until(lambda: state_of(fleet, "a", "c") in ("left", "down"), "a sees that c left", GENEROUS_SECONDS)
+        assert json.loads(fleet.spore("a", "remove", "c", "--json").stdout)["removed"] is True
+        fleet.until(lambda: state_of(fleet, "b", "c") == "removed", "b hears of it", GENEROUS_SECONDS)
+        assert fleet.ask("b", "status")["members"]["down"] == 0
+        fleet.start("c")
+        logged(fleet, "a", "refused", "c", "revoked")
+        assert state_of(fleet, "a", "c") == "removed"
+
+        fleet.terminate("c")
+        token = fleet.spore("a", "token").stdout.strip()
+        back = spore("join", token, fleet.nodes["c"].folder, "--node", "c", "--anew")
+        assert back.returncode == 0, back.stderr
+        started(fleet, "c")
+        fleet.until(lambda: state_of(fleet, "b", "c") == "alive", "c is a member again", GENEROUS_SECONDS)
+
+
+def test_rotate_names_those_that_missed_a_step() -> None:
+    with running() as fleet:
+        folder = fleet.nodes["a"].folder
+        assert spore("rotate", "--dir", folder).stderr == ""
+        assert spore("rotate", "begin", "--dir", folder).stderr == ""
+        for node in ("a", "b"):
+            fleet.spore(node, "renew")
+        missed = "c did not run `spore renew` after the last step"
+        fleet.until(lambda: spore("rotate", "--dir", folder).stderr.startswith(missed), "only c", GENEROUS_SECONDS)
+        fleet.spore("c", "renew")
+        fleet.until(lambda: spore("rotate", "--dir", folder).stderr == "", "nobody", GENEROUS_SECONDS)
+
+
+def test_a_node_that_is_shut_out_says_why_and_which_command_brings_it_back() -> None:
+    """Revoked, or off while the authority was replaced: it is told neither."""
+    with running() as fleet:
+        fleet.terminate("b")
+        fleet.spore("a", "revoke", "c")
+        assert fleet.ask("a", "status")["shut_out"] == ""
+        fleet.until(lambda: fleet.ask("c", "status")["shut_out"], "c knows", GENEROUS_SECONDS)
+        assert "c was revoked" in fleet.ask("c", "status")["shut_out"]
+        for step in ("begin", "switch", "end"):
+            assert spore("rotate", step, "--dir", fleet.nodes["a"].folder).returncode == 0
+            fleet.spore("a", "renew")
+        fleet.start("b")
+        fleet.until(lambda: "shut out" in fleet.spore("b", "status", check=False).stdout, "b knows", GENEROUS_SECONDS)
+        said = fleet.spore("b", "status").stdout
+        assert "was away while the cluster's authority was replaced" in said
+        assert f"`spore join TOKEN {fleet.nodes['b'].folder} --anew`" in said
+
+
+def test_the_authority_is_replaced_without_a_restart_and_who_restarts_afterwards_is_let_in() -> None:
+    """One of them was an issuer once, and has the old authority's key still."""
+    with running() as fleet:
+        folder = fleet.nodes["a"].folder
+        kept = shutil.copy(folder / "identity" / "ca.key", fleet.nodes["b"].folder / "identity")
+        before = (folder / "identity" / "ca.pem").read_text()
+        for step in ("begin", "switch", "end"):
+            assert spore("rotate", step, "--dir", folder).returncode == 0
+            for node in fleet.nodes:
+                fleet.spore(node, "renew")
+        texts = {(node.folder / "identity" / "ca.pem").read_text() for node in fleet.nodes.values()}
+        assert len(texts) == 1
+        assert before not in texts
+        for node in fleet.nodes.values():
+            assert len(Identity.load(node.folder, now=0).authorities) == 1
+        assert not Path(kept).exists()
+        fleet.kill("c")
+        started(fleet, "c")
+        written(fleet, "c", "models/after.pth", b"made after the roll-over" * 1_000)
+        durable(fleet, "c", "model/models/after.pth")

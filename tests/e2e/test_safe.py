@@ -1,0 +1,136 @@
+"""What people end machines on speaks of the disk as it is, not as it was when the agent last looked."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sqlite3
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import GENEROUS_SECONDS, copies_below, running, signalled, started
+from tests.support.databases import games_in, writing
+from tests.support.preempted_machines import ended
+
+pytestmark = pytest.mark.processes
+
+GAMES = "games/live.db"
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[LocalFleet]:
+    """Intervals as long as a day: whatever is taken in was looked for because somebody asked."""
+    with running(auto_sync_interval_seconds=3600, snapshot_seconds_min=3600, linger_seconds=2) as made:
+        yield made
+
+
+def written_late(fleet: LocalFleet, path: str, pause_seconds: float = 0.0) -> bytes:
+    """A file that is closed in this moment, after as long a write."""
+    target, content = fleet.nodes["a"].root / path, os.urandom(100_000)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with target.open("wb") as file:
+        for at in range(0, len(content), 10_000):
+            file.write(content[at : at + 10_000])
+            time.sleep(pause_seconds / 10)
+    return content
+
+
+def committed(fleet: LocalFleet, path: str) -> int:
+    """How many games a live database holds."""
+    with closing(sqlite3.connect(fleet.nodes["a"].root / path)) as database:
+        return int(database.execute("SELECT count(*) FROM games").fetchone()[0])
+
+
+def copied_games(fleet: LocalFleet, node: str) -> int:
+    copy = fleet.nodes[node].root / "peers/a" / GAMES
+    return games_in(copy) if copy.exists() else 0
+
+
+@pytest.mark.parametrize(
+    "command", [["flush"], ["wait", f"game/a/{GAMES}", "--copies", "2"], ["safe"], ["drain", "--copies", "1"]]
+)
+def test_an_answer_holds_for_every_game_that_was_committed_before_the_question(
+    fleet: LocalFleet, command: list[str]
+) -> None:
+    (fleet.nodes["a"].root / "games").mkdir(exist_ok=True)
+    with writing(fleet.nodes["a"].root / GAMES, "wal") as writer:
+        writer.tell("play")
+        fleet.spore("a", "flush")
+        writer.tell("play")
+        played = committed(fleet, GAMES)
+        (risk,) = [row for row in fleet.ask("a", "risk") if row["name"] == f"game/a/{GAMES}"]
+        assert "changed since its snapshot of" in risk["why"]
+        fleet.spore("a", *command)
+        assert [copied_games(fleet, node) for node in ("b", "c")] == [played] * 2
+        writer.end("leave")
+    fleet.spore("a", "drain", "--undo")
+
+
+def test_safe_answers_for_a_file_that_was_just_closed_and_names_one_that_is_being_written(fleet: LocalFleet) -> None:
+    content = written_late(fleet, "models/just.pth")
+    assert "may end" in fleet.spore("a", "safe").stdout
+    assert all(copies_below(fleet, node, content) for node in ("b", "c"))
+    with (fleet.nodes["a"].root / "models/growing.pth").open("wb") as growing:
+        growing.write(b"half")
+        growing.flush()
+        said = fleet.spore("a", "safe", "--json", check=False)
+    assert said.returncode == 1
+    assert [row["name"] for row in json.loads(said.stdout)["lost"]] == ["models/growing.pth"]
+    fleet.spore("a", "safe")
+
+
+def test_safe_names_what_no_kind_takes_unless_it_may_be_lost(fleet: LocalFleet) -> None:
+    notes = fleet.nodes["a"].root / "notes"
+    notes.mkdir()
+    (notes / "ideas.txt").write_text("one")
+    said = fleet.spore("a", "safe", check=False)
+    assert said.returncode == 1
+    assert 'notes: {paths: ["notes/**"]}' in said.stdout
+    fleet.spore("a", "safe", "--ignore", "notes/*")
+
+
+@pytest.mark.parametrize(("path", "seconds"), [("checkpoints/just-before", 0.0), ("checkpoints/on-sigterm", 1.0)])
+def test_the_last_checkpoint_is_saved_though_it_is_written_when_the_agent_is_told_to_end(
+    fleet: LocalFleet, path: str, seconds: float
+) -> None:
+    if not seconds:
+        content = written_late(fleet, path)
+    signalled(fleet, "a", signal.SIGTERM)
+    if seconds:
+        content = written_late(fleet, path, seconds)
+    assert fleet.wait_end("a") == 0
+    assert all(copies_below(fleet, node, content) for node in ("b", "c"))
+    started(fleet, "a")
+
+
+def test_writes_that_never_end_hold_up_no_flush(fleet: LocalFleet) -> None:
+    (fleet.nodes["a"].root / "games").mkdir(exist_ok=True)
+    with writing(fleet.nodes["a"].root / "games/busy.db", "wal") as writer:
+        writer.tell("hurry")
+        fleet.spore("a", "flush", "--deadline", str(int(GENEROUS_SECONDS)))
+    assert committed(fleet, "games/busy.db")
+
+
+def test_a_machine_that_was_called_safe_takes_nothing_with_it() -> None:
+    with running() as others:
+        answers = [ended(others, f"spot-{number}", Random(number), 2.0) for number in range(3)]
+    assert any(safe for safe, _ in answers)
+    assert [lost for _, lost in answers] == [[]] * 3
+
+
+@pytest.mark.parametrize("last", ["a", "c"], ids=["its maker", "a holder"])
+def test_of_machines_that_end_one_after_the_other_the_last_is_not_safe(last: str) -> None:
+    with running() as fleet:
+        written_late(fleet, "models/best.pth")
+        fleet.spore("a", "safe")
+        fleet.kill("b")
+        fleet.spore(last, "safe")
+        fleet.kill("c" if last == "a" else "a")
+        said = fleet.spore(last, "safe", "--json", "--deadline", "10", check=False)
+    assert (said.returncode, [row["name"] for row in json.loads(said.stdout)["lost"]]) == (1, ["model/models/best.pth"])

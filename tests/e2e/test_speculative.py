@@ -1,0 +1,234 @@
+"""Real agents and writers that take their time: what travels before the close, and what is left when there is none."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+import pytest
+
+from node.config import HOSTS_FILE_NAME
+from node.demo.local_fleet import LocalFleet
+from node.ingest.open_files import SIZE_BYTES_MIN
+from protocol.fleet import MIB
+from tests.support.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    durable,
+    holders,
+    holds,
+    lines,
+    logged,
+    running,
+    signalled,
+    started,
+    stopped,
+    written,
+)
+from tests.support.released import keep_released, unpacked
+
+FIVE = {name: {"provider": name} for name in "abcde"}
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[LocalFleet]:
+    with running(FIVE, min_copies=2) as made:
+        yield made
+
+
+def guessed(fleet: LocalFleet, node: str) -> list[int]:
+    """The sizes of the drafts in a node's staging."""
+    sizes = []
+    for path in (fleet.nodes[node].root / ".spore/staging").glob("*/draft-*"):
+        with suppress(FileNotFoundError):
+            sizes.append(path.stat().st_size)
+    return sizes
+
+
+def receivers(fleet: LocalFleet, size_bytes: int = MIB) -> set[str]:
+    return {node for node in fleet.nodes if node != "a" and sum(guessed(fleet, node)) >= size_bytes}
+
+
+def sent_bytes(fleet: LocalFleet) -> int:
+    return sum(fleet.ask(name, "status")["sent_bytes"] for name, node in fleet.nodes.items() if node.running)
+
+
+def begun(fleet: LocalFleet, path: str, content: bytes = b"") -> BinaryIO:
+    target = fleet.nodes["a"].root / path
+    target.parent.mkdir(parents=True, exist_ok=True)
+    file = target.open("w+b", buffering=0)
+    file.write(content or os.urandom(SIZE_BYTES_MIN))
+    return file
+
+
+def grow(fleet: LocalFleet, until: Callable[[], object], *files: BinaryIO) -> None:
+    def grown() -> object:
+        for file in files:
+            file.write(os.urandom(10_000))
+        time.sleep(0.05)
+        return until()
+
+    fleet.until(grown, "the writer has written enough", GENEROUS_SECONDS)
+
+
+def closed(file: BinaryIO) -> bytes:
+    """Its header comes last, as in an archive."""
+    file.seek(0)
+    file.write(b"header")
+    file.seek(0)
+    with file:
+        return file.read()
+
+
+def nothing_is_left(fleet: LocalFleet) -> None:
+    fleet.until(lambda: not any(guessed(fleet, node) for node in fleet.nodes), "no guess is left", GENEROUS_SECONDS)
+
+
+def test_at_the_close_only_the_header_and_the_end_travel_to_those_who_got_the_guess(fleet: LocalFleet) -> None:
+    file = begun(fleet, "training/set.npz")
+    grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 2, file)
+    assert fleet.where("a", "npz/training/set.npz") is None
+    ahead, before = receivers(fleet), sent_bytes(fleet)
+    content = closed(file)
+    durable(fleet, "a", "npz/training/set.npz")
+    assert holders(fleet, "a", "npz/training/set.npz") == {"a", *ahead}
+    assert sent_bytes(fleet) - before < len(content)  # of twice as much
+    for node in ahead:
+        holds(fleet, node, "training/set.npz", content)
+    logged(fleet, "a", "sent_ahead", "npz/training/set.npz")
+    nothing_is_left(fleet)
+
+
+def test_the_shards_of_a_checkpoint_travel_before_it_has_its_name(fleet: LocalFleet) -> None:
+    draft = fleet.nodes["a"].root / "checkpoints/run/tmp-checkpoint-5"
+    written(fleet, "a", "checkpoints/run/tmp-checkpoint-5/training_args.bin", b"arguments")
+    files = [begun(fleet, f"checkpoints/run/tmp-checkpoint-5/{name}") for name in ("a.weights", "z.weights")]
+    grow(fleet, lambda: len(receivers(fleet, 2 * SIZE_BYTES_MIN)) == 2, *files)
+    ahead, before = receivers(fleet), sent_bytes(fleet)
+    contents = [closed(file) for file in files]
+    (draft / "trainer_state.json").write_text('{"global_step": 5}')
+    draft.rename(draft.with_name("checkpoint-5"))
+    for node in ahead:
+        holds(fleet, node, "checkpoints/run/checkpoint-5/a.weights", contents[0])
+        holds(fleet, node, "checkpoints/run/checkpoint-5/z.weights", contents[1])
+    assert sent_bytes(fleet) - before < sum(map(len, contents))
+    nothing_is_left(fleet)
+
+
+def test_a_file_that_has_its_size_first_and_is_filled_through_a_mapping_travels_ahead(fleet: LocalFleet) -> None:
+    with begun(fleet, "training/mapped.npy", b"?") as file:
+        file.truncate(4 * SIZE_BYTES_MIN)
+        mapping = mmap.mmap(file.fileno(), 0)
+    with mapping:
+
+        def fill(size_bytes: int) -> int:
+            return mapping.write(os.urandom(min(size_bytes, len(mapping) - mapping.tell())))
+
+        fill(SIZE_BYTES_MIN + 2 * MIB)
+        fleet.until(lambda: fill(MIB // 32) and len(receivers(fleet)) == 2, "it is guessed", GENEROUS_SECONDS)
+        with stopped(fleet, "a"):  # on a busy machine it could read chunks that are mapped and not yet filled
+            fill(len(mapping))
+        fleet.until(lambda: len(receivers(fleet, 60 * MIB)) == 2, "nearly all was guessed", GENEROUS_SECONDS)
+        ahead, before, content = receivers(fleet), sent_bytes(fleet), mapping[:]
+    for node in ahead:
+        holds(fleet, node, "training/mapped.npy", content)
+    assert sent_bytes(fleet) - before < len(content) // 2
+    nothing_is_left(fleet)
+
+
+def test_a_node_that_comes_to_refuse_a_kind_drops_its_guesses_before_the_origin_knows() -> None:
+    with running(min_copies=2) as fleet, begun(fleet, "models/big.pth") as file:
+        grow(fleet, lambda: receivers(fleet) == {"b", "c"}, file)
+        fleet.hosts = {**HOSTS, "c": {**HOSTS["c"], "receive": {"model": False}}}
+        (fleet.nodes["c"].folder / HOSTS_FILE_NAME).write_text(fleet.hosts_file())
+        signalled(fleet, "c", signal.SIGHUP)
+        logged(fleet, "c", " reloaded: ")
+        grow(fleet, lambda: receivers(fleet) == {"b"}, file)
+
+
+def test_a_file_that_is_removed_leaves_nothing_and_an_unwatched_one_never_leaves(fleet: LocalFleet) -> None:
+    others = [begun(fleet, path) for path in ("private/x.npz", "training/.x.npz.part", "training/x.tmp")]
+    file = begun(fleet, "training/removed.npz")
+    grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 2, file, *others)
+    assert sum(len(guessed(fleet, node)) for node in fleet.nodes) == 2
+    for each in (file, *others):
+        os.unlink(each.name)
+        each.close()
+    nothing_is_left(fleet)
+
+
+def test_a_new_version_that_is_much_like_the_old_one_is_not_sent_ahead() -> None:
+    with running(min_copies=2) as fleet:
+        content = bytearray(os.urandom(2 * SIZE_BYTES_MIN))
+        written(fleet, "a", "models/best.pth", bytes(content))
+        durable(fleet, "a", "model/models/best.pth")
+        content[::MIB] = bytes(byte ^ 1 for byte in content[::MIB])
+        before = sent_bytes(fleet)
+        os.unlink(fleet.nodes["a"].root / "models/best.pth")
+        file = begun(fleet, "models/best.pth", bytes(content))
+        grow(fleet, lambda: sent_bytes(fleet) - before >= 16 * MIB, file)
+        nothing_is_left(fleet)
+        assert sent_bytes(fleet) - before < 17 * MIB  # eight chunks told each receiver
+        holds(fleet, "b", "models/best.pth", closed(file))
+
+
+def test_a_file_that_is_saved_in_place_travels_ahead_though_no_scan_finds_it_open() -> None:
+    with running(min_copies=2, auto_sync_interval_seconds=3600) as fleet:
+        written(fleet, "a", "checkpoints/last.pt", os.urandom(SIZE_BYTES_MIN))
+        durable(fleet, "a", "checkpoint/checkpoints/last.pt")
+        nothing_is_left(fleet)
+        file = begun(fleet, "checkpoints/last.pt")
+        grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 2, file)
+        content = closed(file)
+        for node in "bc":
+            holds(fleet, node, "checkpoints/last.pt", content)
+
+
+def test_kills_of_either_side_lose_nothing_and_leave_nothing() -> None:
+    with running(min_copies=2) as fleet:
+        file = begun(fleet, "models/big.pth")
+        grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 2, file)
+        fleet.kill("b")
+        fleet.kill("a")
+        fleet.start("b")
+        assert guessed(fleet, "b") == []
+        content = closed(file)
+        started(fleet, "a")
+        for node in "bc":
+            holds(fleet, node, "models/big.pth", content)
+        nothing_is_left(fleet)
+
+
+@pytest.mark.soak
+def test_the_guesses_of_an_origin_that_died_go_by_themselves() -> None:
+    with running(min_copies=2) as fleet, begun(fleet, "models/big.pth") as file:
+        grow(fleet, lambda: len(receivers(fleet)) == 2, file)
+        fleet.kill("a")
+        nothing_is_left(fleet)
+
+
+def test_a_released_agent_gets_the_file_as_ever(tmp_path: Path) -> None:
+    with running(HOSTS, only=("a", "b"), min_copies=2, linger_seconds=None) as fleet:
+        keep_released(fleet, unpacked(tmp_path), "c")
+        started(fleet, "c")
+        file = begun(fleet, "models/big.pth")
+        grow(fleet, lambda: receivers(fleet, SIZE_BYTES_MIN), file)
+        assert receivers(fleet) == {"b"}
+        content = closed(file)
+        for node in "bc":
+            holds(fleet, node, "models/big.pth", content)
+        assert [line for line in lines(fleet, "c") if "ERROR" in line or "bulk_closed" in line] == []
+
+
+def test_switched_off_nothing_leaves_before_the_close() -> None:
+    with running(env={"SPORE_GUESSES": "false"}, min_copies=2) as fleet:
+        file = begun(fleet, "models/big.pth")
+        grow(fleet, lambda: file.tell() > SIZE_BYTES_MIN + 200_000, file)
+        assert sent_bytes(fleet) < MIB
+        holds(fleet, "b", "models/big.pth", closed(file))

@@ -1,0 +1,198 @@
+"""Real agents that must go: within their budget, nothing lost that could be saved, and the truth about the rest."""
+
+import json
+import signal
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from node.daemon import TOGETHER_SECONDS
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import (
+    GENEROUS_SECONDS,
+    durable,
+    lines,
+    logged,
+    plain,
+    running,
+    signalled,
+    started,
+    stopped,
+    written,
+)
+from tests.support.final_flushes import GOING, HOSTS, UPLINK_MBPS, Farewell, contents, end, put_all
+from tests.support.metadata_servers import AwsService, serving
+
+BUDGET_SECONDS = 6
+SPARE_SECONDS = 2.0  # of a machine that has much else to do, until the end of the process is seen
+FITS = 0.5  # of budget times uplink: the rest is for that machine, too; chaos/test_spot_soak.py has four fifths
+
+
+@pytest.fixture(scope="module")
+def agents() -> Iterator[LocalFleet]:
+    kinds = {"kinds": {"npz": {"paths": ["training/*.npz"], "versions": 1}}}
+    with running(HOSTS, kinds, flush_seconds=BUDGET_SECONDS) as made:
+        yield made
+
+
+@pytest.fixture
+def fleet(agents: LocalFleet) -> Iterator[LocalFleet]:
+    """Whoever left in a test, however that ended, is started again, and all that it still owed is safe then."""
+    yield agents
+    agents.env = {}  # type: ignore[misc]
+    back(agents)
+
+
+def left_with(fleet: LocalFleet, seed: int, share: float) -> Farewell:
+    """Put this share of budget times uplink, then SIGTERM."""
+    artifacts = contents(seed, int(share * BUDGET_SECONDS * UPLINK_MBPS * 1e6))
+    put_all(fleet, GOING, artifacts)
+    result = end(fleet, artifacts, signal.SIGTERM, BUDGET_SECONDS)
+    assert result.seconds <= BUDGET_SECONDS + SPARE_SECONDS
+    assert result.told_truly, "the report names exactly what is lost"
+    assert result.code == (1 if any("unsafe:" in line for line in result.log) else 0)
+    return result
+
+
+def back(fleet: LocalFleet) -> None:
+    """Whoever does not run is started again, and all that was owed from before is safe."""
+    gone = [name for name, node in fleet.nodes.items() if not node.running]
+    if gone:
+        started(fleet, *gone)
+    fleet.until(lambda: not fleet.ask(GOING, "risk"), "nothing is at risk", GENEROUS_SECONDS)
+
+
+def back_with(fleet: LocalFleet, **env: str) -> None:
+    """Whoever is going to leave has these variables from now on."""
+    fleet.env = env  # type: ignore[misc]
+    fleet.terminate(GOING)
+    back(fleet)
+
+
+def test_a_second_signal_ends_the_wait_for_a_last_checkpoint(fleet: LocalFleet) -> None:
+    """It has a minute; closing what is open takes a busy machine some seconds."""
+    back_with(fleet, SPORE_FLUSH_SECONDS="60")
+    began = time.monotonic()
+    signalled(fleet, GOING, signal.SIGTERM)
+    logged(fleet, GOING, "leaving", "for at most 60 s")
+    time.sleep(TOGETHER_SECONDS)
+    signalled(fleet, GOING, signal.SIGTERM)
+    assert fleet.wait_end(GOING) == 1  # its copies were not confirmed yet
+    assert time.monotonic() - began < 30
+    logged(fleet, GOING, "unsafe", "not all checked")
+
+
+def test_what_fits_into_the_budget_is_saved(fleet: LocalFleet) -> None:
+    result = left_with(fleet, 1, FITS)
+    assert result.debts
+    assert result.lost == [], result.report
+
+
+def test_beyond_the_budget_the_log_names_exactly_what_is_lost_and_so_do_the_peers(fleet: LocalFleet) -> None:
+    result = left_with(fleet, 2, 1.8)
+    assert result.code == 1
+    assert result.lost
+    said = logged(fleet, "b", "farewell", f"{GOING} leaves", f"{len(result.named)} of them")
+    assert "are nowhere else" in said
+
+
+def test_a_stalled_neighbour_costs_neither_the_budget_nor_what_it_was_offered(fleet: LocalFleet) -> None:
+    with stopped(fleet, "c"):
+        result = left_with(fleet, 3, FITS)
+    assert result.lost == [], result.report
+
+
+def test_a_dead_neighbour_costs_nothing(fleet: LocalFleet) -> None:
+    fleet.kill("d")
+    result = left_with(fleet, 4, FITS)
+    assert result.lost == [], result.report
+
+
+def test_a_second_signal_means_now_and_nothing_accepted_is_lost(fleet: LocalFleet) -> None:
+    artifacts = contents(5, int(BUDGET_SECONDS * UPLINK_MBPS * 1e6))
+    put_all(fleet, GOING, artifacts)
+    process = fleet.nodes[GOING].process
+    assert process is not None
+    before = sum("leaving:" in line for line in lines(fleet, GOING))
+    process.send_signal(signal.SIGTERM)
+    fleet.until(lambda: sum("leaving:" in line for line in lines(fleet, GOING)) > before, "it leaves", GENEROUS_SECONDS)
+    time.sleep(TOGETHER_SECONDS)
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(GENEROUS_SECONDS) == 1
+    assert any("stopped_now:" in line for line in lines(fleet, GOING))
+    back(fleet)
+    name, content = next(iter(artifacts.items()))
+    durable(fleet, GOING, f"npz/{name}", plain(content))
+
+
+def test_a_signal_that_comes_twice_at_once_is_one(fleet: LocalFleet) -> None:
+    """From who signals a whole process group, and from a parent in it that forwards."""
+    put_all(fleet, GOING, contents(6, int(FITS * BUDGET_SECONDS * UPLINK_MBPS * 1e6)))
+    before = len(lines(fleet, GOING))
+    signalled(fleet, GOING, signal.SIGTERM)
+    time.sleep(0.1)
+    signalled(fleet, GOING, signal.SIGTERM)
+    fleet.wait_end(GOING)
+    said = lines(fleet, GOING)[before:]
+    assert any("farewell:" in line for line in said)
+    assert not any("stopped_now:" in line for line in said)
+
+
+def test_a_job_that_will_end_is_told_by_a_signal_and_goes_by_itself(fleet: LocalFleet) -> None:
+    """Slurm's --signal; the variable of the fleet says that so many seconds are left."""
+    back_with(fleet, SPORE_NOTICE_SECONDS="12")
+    process = fleet.nodes[GOING].process
+    assert process is not None
+    process.send_signal(signal.SIGUSR1)
+    logged(fleet, GOING, "notice", "SIGUSR1")
+    content = b"written after the notice" * 100
+    written(fleet, GOING, "checkpoints/last", content)
+    assert process.wait(GENEROUS_SECONDS) == 0
+    durable(fleet, "b", "checkpoint/checkpoints/last", plain(content))
+
+
+def test_an_instance_of_aws_saves_what_it_has_before_it_is_taken(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """The metadata service says when; the node says that it is a spot one, and why, and goes before that moment."""
+    service = AwsService()
+    hosts = {"b": {"provider": "two"}, "c": {"provider": "three"}, "a": {"provider": "aws"}}
+    with serving(service) as url, running(hosts, only=()) as fleet:
+        fleet.terminate("a")
+        fleet.env = {"SPORE_METADATA_URL": url}  # type: ignore[misc]
+        started(fleet, "a")
+        fleet.until(lambda: fleet.ask("a", "status")["ephemeral"], "it knows that it can vanish", GENEROUS_SECONDS)
+        assert fleet.ask("a", "status")["ephemeral_by"] == "AWS calls it a spot instance"
+        assert fleet.ask("a", "status")["notices"]["watched"] == ["aws"]
+        seen = [row["ephemeral"] for row in fleet.ask("b", "peers") if row["node"] == "a"]
+        fleet.until(
+            lambda: [row["ephemeral"] for row in fleet.ask("b", "peers") if row["node"] == "a"] == [True],
+            f"b sees that a can vanish, {seen}",
+            GENEROUS_SECONDS,
+        )
+        content = b"accepted before the notice" * 1_000
+        written(fleet, "a", "checkpoints/one", content)
+        at = time.time() + 20
+        stamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))
+        service.put("/latest/meta-data/spot/instance-action", json.dumps({"action": "terminate", "time": stamp}))
+        logged(fleet, "a", "notice", "AWS will terminate")
+        process = fleet.nodes["a"].process
+        assert process is not None
+        assert process.wait(40) == 0
+        assert time.time() < at
+        durable(fleet, "b", "checkpoint/checkpoints/one", plain(content))
+        assert service.count("/latest/api/token") >= 1
+
+
+def test_an_instance_of_aws_that_goes_on_has_its_agent(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """All processes stand still while it hibernates. What an agent that is started later reads is an old notice."""
+    service = AwsService()
+    hosts = {"b": {"provider": "two"}, "c": {"provider": "three"}, "a": {"provider": "aws"}}
+    with serving(service) as url, running(hosts, env={"SPORE_METADATA_URL": url}) as fleet:
+        for action, word in (("hibernate", "hibernates"), ("terminate", "will terminate")):
+            old = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - 3_600))
+            service.put("/latest/meta-data/spot/instance-action", json.dumps({"action": action, "time": old}))
+            logged(fleet, "a", "notice", f"AWS {word}")
+            with stopped(fleet, "a"):
+                time.sleep(3)
+            written(fleet, "a", f"checkpoints/after-{action}", action.encode())
+            durable(fleet, "b", f"checkpoint/checkpoints/after-{action}", plain(action.encode()))

@@ -1,0 +1,83 @@
+"""Performing effects: what one peer asks for does not fill memory, nor hold up another peer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from types import SimpleNamespace
+from typing import Any, cast
+
+from node.agent.agent import Agent
+from node.agent.effects import Performer
+from protocol.effects import ComparePrints
+from protocol.messages import Message, Prints
+from protocol.values import NodeId, Rows
+from tests.support.cores import record
+
+PAGES = 50
+
+
+class SlowPeers:
+    """An agent's manifest and sessions: each page lacks a row, and nobody takes one before `read`."""
+
+    def __init__(self) -> None:
+        self.read = asyncio.Event()
+        self.compared: list[int] = []
+        self.sent: list[NodeId] = []
+        self.tasks: list[asyncio.Future[None]] = []
+        manifest = SimpleNamespace(differences=self)
+        self.connected = {"beta", "gamma"}
+        replica = SimpleNamespace(members=SimpleNamespace(sessions=self.connected))
+        agent = SimpleNamespace(manifest=manifest, sessions=self, replica=replica, spawn=self.spawn)
+        self.performer = Performer(cast(Agent, agent))
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self.tasks.append(asyncio.ensure_future(work))
+
+    async def compare(self, prints: Prints) -> tuple[Rows, tuple[int, ...]]:
+        self.compared.append(prints.first)
+        return Rows((record("npz/a", prints.first + 1),)), ()
+
+    async def send_waiting(self, peer: NodeId, message: Message) -> bool:
+        await self.read.wait()
+        self.sent.append(peer)
+        return True
+
+
+async def settled() -> None:
+    for _ in range(10 * PAGES):
+        await asyncio.sleep(0)
+
+
+def test_the_rows_of_one_page_wait_for_a_peer_at_a_time() -> None:
+    """A newcomer's pages were all compared at once: half of the manifest lay in memory until it had read it."""
+
+    async def story() -> None:
+        peers = SlowPeers()
+        for first in range(PAGES):
+            peers.performer.perform(ComparePrints("beta", Prints(first, first + 1, (5, 6))))
+        await settled()
+        assert peers.compared == [0]
+        peers.performer.perform(ComparePrints("gamma", Prints(PAGES, PAGES + 1, ())))
+        await settled()
+        assert peers.compared == [0, PAGES]
+        peers.read.set()
+        await asyncio.gather(*peers.tasks)
+        assert sorted(peers.compared) == list(range(PAGES + 1))
+        assert len(peers.sent) == PAGES + 1
+
+    asyncio.run(story())
+
+
+def test_pages_of_a_peer_that_is_gone_are_not_compared() -> None:
+    async def story() -> None:
+        peers = SlowPeers()
+        for first in range(PAGES):
+            peers.performer.perform(ComparePrints("beta", Prints(first, first + 1, ())))
+        await settled()
+        peers.connected.remove("beta")
+        peers.read.set()
+        await asyncio.gather(*peers.tasks)
+        assert peers.compared == [0]
+
+    asyncio.run(story())

@@ -1,0 +1,103 @@
+"""What an agent looks after: how much it holds for others, exactly, while more arrives."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from node.agent import periodic
+from storage.blobstore.disk_space import DiskUsage, Room, RoomLimits
+from tests.support.net import run
+
+K = 1024
+A, B, C = (bytes([number]) * 32 for number in (1, 2, 3))
+
+
+class Ended(Exception):
+    """Enough was seen."""
+
+
+def test_what_arrives_between_two_counts_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes = {A: 5 * K, B: 3 * K, C: 2 * K}
+    places: set[bytes] = set()  # what the manifest has
+    said: list[int] = []
+    pauses: list[float] = []
+
+    async def recorded(digests):
+        return frozenset(digests) & places
+
+    async def held_for_others(node):
+        return sum(sizes[digest] for digest in places)
+
+    queries = SimpleNamespace(recorded=recorded, held_for_others=held_for_others)
+    core = SimpleNamespace(node="b", held_bytes=0, manifest=SimpleNamespace(queries=queries))
+    core.room = Room(
+        RoomLimits(min_free_bytes=0, max_bytes=100 * K), lambda: DiskUsage(0, K * K), lambda: core.held_bytes
+    )
+
+    async def sleep(seconds):
+        """Between the counts: one arrives and is recorded; another is not yet; then that one is, too."""
+        pauses.append(seconds)
+        if len(pauses) == 1:
+            core.room.published({A: sizes[A], B: sizes[B]})
+            places.add(A)
+        elif len(pauses) == 2:
+            core.room.published({C: sizes[C]})  # its disk fails: it is never recorded
+            places.add(B)
+        elif len(pauses) == 5:
+            raise Ended
+        said.append(core.room.state().held_bytes)
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    with pytest.raises(Ended):
+        run(lambda: periodic.count_held(core))
+    assert said == [8 * K, 10 * K, 10 * K, 8 * K]
+    assert pauses == [periodic.COUNT_SECONDS, *[periodic.COMMITTED_SECONDS] * 2, *[periodic.COUNT_SECONDS] * 2]
+
+
+def test_a_full_disk_that_can_only_be_read_is_told_and_nothing_is_removed_from_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Files that only we keep would make room, and cannot go."""
+    told: list[str] = []
+
+    async def in_thread(function, *arguments):
+        return function(*arguments)
+
+    async def sleep(seconds):
+        raise Ended
+
+    room = Room(RoomLimits(min_free_bytes=K), lambda: DiskUsage(9 * K, 0), trouble=lambda: "it is read-only")
+    core = SimpleNamespace(
+        room=room,
+        depot=SimpleNamespace(sole_links=lambda: ("held",), predecessors=SimpleNamespace(saves=None)),
+        in_thread=in_thread,
+        post=lambda event: told.extend(event.sole_links),
+        report=lambda report: told.append(report.event),
+    )
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    with pytest.raises(Ended):
+        run(lambda: periodic.look_at_disk(core))
+    assert told == ["store_failed"]
+
+
+def test_a_certificate_that_no_issuer_renewed_is_asked_for_again_soon_and_then_each_minute(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Two thirds of its life are over: the issuers may be starting, or be away for long."""
+    pauses: list[float] = []
+
+    async def renew():
+        return "" if len(pauses) == 7 else "no issuer answered"
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+        if len(pauses) == 9:
+            raise Ended
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    monkeypatch.setattr(periodic, "renewal_due", lambda facts, now: True)
+    contexts = SimpleNamespace(identity=SimpleNamespace(facts=None))
+    with pytest.raises(Ended):
+        run(lambda: periodic.look_at_certificate(SimpleNamespace(contexts=contexts, renew=renew)))
+    assert pauses == [2, 4, 8, 16, 32, 60, 60, periodic.RENEWAL_LOOK_SECONDS, 2]

@@ -1,0 +1,151 @@
+"""The local socket itself: whose it is, how many it serves, and what a stopping agent leaves."""
+
+import asyncio
+import os
+import socket
+import stat
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from node.api.server import CONNECTIONS_MAX, AdminRefused, AdminServer
+from node.ipc.address import ADDRESS_BYTES_MAX, address_of
+from tests.support.api_world import LARGE, World, put, run, until
+from tests.support.fake_api import FakeDoor
+
+
+def test_the_socket_is_for_user_and_group_and_goes_when_the_server_stops(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        assert stat.S_IMODE(world.path.stat().st_mode) == 0o660
+
+    old = os.umask(0)
+    try:
+        run(tmp_path, story)
+    finally:
+        os.umask(old)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_second_agent_is_refused_and_the_first_goes_on(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        with pytest.raises(AdminRefused, match=r"another agent answers at .*; stop it first"):
+            await AdminServer(world.path, FakeDoor()).start()
+        talk = await world.talk()
+        assert (await talk.ask(id=1, do="peers"))["id"] == 1
+
+    run(tmp_path, story)
+
+
+def test_the_socket_of_a_killed_agent_is_replaced(tmp_path: Path) -> None:
+    with socket.socket(socket.AF_UNIX) as left, address_of(tmp_path / "agent.sock") as address:
+        left.bind(address)
+
+    async def story(world: World) -> None:
+        talk = await world.talk()
+        assert (await talk.ask(id=1, do="peers"))["id"] == 1
+
+    run(tmp_path, story)
+
+
+def test_what_is_no_socket_is_left_alone(tmp_path: Path) -> None:
+    (tmp_path / "agent.sock").write_text("precious")
+    with pytest.raises(AdminRefused, match="is no socket; move it away"):
+        asyncio.run(AdminServer(tmp_path / "agent.sock", FakeDoor()).start())
+    assert (tmp_path / "agent.sock").read_text() == "precious"
+
+
+def test_a_socket_in_a_folder_that_is_not_there_is_refused_in_one_sentence(tmp_path: Path) -> None:
+    with pytest.raises(AdminRefused, match="cannot be made"):
+        asyncio.run(AdminServer(tmp_path / "none" / "agent.sock", FakeDoor()).start())
+
+
+def test_stopping_leaves_the_socket_of_a_successor_alone(tmp_path: Path) -> None:
+    async def story() -> None:
+        path = tmp_path / "agent.sock"
+        first, second = AdminServer(path, FakeDoor()), AdminServer(path, FakeDoor())
+        await first.start()
+        path.unlink()
+        await second.start()
+        await first.stop()
+        assert path.exists()
+        await second.stop()
+        await second.stop()  # twice is no error
+
+    asyncio.run(story())
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_path_too_long_for_a_socket_works(tmp_path: Path) -> None:
+    folder = tmp_path / ("x" * 120)
+    folder.mkdir()
+    assert len(os.fsencode(folder)) > ADDRESS_BYTES_MAX
+
+    async def story(world: World) -> None:
+        talk = await world.talk()
+        assert (await talk.ask(id=1, do="peers"))["id"] == 1
+
+    run(folder, story)
+
+
+def test_one_client_too_many_is_told_so(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        talks = [await world.talk() for _ in range(CONNECTIONS_MAX)]
+        for talk in talks:
+            assert "answer" in await talk.ask(id=1, do="risk")
+        late = await world.talk()
+        assert (await late.answer())["error"].startswith(f"the agent serves {CONNECTIONS_MAX} clients already")
+        assert await late.answer() is None
+        await talks[0].close()
+
+        async def served() -> bool:
+            talk = await world.talk()
+            answer = None
+            with suppress(ConnectionError):  # turned away before it had asked
+                answer = await talk.ask(id=1, do="risk")
+            with suppress(ConnectionError):
+                await talk.close()
+            return answer is not None and "answer" in answer
+
+        async with asyncio.timeout(60):
+            while not await served():  # noqa: ASYNC110 - see `until`
+                await asyncio.sleep(0.01)
+
+    run(tmp_path, story)
+
+
+def test_stopping_cancels_what_is_in_flight(tmp_path: Path) -> None:
+    async def story() -> None:
+        door = FakeDoor()
+        door.gate.clear()
+        server = AdminServer(tmp_path / "agent.sock", door)
+        await server.start()
+        world = World(tmp_path / "agent.sock", door)
+        talk = await world.talk()
+        talk.send(b"x", **put("a", 1))
+        talk.send(bytes(10), **put("large", LARGE))
+        await until(lambda: len(door.puts) == 2)
+        await server.stop()
+        assert door.cancelled == ["a"]
+        assert await talk.answer() is None
+        await world.close()
+
+    asyncio.run(story())
+
+
+def test_stopping_does_not_wait_for_a_client_that_reads_nothing(tmp_path: Path) -> None:
+    async def story() -> None:
+        door = FakeDoor()
+        server = AdminServer(tmp_path / "agent.sock", door)
+        await server.start()
+        world = World(tmp_path / "agent.sock", door)
+        talk = await world.talk()
+        await talk.ask(bytes(LARGE), **put("a", LARGE))
+        talk.reader._limit = 1  # type: ignore[attr-defined]  # so that this end stops reading after one block
+        talk.send(id=1, do="get", name="model/a")
+        await until(lambda: ("get", ("model/a", "")) in door.calls)
+        async with asyncio.timeout(60):
+            await server.stop()
+        await world.close()
+
+    asyncio.run(story())

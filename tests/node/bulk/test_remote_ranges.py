@@ -1,0 +1,64 @@
+"""Parts of an artifact, read where it lies: over real TLS on loopback."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from node.bulk.range_reader import SourceFailed
+from tests.support.bulk_world import MIB, Node, World, content_of
+
+CONTENT = content_of(6 * MIB - 100, 1)
+
+
+@pytest.fixture(name="world")
+def world_fixture(tmp_path: Path) -> Iterator[World]:
+    world = World(tmp_path)
+    yield world
+    world.close()
+
+
+def lies(node: Node) -> None:
+    """It sends other bytes than it has said."""
+    opened = node.shelf.open_blob
+
+    def open_blob(digest: bytes) -> object:
+        blob = opened(digest)
+        assert blob is not None
+        read = blob.read_into
+
+        def read_into(view: memoryview, offset: int) -> int:
+            count = read(view, offset)
+            view[0] ^= 1
+            return count
+
+        blob.read_into = read_into  # type: ignore[method-assign]
+        return blob
+
+    node.shelf.open_blob = open_blob  # type: ignore[method-assign, assignment]
+
+
+@pytest.mark.parametrize(
+    ("size", "offset"), [(0, 5), (10, 0), (10, MIB - 5), (3 * MIB, MIB + 1), (100, 6 * MIB - 200), (9 * MIB, 0)]
+)
+def test_any_part_is_what_the_holder_has(world: World, size: int, offset: int) -> None:
+    a, b = world.node("a"), world.node("b")
+    record = a.shelf.hold(CONTENT)
+    elsewhere = b.transfers.elsewhere(record, ["a"])
+    assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]
+    assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]  # over the kept connection
+
+
+def test_who_has_nothing_lies_or_is_away_is_left_for_the_next(world: World) -> None:
+    a, b, c, d = (world.node(name) for name in "abcd")
+    record = a.shelf.hold(CONTENT)
+    c.shelf.hold(CONTENT)
+    lies(c)
+    assert b.transfers.elsewhere(record, ["nobody", "d", "c", "a"]).read(3 * MIB, 10) == CONTENT[10 : 3 * MIB + 10]
+    assert [peer for peer, _, _ in b.heard.wrong] == ["c"]
+    with pytest.raises(SourceFailed):
+        b.transfers.elsewhere(record, [d.name]).read(1, 0)
+    with pytest.raises(SourceFailed, match="no node that holds"):
+        b.transfers.elsewhere(record, []).read(1, 0)

@@ -1,0 +1,436 @@
+"""Guesses in the receiver's depot and in the core: what counts, what room they take, whom they go to."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import sqlite3
+import time
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from node.agent.speculative_upload import Guessing, is_switched_on
+from node.bulk.speculative_sender import Lane, _Sent
+from node.bulk.throttle import Throttle
+from node.config.errors import ConfigError
+from node.ingest.open_files import SIZE_BYTES_MIN, Sighting, Unfinished, sightings
+from protocol.chunks import CHUNK_BYTES, chunk_digest
+from protocol.fleet import MIB, Kind
+from protocol.replication.speculative import LEASE_SECONDS, WASTE_BYTES_MAX, Waste, receivers, stand_in
+from protocol.values import STAND_IN, Parcel, Record
+from storage.blobstore.disk_space import DiskUsage, RoomLimits
+from storage.blobstore.speculative import ORIGINS_MAX
+from storage.files import FileLayer
+from tests.support import cores
+from tests.support.blobstores import Bench, chunks_of, hashed, record_of, some_bytes
+
+CONTENT = some_bytes(6 * CHUNK_BYTES + 1234)
+RECORD = record_of(CONTENT)
+ORIGIN = RECORD.origin
+
+
+def guess(bench: Bench, content: bytes = CONTENT, origin: str = ORIGIN, number: int = 1) -> None:
+    bench.depot.guesses.begin(origin, number)
+    for index in range(len(content) // CHUNK_BYTES):
+        bench.depot.guesses.write(origin, number, index, content[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES])
+
+
+def fetched(bench: Bench, content: bytes = CONTENT, record: Record = RECORD, early: tuple[int, ...] = ()) -> list[int]:
+    """Bring it as a fetch does, and publish it; the chunks that had to come once its list was known."""
+    assert bench.depot.reserve(1, [Parcel(record)]).refused == ("",)
+    partial, chunks = bench.depot.partial(record), chunks_of(content)
+    partial.set_leaves(hashed(content)[2])
+    for index in early:
+        partial.write_chunk(index, chunks[index])
+    partial.fill()
+    missing = [index for run in partial.missing() for index in range(run.first, run.first + run.count)]
+    for index in missing:
+        partial.write_chunk(index, chunks[index])
+    partial.close()
+    assert not bench.publish(record).failed
+    assert (bench.root / "models/best.pth").read_bytes() == content
+    return missing
+
+
+def test_only_the_end_and_what_was_patched_are_fetched(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    guess(bench, b"no header yet" + CONTENT[13:])
+    assert fetched(bench) == [0, 6]
+    assert (bench.staged(), bench.depot.guesses.size_bytes) == ([], 0)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_whatever_the_writer_did_afterwards_the_final_bytes_are_published(tmp_path: Path, seed: int) -> None:
+    bench, random, final = Bench(tmp_path), Random(seed), bytearray(CONTENT)
+    guess(bench)
+    for _ in range(random.randrange(3)):
+        final[random.randrange(len(final))] ^= 1
+    if random.random() < 0.3:
+        final[2 * MIB : 3 * MIB] = bytes(MIB)
+    content = bytes(final[: random.randrange(4 * MIB, 7 * MIB)]) + some_bytes(random.choice((0, 2 * MIB)), seed + 2)
+    fetched(bench, content, record_of(content), early=tuple(random.sample(range(4), random.randrange(3))))
+
+
+def test_what_came_before_the_guess_was_taken_is_kept(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    guess(bench)
+    assert fetched(bench, early=(6,)) == []
+
+
+def test_a_guess_at_another_file_or_of_another_origin_is_left_alone(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    guess(bench, CONTENT[:MIB] + some_bytes(4 * MIB, 2))
+    guess(bench, origin="other")
+    assert fetched(bench) == list(range(7))
+    assert bench.depot.guesses.keep(ORIGIN, [1]) == bench.depot.guesses.keep("other", [1]) == [1]
+
+
+@pytest.mark.parametrize("call", ["fdatasync", "fsync", "rename", "ftruncate"])
+def test_a_guess_that_the_disk_fails_counts_for_nothing(tmp_path: Path, call: str) -> None:
+    files = FileLayer()
+    bench, real = Bench(tmp_path, files), getattr(files, call)
+    guess(bench)
+
+    def failing(target: int | Path, *more: object) -> object:
+        if "draft-" in (os.readlink(f"/proc/self/fd/{target}") if isinstance(target, int) else target.name):
+            raise OSError(errno.EIO, "Input/output error")
+        return real(target, *more)
+
+    setattr(files, call, failing)
+    assert fetched(bench) == list(range(7))
+    assert bench.staged() == []
+
+
+def test_a_guess_goes_when_its_origin_names_it_no_more_or_is_silent_and_at_a_start(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    guesses = bench.depot.guesses
+    for number in (1, 2):
+        guess(bench, number=number)
+    assert guesses.keep(ORIGIN, [2, 3]) == [2]
+    guesses.expire()
+    assert (len(bench.staged()), guesses.are_overdue()) == (1, False)
+    guesses.clock = lambda: time.monotonic() + LEASE_SECONDS + 1
+    assert guesses.are_overdue()
+    guesses.expire()
+    assert (bench.staged(), guesses.size_bytes) == ([], 0)
+    guess(bench)
+    Bench(tmp_path).depot.sweep()
+    assert bench.staged() == []
+
+
+def test_only_so_many_origins_guess_at_once(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    for number in range(ORIGINS_MAX + 3):
+        bench.depot.guesses.begin(f"n{number}", 1)
+    assert len(bench.staged()) == ORIGINS_MAX
+
+
+def small_disk(tmp_path: Path, limits: RoomLimits, **more: Any) -> Bench:
+    """Of 100 MiB, on which only staging takes room."""
+
+    def usage() -> DiskUsage:
+        used_bytes = sum(path.stat().st_size for path in tmp_path.rglob("staging/*/*"))
+        return DiskUsage(used_bytes, 100 * MIB - used_bytes)
+
+    return Bench(tmp_path, usage=usage, limits=limits, **more)
+
+
+TWENTY_MIB: list[tuple[RoomLimits, dict[str, Any]]] = [
+    (RoomLimits(cap_percent=20, min_free_bytes=0), {}),
+    (RoomLimits(cap_percent=99, min_free_bytes=74 * MIB), {}),
+    (RoomLimits(min_free_bytes=0, max_bytes=20 * MIB), {}),
+    (RoomLimits(min_free_bytes=0), {"staging_bytes_max": 20 * MIB}),
+]
+
+
+@pytest.mark.parametrize(("limits", "more"), TWENTY_MIB)
+def test_real_work_has_all_the_room_that_it_would_have_without_guesses(
+    tmp_path: Path, limits: RoomLimits, more: dict[str, Any]
+) -> None:
+    bench = small_disk(tmp_path, limits, **more)
+    guess(bench)
+    assert bench.depot.guesses.size_bytes == 6 * MIB
+    assert bench.depot.reserve(1, [Parcel(record_of(bytes(19 * MIB)))]).refused == ("",)
+    assert bench.depot.guesses.size_bytes == 0
+
+
+@pytest.mark.parametrize(("limits", "more"), TWENTY_MIB)
+def test_a_guess_that_would_leave_no_room_for_its_artifact_is_dropped(
+    tmp_path: Path, limits: RoomLimits, more: dict[str, Any]
+) -> None:
+    bench = small_disk(tmp_path, limits, **more)
+    guess(bench, CONTENT * 2)
+    assert bench.staged() == []
+
+
+def test_an_origin_whose_guesses_are_dropped_unused_is_refused_more_for_a_while(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It cannot tell by itself: its file became an artifact, with just those chunks."""
+    monkeypatch.setattr("protocol.replication.speculative.WASTE_BYTES_MAX", 5 * MIB)
+    bench, now_seconds = small_disk(tmp_path, RoomLimits(min_free_bytes=0), staging_bytes_max=20 * MIB), 0.0
+    guesses = bench.depot.guesses
+    guesses.clock = lambda: now_seconds
+    guess(bench)
+    fetched(bench)
+    guess(bench, number=2)
+    assert guesses.keep(ORIGIN, [2]) == [2]  # what was of use is no waste
+    guesses.drop_all()
+    for origin in (ORIGIN, "other"):
+        guesses.begin(origin, 3)
+    assert (guesses.keep(ORIGIN, [3]), guesses.keep("other", [3])) == ([], [3])
+    now_seconds += 60
+    guesses.begin(ORIGIN, 4)
+    assert guesses.keep(ORIGIN, [4]) == [4]
+
+
+def test_what_is_put_here_has_the_room_of_guesses(tmp_path: Path) -> None:
+    bench = small_disk(tmp_path, RoomLimits(min_free_bytes=10 * MIB))
+    guess(bench)
+    bench.room.require_local(88 * MIB)
+    assert bench.staged() == []
+
+
+# The origin
+
+
+FIVE = ("beta", "gamma", "delta", "epsilon", "zeta")
+
+
+def guessed_at(origin: cores.Bench, name: str) -> list[str]:
+    kind = origin.replica.ctx.kind(name)
+    assert kind is not None
+    return sorted(receivers(origin.replica.ctx, origin.replica.members, kind, name))
+
+
+@pytest.mark.parametrize("number", range(1, 5))
+def test_those_who_got_the_guess_are_offered_the_artifact_and_no_others_fetch_it_meanwhile(number: int) -> None:
+    alpha, name = cores.Bench().boot().connect(*FIVE), f"npz/training/{number}.npz"
+    guessed, meta = guessed_at(alpha, name), ((STAND_IN, stand_in(name)),)
+    assert len(guessed) == 2
+    effects = alpha.done(alpha.put(name, number, meta=meta))
+    assert sorted(peer for peer, _ in cores.offers(effects)) == guessed
+    (record,) = alpha.replica.ctx.versions(name)
+    for node in FIVE:
+        other = cores.Bench(node).boot().connect("alpha", *(each for each in FIVE if each != node)).has(record)
+        assert other.replica.inbound.policy.places_here(record) is (node in guessed)
+
+
+def test_nobody_is_guessed_at_who_would_not_get_the_artifact_or_has_not_said_that_it_is_recent() -> None:
+    alpha = cores.Bench().boot().connect("beta").connect("gamma", excluded=True).connect("delta", accepting=False)
+    alpha.connect("old", folders=False)
+    assert guessed_at(alpha, "model/x") == ["beta", "old"]
+    assert [alpha.replica.abilities.is_recent(node) for node in ("beta", "old", "stranger")] == [True, False, False]
+
+
+def test_waste_stops_guessing_until_it_is_forgiven() -> None:
+    waste = Waste()
+    waste.add(WASTE_BYTES_MAX - 1, 1e6)
+    assert waste.allows_more(1e6)
+    waste.add(2 * WASTE_BYTES_MAX, 1e6)
+    assert [waste.allows_more(1e6 + hours * 3600) for hours in (0, 1.9, 2.1)] == [False, False, True]
+
+
+def test_a_file_that_is_begun_anew_again_and_again_is_guessed_at_only_so_often(tmp_path: Path) -> None:
+    depot, fleet = Bench(tmp_path).depot, cores.fleet()
+    core: Any = SimpleNamespace(env={}, node="alpha", fleet=fleet, depot=depot, store=depot.store)
+    guessing, sent_chunks = Guessing(core), 0
+    for _ in range(20):
+        for size_bytes in (20 * MIB, 300 * MIB):
+            asyncio.run(guessing.heed([Sighting("x.pth", "x.pth", (1, 1), size_bytes)], {"x.pth": "model"}))
+        for file in guessing.files.values():
+            file.leaves, file.sent = dict.fromkeys(range(300), b""), dict.fromkeys(range(300), 1)
+            sent_chunks += 300
+    assert sent_chunks == 1200
+
+
+def test_a_save_that_is_much_like_the_one_before_it_is_not_guessed(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    core: Any = SimpleNamespace(env={}, node="alpha", fleet=cores.fleet(), depot=bench.depot, store=bench.store)
+    guessing, nudged = Guessing(core), bytearray(CONTENT * 3)
+    nudged[::100] = bytes(len(nudged[::100]))
+    for step, content in enumerate((CONTENT * 3, bytes(nudged), CONTENT[::-1] * 3)):
+        path = f"models/step-{step}.pth"
+        bench.write(path, content)
+        for found in ([], sightings(bench.root, [path], [])):
+            asyncio.run(guessing.heed(found, {path: "model"}))
+    assert [file.barred for file in guessing.files.values()] == [False, True, False]
+    names = [file.name for file in guessing.files.values()]
+    ranks = [guessing._finished(name, b"d" * 32, [b"1" * 32, b"2" * 32]) for name in names]
+    assert ranks == [(), ((STAND_IN, stand_in(names[1])),), ()]  # where the last save of its name was guessed
+
+
+def looking(bench: Bench) -> tuple[Guessing, Callable[..., list[Unfinished]]]:
+    """With a look at one file, or one folder; what is in sight after it."""
+    manifest = SimpleNamespace(versions=lambda name: [])
+    core: Any = SimpleNamespace(
+        env={}, node="alpha", fleet=cores.fleet(), depot=bench.depot, store=bench.store, manifest=manifest
+    )
+    guessing = Guessing(core)
+
+    def look(top: str, kind: str = "model") -> list[Unfinished]:
+        found = sightings(bench.root, *(([], [top]) if (bench.root / top).is_dir() else ([top], [])))
+        asyncio.run(guessing.heed(found, {top: kind}))
+        return [file for file in guessing.files.values() if file.in_sight]
+
+    return guessing, look
+
+
+def test_a_file_that_has_its_size_first_is_guessed_as_far_as_it_is_filled(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    _, look = looking(bench)
+    bench.write("models/x.pth", b"")
+    look("models/x.pth")
+    with (bench.root / "models/x.pth").open("wb", buffering=0) as file:
+        file.truncate(1 << 30)
+        assert look("models/x.pth") == []
+        for mib in (20, 40):
+            file.write((CONTENT * 4)[: 20 * MIB])
+            (guessed,) = look("models/x.pth")
+            assert mib - 3 <= guessed.settled <= mib
+            assert guessed.grown_seconds == guessed.seen_seconds
+
+
+def test_a_file_that_grows_is_guessed_whole_where_its_blocks_are_told_late(tmp_path: Path) -> None:
+    guessing, _ = looking(Bench(tmp_path))
+    for size_bytes in (20 * MIB, 30 * MIB, 40 * MIB, 40 * MIB):
+        asyncio.run(guessing.heed([Sighting("x.pth", "x.pth", (1, 1), size_bytes, size_bytes)], {"x.pth": "model"}))
+    assert [file.settled for file in guessing.files.values()] == [40]
+
+
+def test_shards_under_temporary_names_are_compared_with_their_last_save(tmp_path: Path) -> None:
+    bench, barred = Bench(tmp_path), []
+    _, look = looking(bench)
+    for step in (1, 2):
+        folder = f"checkpoints/checkpoint-{step}"
+        bench.write(f"{folder}/config.json", b"{}")
+        look(folder, "checkpoint")
+        for shard, content in enumerate((CONTENT, CONTENT[::-1])):
+            head = (10).to_bytes(8, "little") + b'{"w%d": {}}' % shard
+            bench.write(f"{folder}/.tmp{'ab'[shard] * 3}{'xyz'[step] * 3}", head + bytes([step]) + content * 3)
+            barred.append(look(folder, "checkpoint")[-1].barred)
+    assert barred == [False, False, True, True]
+
+
+def test_a_file_that_has_come_to_be_of_another_kind_goes_no_more_to_those_who_receive_the_first(tmp_path: Path) -> None:
+    """By a rename; or it is a new file, to which ext4 has given the inode of the last one."""
+    bench = Bench(tmp_path)
+    _, look = looking(bench)
+    look("models/x.pth")
+    bench.write("models/x.pth", CONTENT * 3)
+    assert [file.kind.name for file in look("models/x.pth")] == ["model"]
+    (bench.root / "models").rename(bench.root / "checkpoints")
+    with (bench.root / "checkpoints/x.pth").open("ab") as file:
+        file.write(CONTENT)
+    assert [file.kind.name for file in look("checkpoints/x.pth", "checkpoint")] == ["checkpoint"]
+
+
+def followed(root: Path, path: str, held: frozenset[bytes] = frozenset()) -> Unfinished:
+    (seen,) = sightings(root, [path], [])
+    return Unfinished(1, root, seen, path, Kind("model"), held, 0.0, 0.0)
+
+
+def test_zeros_and_chunks_that_lie_here_already_are_left_out(tmp_path: Path) -> None:
+    (tmp_path / "x.pth").write_bytes(CONTENT[: 3 * MIB] + bytes(SIZE_BYTES_MIN))
+    chunks, view = chunks_of(CONTENT), memoryview(bytearray(CHUNK_BYTES))
+    file = followed(tmp_path, "x.pth", frozenset({chunk_digest(chunks[1])}))
+    assert [file.read(index, view) for index in range(5)] == [True, False, True, False, False]
+    assert file.account({chunk_digest(chunks[0])}) == (MIB, MIB)
+
+
+def test_another_file_under_the_same_name_is_not_read(tmp_path: Path) -> None:
+    for name in ("x.pth", "secret"):
+        (tmp_path / name).write_bytes(CONTENT * 3)
+    file = followed(tmp_path, "x.pth")
+    (tmp_path / "secret").rename(tmp_path / "x.pth")
+    assert not file.read(0, memoryview(bytearray(CHUNK_BYTES)))
+
+
+def test_no_link_log_or_database_is_guessed(tmp_path: Path) -> None:
+    folder = tmp_path / "step-1"
+    folder.mkdir()
+    for name in ("../secret", "train.log", "weights.bin"):
+        (folder / name).write_bytes(CONTENT * 3)
+    (folder / "link.bin").symlink_to(tmp_path / "secret")
+    (folder / "up").symlink_to(tmp_path)
+    database = sqlite3.connect(folder / "games")
+    database.executescript(f"PRAGMA journal_mode=WAL; CREATE TABLE t AS SELECT randomblob({SIZE_BYTES_MIN})")
+    assert [seen.path for seen in sightings(tmp_path, [], ["step-1"])] == ["step-1/weights.bin"]
+    database.close()
+    between_commits = followed(tmp_path, "step-1/games")
+    assert not between_commits.read(3, memoryview(bytearray(CHUNK_BYTES)))
+    assert between_commits.settled == 0
+
+
+def test_no_piece_of_a_guess_leaves_while_real_bytes_do() -> None:
+    class Busy(Throttle):
+        """Real bytes have left at each of the next looks."""
+
+        looks = 0
+
+        def __getattribute__(self, name: str) -> Any:
+            if name == "real_bytes" and self.looks:
+                self.looks -= 1
+                return self.looks + 1
+            return super().__getattribute__(name)
+
+    throttle = Busy()
+    pace = Lane("b", None, throttle)._pace()  # type: ignore[arg-type]
+    throttle.looks = 3
+    assert pace(1000) == 1000
+    assert (throttle.looks, throttle.sent_bytes, throttle.real_bytes) == (0, 1000, 0)
+
+
+def test_a_request_ends_as_soon_as_its_receiver_is_no_longer_one(tmp_path: Path) -> None:
+    (tmp_path / "x.pth").write_bytes(CONTENT * 3)
+    lane, due = Lane("b", None, Throttle()), _Sent(followed(tmp_path, "x.pth"))  # type: ignore[arg-type]
+    lane._wanted = (due.file,)
+    frames: Any = SimpleNamespace(chunk=lambda _, size: memoryview(bytearray(size)), keep=lambda _: lane.want(()))
+    lane._send_chunks(frames, due)
+    assert due.chunks == 1
+
+
+def test_the_switch_is_read_as_people_write_it() -> None:
+    said = ("", " ", "true", "False", " OFF", "0")
+    assert [is_switched_on({"SPORE_GUESSES": each}) for each in said] == [True] * 3 + [False] * 3
+    with pytest.raises(ConfigError, match="SPORE_GUESSES"):
+        is_switched_on({"SPORE_GUESSES": "sometimes"})
+
+
+def test_nothing_is_looked_at_until_a_file_is_written_or_a_guess_comes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.agent.speculative_upload.IDLE_SECONDS", 0)
+    monkeypatch.setattr("node.agent.speculative_upload.LOOK_SHARE", 0)
+    depot, intake = Bench(tmp_path).depot, SimpleNamespace(writing=asyncio.Event(), watcher=None)
+    replica = cores.Bench().boot().replica
+    core: Any = SimpleNamespace(
+        env={}, node="alpha", depot=depot, store=depot.store, intake=intake, replica=replica, fleet=replica.ctx.fleet
+    )
+    guessing, looks = Guessing(core), list[None]()
+    monkeypatch.setattr(guessing, "_steer", lambda: looks.append(None))
+
+    async def counted() -> int:
+        looks.clear()
+        for _ in range(50):
+            await asyncio.sleep(0)
+        return len(looks)
+
+    async def follow() -> None:
+        core.loop, task = asyncio.get_running_loop(), asyncio.create_task(guessing._follow())
+        assert [await counted(), await counted()] == [1, 0]
+        intake.writing.set()
+        assert [await counted(), await counted()] == [1, 0]
+        guessing._take(ORIGIN, 1, "model")
+        assert await counted() > 1  # its lease is watched
+        depot.guesses.drop_all()
+        assert [await counted() <= 1, await counted()] == [True, 0]
+        task.cancel()
+
+    asyncio.run(follow())

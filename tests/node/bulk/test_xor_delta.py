@@ -1,0 +1,286 @@
+"""Weights that were saved anew travel as their difference from the version before, where both ends have that."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import struct
+import tracemalloc
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import zstandard
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from node.bulk import xor_delta
+from node.bulk.stream import StreamBroken
+from node.bulk.xor_delta import DifferenceReader, DifferenceWriter, unpack_into
+from protocol.chunks import chunk_count
+from protocol.effects import Pull
+from protocol.links.xor_delta import PERCENT_MAX, percent_worth, sample_spans
+from protocol.values import ChunkRange, Parcel, Record
+from storage.blobstore.blobs import InlineBlob
+from tests.node.bulk.test_block_delta import ask, fetched, holds_older
+from tests.support.bulk_world import MIB, Node, World, content_of, record_of, world_in
+from tests.support.folders import bring, folder_name, read_folder, write_folder
+from tests.support.folders import record_of as record_of_folder
+from tests.support.weights import trained, weights
+
+OLD = weights(8 * MIB + 5000)
+NEW = trained(OLD)
+SMALL = len(NEW) * 0.03
+_numbers = itertools.count(1_000)
+
+Pair = tuple[Node, Node]
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[World]:
+    with world_in(tmp_path) as world:
+        yield world
+
+
+@pytest.fixture
+def pair(world: World) -> Pair:
+    """The receiver and the holder."""
+    return world.node("a"), world.node("b")
+
+
+def both_hold(pair: Pair, content: bytes = OLD, name: str = "model/best.pth") -> Record:
+    holds_older(pair[1], content, name)
+    return holds_older(pair[0], content, name)
+
+
+def pull(near: Node, source: str, record: Record, run: ChunkRange | None = None) -> str:
+    number = next(_numbers)
+    near.shelf.depot.reserve(7, [Parcel(record)])
+    near.transfers.pulling.pull(Pull(number, 7, record, source, run or ChunkRange(0, chunk_count(record.size))))
+    return near.heard.pull_end(number).error
+
+
+@pytest.mark.parametrize(
+    ("before", "name"),
+    [("model/best.pth", "model/best.pth"), ("model/step-900.pt", "model/step-1000.pt")],
+    ids=["same name", "series"],
+)
+def test_a_hundredth_of_the_elements_costs_three_hundredths_of_the_bytes(pair: Pair, before: str, name: str) -> None:
+    both_hold(pair, name=before)
+    came, payload = fetched(pair, NEW, name)
+    assert came == NEW
+    assert payload < SMALL
+
+
+@pytest.mark.parametrize("size", [5 * MIB + 7, len(OLD) + 100, len(OLD) + 2 * MIB])
+def test_the_two_versions_need_not_have_one_size(pair: Pair, size: int) -> None:
+    both_hold(pair)
+    new = (NEW + content_of(2 * MIB))[:size]
+    came, payload = fetched(pair, new)
+    assert came == new
+    assert payload < SMALL + max(0, size - 8 * MIB)
+
+
+def test_weights_trained_anew_are_not_packed_and_cost_a_few_bytes_more(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    both_hold(pair, OLD[: 8 * MIB])
+    xor, xored = xor_delta._xor, []
+    monkeypatch.setattr(xor_delta, "_xor", lambda target, other: (xored.append(len(target)), xor(target, other)))
+    new = weights(8 * MIB, seed=5)
+    came, payload = fetched(pair, new)
+    assert came == new
+    assert payload <= len(new) + 8 * 17
+    assert sum(xored) == len(new) // 64  # the samples
+
+
+def test_each_chunk_is_judged_alone_as_an_optimizer_changes_wholly_and_the_model_behind_it_little(pair: Pair) -> None:
+    both_hold(pair, content_of(10 * MIB, seed=1) + OLD)
+    new = content_of(10 * MIB, seed=2) + NEW
+    came, payload = fetched(pair, new)
+    assert came == new
+    assert payload < 10 * MIB + SMALL
+
+
+@pytest.mark.parametrize(("megabytes", "share", "packs"), [(25, 0.3, True), (400, 0.3, False), (400, 0.01, True)])
+def test_the_faster_the_link_the_more_must_be_gained(pair: Pair, megabytes: int, share: float, packs: bool) -> None:
+    both_hold(pair)
+    pair[0].transfers.connections.speeds.seen("b", megabytes * 10**6, 1.0)
+    new = trained(OLD, share=share)
+    came, payload = fetched(pair, new)
+    assert came == new
+    assert (payload < len(new) * 0.7) is packs
+
+
+def test_what_is_worth_it_falls_with_the_speed_of_the_link() -> None:
+    assert percent_worth(None) == percent_worth(25e6) == PERCENT_MAX
+    assert PERCENT_MAX > percent_worth(125e6) > percent_worth(500e6) > percent_worth(1250e6) == 0
+
+
+def test_a_holder_without_the_older_version_sends_all(pair: Pair) -> None:
+    holds_older(pair[0], OLD, "model/step-1.pt")
+    assert fetched(pair, NEW, "model/step-2.pt") == (NEW, len(NEW))
+
+
+def test_a_crowded_holder_without_it_fails_no_pull_and_is_asked_once(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    holds_older(pair[0], OLD, "model/step-1.pt")
+    record, asked = pair[1].shelf.hold(NEW, "model/step-2.pt"), []
+    assert pull(pair[0], "b", record, ChunkRange(0, 0)) == ""  # the chunk list
+    monkeypatch.setattr(pair[1].server, "keeps", lambda: False)
+    monkeypatch.setattr(pair[1].shelf.predecessors, "beside", lambda *told: asked.append(told))
+    assert [pull(pair[0], "b", record, ChunkRange(first, 3)) for first in (0, 3, 6)] == ["", "", ""]
+    assert (len(asked), pair[0].shelf.arrived_bytes(record)) == (1, NEW)
+    assert pair[1].port.accepted == 3  # no connection was lost to the refusal
+
+
+@pytest.mark.parametrize("side", [0, 1], ids=["receiver", "holder"])
+def test_an_older_version_that_the_disk_damaged_costs_that_chunk_and_blames_nobody(pair: Pair, side: int) -> None:
+    path = pair[side].shelf.path(both_hold(pair))
+    status = path.stat()
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"rot", 3 * MIB + 5)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    came, payload = fetched(pair, NEW)
+    assert came == NEW
+    assert MIB < payload < MIB + SMALL
+    assert pair[0].heard.wrong == []
+
+
+@pytest.mark.parametrize("side", [0, 1], ids=["receiver", "holder"])
+def test_an_older_version_that_is_cut_off_meanwhile_costs_a_plain_transfer(
+    pair: Pair, side: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, send = pair[side].shelf.path(both_hold(pair)), DifferenceWriter.send
+    monkeypatch.setattr(DifferenceWriter, "send", lambda *told: (path.write_bytes(b"other"), send(*told)))
+    came, payload = fetched(pair, NEW)
+    assert came == NEW
+    assert len(NEW) <= payload < len(NEW) + SMALL
+    assert pair[0].heard.wrong == []
+    assert [report for report in pair[1].heard.reports if report.event == "blob_changed"] == []
+
+
+def test_a_holder_whose_new_version_is_wrong_is_still_found_out(pair: Pair) -> None:
+    both_hold(pair)
+    record = pair[1].shelf.hold(NEW, "model/best.pth")
+    path = pair[1].shelf.path(record)
+    status = path.stat()
+    path.write_bytes(trained(OLD, seed=9))
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    assert "wrong bytes" in pull(pair[0], "b", record)
+    assert [told[0] for told in pair[0].heard.wrong] == ["b"]
+
+
+def test_a_receiver_passes_differences_on_while_it_fetches(world: World, pair: Pair) -> None:
+    middle, last = pair[0], world.node("c")
+    both_hold(pair)
+    holds_older(last, OLD)
+    record = pair[1].shelf.hold(NEW, "model/best.pth")
+    assert pull(middle, "b", record, ChunkRange(0, 4)) == ""
+    assert pull(last, "a", record, ChunkRange(0, 4)) == ""
+    assert 0 < middle.throttle.sent_bytes < SMALL / 2
+    assert "not have these bytes yet" in pull(last, "a", record, ChunkRange(4, 1))
+    assert pull(last, "b", record) == ""
+    assert last.shelf.arrived_bytes(record) == NEW
+    assert last.heard.wrong == []
+
+
+def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: World, pair: Pair) -> None:
+    """What a trainer writes before the weights has another size each time."""
+    origin, last = pair[1].shelf.bench, world.node("c")
+    names = [folder_name(f"checkpoint/checkpoints/checkpoint-{step}") for step in (500, 1000)]
+    paths = [f"checkpoints/checkpoint-{step}/" for step in (500, 1000)]
+    write_folder(origin.root / paths[0], {"config.json": b"{}", "model.safetensors": OLD})
+    accepted = origin.depot.accept_folder(paths[0])
+    for receiver in (pair[0].shelf.bench, last.shelf.bench):
+        old = bring(origin, receiver, accepted, names[0])
+        receiver.publish(old, paths[0])
+        receiver.manifest.versions[names[0]] = (old.digest,)
+    files = {"config.json": b"{}" * 9_000, "model.safetensors": NEW}
+    write_folder(origin.root / paths[1], files)
+    accepted = origin.depot.accept_folder(paths[1])
+    origin.manifest.places[paths[1]] = accepted.place
+    new = record_of_folder(accepted, names[1], hlc=2)
+    for near, far in (pair, (last, pair[0])):
+        assert pull(near, far.name, new) == ""
+        assert far.throttle.sent_bytes < MIB + SMALL  # the chunk with the listing comes whole
+    assert last.shelf.bench.publish(new, paths[1]).failed == ()
+    assert read_folder(last.shelf.bench.root / paths[1]) == files
+
+
+# --- the wire ---
+
+
+@pytest.mark.parametrize(("first", "count", "status"), [(0, 0, 400), (9, 1, 400), (8, 2, 400), (0, 1, 404)])
+def test_chunks_or_older_versions_that_are_not_there_are_refused(
+    pair: Pair, first: int, count: int, status: int
+) -> None:
+    digest, older = pair[1].shelf.hold(NEW).digest.hex(), record_of(OLD).digest.hex()
+    path = f"/v1/difference/{digest}?from={first}&count={count}&older={older}&by=place&percent=70"
+    assert ask(pair, "GET", path)[0] == status
+
+
+class Body:
+    """Stands for both the stream that is written to and the chunked body that is read."""
+
+    def __init__(self, content: bytes = b"") -> None:
+        self.content = content
+
+    def send(self, payload: bytes, _pace: object = None) -> None:
+        self.content += bytes(payload).partition(b"\r\n")[2][:-2]
+
+    def read_into(self, view: memoryview) -> None:
+        if len(view) > len(self.content):
+            raise StreamBroken("it ends")
+        view[:], self.content = self.content[: len(view)], self.content[len(view) :]
+
+
+def read(body: Body, older: bytes, length: int) -> bytes:
+    view = memoryview(bytearray(length))
+    DifferenceReader(InlineBlob(older)).read_chunk(body, "b", 0, view)  # type: ignore[arg-type]
+    return bytes(view)
+
+
+@given(st.integers(1, 40_000), st.integers(0, 40_000), st.lists(st.integers(0, 40_000), max_size=50))
+@settings(max_examples=60, deadline=None, derandomize=True)
+def test_what_is_written_is_read(length: int, older_length: int, changed: list[int]) -> None:
+    new, body = bytearray(OLD[:length]), Body()
+    for at in changed:
+        new[at % length] ^= 1
+    older = OLD[:older_length]
+    DifferenceWriter(body).send(InlineBlob(bytes(new)), InlineBlob(older), ChunkRange(0, 1), 70, int)  # type: ignore[arg-type]
+    assert len(body.content) <= length + 5
+    assert (read(body, older, length), body.content) == (new, b"")
+    assert all(0 <= span.start < span.stop <= length for span in sample_spans(length))
+
+
+@given(st.integers(0, 200), st.binary(max_size=20))
+@settings(max_examples=200, deadline=None, derandomize=True)
+def test_a_damaged_frame_makes_a_chunk_of_its_length_or_ends_the_stream(at: int, junk: bytes) -> None:
+    packed = zstandard.compress(bytes(2000) + OLD[:150] + bytes(2000))
+    frame = struct.pack("<BI", 1, len(packed)) + packed
+    try:
+        assert len(read(Body(frame[:at] + junk + frame[at + len(junk) :]), OLD, 4150)) == 4150
+    except StreamBroken as problem:
+        assert str(problem).startswith(("b announces", "it ends"))  # noqa: PT017
+
+
+@pytest.mark.parametrize(("packed", "length"), [(1, 1000), (1, 1 << 31), (1, 0), (0, 999), (0, 1001), (2, 10)])
+def test_a_frame_that_is_no_chunk_ends_the_stream_before_its_bytes_are_read(packed: int, length: int) -> None:
+    with pytest.raises(StreamBroken, match="b announces"):
+        read(Body(struct.pack("<BI", packed, length) + bytes(2000)), OLD, 1000)
+
+
+@pytest.mark.parametrize(("window_log", "unpacked"), [(20, True), (26, False)])
+def test_no_more_is_unpacked_than_a_chunk_whatever_a_frame_says(window_log: int, unpacked: bool) -> None:
+    parameters = zstandard.ZstdCompressionParameters(compression_level=1, window_log=window_log)
+    packed = zstandard.ZstdCompressor(compression_params=parameters).compress(b"x" * (64 * MIB))
+    view = memoryview(bytearray(MIB))
+    tracemalloc.start()
+    try:
+        unpack_into(view, memoryview(packed))
+        assert tracemalloc.get_traced_memory()[1] < MIB
+    finally:
+        tracemalloc.stop()
+    assert view == (b"x" * MIB if unpacked else bytes(MIB))

@@ -1,0 +1,146 @@
+"""The command line: help, wrong usage, and what is said where no agent answers."""
+
+import asyncio
+import json
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from node.cli.app import spore as command
+from node.ipc.interface import DoorError
+from tests.support.command_line import Agent, agent_fixture, directory_fixture, process, put, spore, until  # noqa: F401 - fixtures
+
+HEAVY = {"aiohttp", "aiosqlite", "asyncio", "cryptography", "msgpack", "numpy", "prometheus_client", "psutil"} | {
+    "blake3",
+    "pydantic",
+    "rich",
+    "simulations",
+    "yaml",
+}
+
+
+def test_help_imports_nothing_heavy() -> None:
+    script = (
+        "import sys, node.cli\n"
+        "sys.argv = ['spore', '--help']\n"
+        "try:\n    node.cli.main()\nexcept SystemExit as end:\n    assert end.code == 0\n"
+        "print(sorted(sys.modules), file=sys.stderr)\n"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60)
+    assert done.stdout.startswith("Usage: spore")
+    loaded = {name.partition(".")[0] for name in eval(done.stderr)}
+    assert loaded & HEAVY == set()
+
+
+def test_talking_to_the_agent_imports_nothing_heavy(agent: Agent) -> None:
+    script = (
+        "import sys, node.cli\n"
+        "sys.argv = ['spore', 'ls', '--json']\n"
+        "try:\n    node.cli.main()\nexcept SystemExit as end:\n    assert end.code == 0\n"
+        "print(sorted(sys.modules), file=sys.stderr)\n"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60)
+    assert json.loads(done.stdout) == []
+    loaded = {name.partition(".")[0] for name in eval(done.stderr)}
+    assert loaded & HEAVY == set()
+
+
+@pytest.mark.parametrize("name", sorted(command.commands))
+def test_every_command_explains_itself(name: str) -> None:
+    result = spore(name, "--help")
+    assert result.exit_code == 0
+    assert result.stdout.startswith(f"Usage: spore {name}")
+
+
+@pytest.mark.parametrize(
+    ("words", "says"),
+    [
+        (["nonsense"], "No such command 'nonsense'"),
+        (["put"], "Missing argument"),
+        (["put", "a", "--nonsense"], "No such option"),
+        (["wait", "model/a"], "Missing option '--copies'"),
+        (["wait", "model/a", "--copies", "0"], "0 is not in the range"),
+        (["wait", "model/a", "--copies", "1", "--timeout", "soon"], "is not a number with a unit"),
+        (["wait", "model/a", "--copies", "1", "--timeout", "1000d"], "more than a year"),
+        (["put", "a", "--kind"], "requires an argument"),
+        (["put", "a", "--kind", "model", "--domains", "2"], "give --wait K"),
+        (["put", "a", "b", "--kind", "model", "--name", "n"], "--name names one file"),
+        (["put", "-", "--kind", "model"], "standard input has no name"),
+        (["put", "x/a", "y/a", "--kind", "model"], "x/a and y/a would both be named model/a"),
+        (["put", "unknown.bin"], "no kind's globs match unknown.bin; say which with --kind (game, model"),
+        (["simulate", "nonsense"], "there is no scenario 'nonsense'"),
+        (["simulate", "--nodes", "5", "--hosts", "f"], "leave --nodes out"),
+        (["simulate", "--hosts", "none.yaml"], "cannot be read"),
+        (["simulate", "--kill", "a:1"], "say which one with --hosts FILE"),
+        (["simulate", "crash", "--fill", "a", "--hosts", "f"], "--fill belongs to the scenario rehearsal"),
+        (["simulate", "--faults", "rain"], "there is no fault 'rain'; use none, or some of fuse, power"),
+    ],
+)
+def test_wrong_usage_is_one_sentence_and_exit_2(directory: Path, words: list[str], says: str) -> None:
+    result = spore(*words)
+    assert result.exit_code == 2
+    assert says in result.stderr
+    assert len(result.stderr.splitlines()) == 1
+    assert result.stdout == ""
+
+
+@pytest.mark.parametrize("words", [["ls"], ["status"], ["put", "given", "--kind", "model"], ["revoke", "node-b"]])
+def test_no_agent_is_exit_3_with_what_to_do(directory: Path, words: list[str]) -> None:
+    Path("given").write_bytes(b"x")
+    result = spore(*words)
+    assert result.exit_code == 3
+    assert result.stderr.startswith(f"spore: no agent runs at {directory}, and no node lives there; name the node's")
+    (directory / "identity").mkdir()
+    result = spore(*words)
+    assert result.exit_code == 3
+    assert result.stderr == f"spore: no agent runs at {directory}; start it with `spore agent {directory}`\n"
+
+
+def test_a_socket_that_nobody_answers_at_is_no_agent(directory: Path) -> None:
+    with socket.socket(socket.AF_UNIX) as left:
+        left.bind(str(directory / "agent.sock"))
+    assert spore("ls").exit_code == 3
+
+
+def test_the_folder_comes_from_option_variable_or_home(
+    agent: Agent, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    assert spore("ls").exit_code == 0
+    assert f"at {tmp_path / 'other'}" in spore("ls", "--dir", tmp_path / "other").stderr
+    monkeypatch.delenv("SPORE_DIR")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert f"at {tmp_path / '.spore'}" in spore("ls").stderr
+    assert spore("ls", "--dir", agent.directory).exit_code == 0
+
+
+def test_an_unexpected_failure_is_one_sentence_and_debug_shows_all(
+    agent: Agent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.cli.cmd.status.print_json_rows", lambda _: 1 / 0)
+    result = spore("peers", "--json")
+    assert result.exit_code == 1
+    assert result.stderr.startswith("spore: this failed unexpectedly (ZeroDivisionError: division by zero); run it as")
+    assert len(result.stderr.splitlines()) == 1
+    assert isinstance(spore("--debug", "peers", "--json").exception, ZeroDivisionError)
+
+
+def test_the_agent_s_own_errors_keep_their_sentence_and_exit_code(agent: Agent) -> None:
+    for exit_code in (1, 2):
+        agent.door.fault = DoorError("the moon is in the way; wait", exit_code)
+        result = spore("risk")
+        assert (result.exit_code, result.stderr) == (exit_code, "spore: the moon is in the way; wait\n")
+
+
+def test_an_agent_that_dies_while_asked_is_one_sentence(agent: Agent) -> None:
+    put(agent, "a", b"x")
+    agent.call(agent.door.gate.clear)
+    waiting = process("wait", "model/a", "--copies", "1")
+    until(lambda: agent.door.in_flight == 1)
+    asyncio.run_coroutine_threadsafe(agent._server.stop(), agent._loop).result(60)
+    _, told = waiting.communicate(timeout=60)
+    assert waiting.returncode == 1
+    assert told.decode().startswith(f"spore: the agent at {agent.directory} stopped before it had answered")
+    assert len(told.splitlines()) == 1

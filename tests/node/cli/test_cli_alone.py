@@ -1,0 +1,101 @@
+"""`spore` alone says whether all is well; its help has groups."""
+
+import socket
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.cli.app import spore as command
+from node.cli.cmd import summary
+from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
+
+WELL = {
+    "node": "a",
+    "cluster": "fleet",
+    "at_risk": {"artifacts": 0, "bytes": 0},
+    "disk": {"accepting": True, "used_percent": 91.5},
+    "members": {"alive": 3, "suspect": 0, "down": 0},
+}
+FULL = {"disk": {"accepting": False, "used_percent": 91.5}}
+TROUBLES: list[tuple[dict[str, Any], str]] = [
+    ({"at_risk": {"artifacts": 2, "bytes": 2048}}, "at risk: 2 artifacts, 2.0 KiB"),
+    ({"unprotected": {"files": 1, "bytes": 1}}, "not protected: 1 file"),
+    ({"unprotected": {"files": 0, "bytes": 0, "complete": False}}, "not all of the root has been looked at"),
+    ({"databases": {"game/a/x.db": "x.db is damaged"}}, "no snapshot of 1 database"),
+    ({"repair": {"waiting": 3}}, "too few copies of 3 artifacts"),
+    ({"members": {"alive": 1, "suspect": 0, "down": 0}}, "no other node"),
+    ({"notices": {"coming": [{"why": "aws takes it"}]}}, "about to end: aws takes it"),
+    ({"external": [{"host": "nas", "last": {"state": "failed", "left": 0}}]}, "the copy to nas"),
+    ({"shut_out": "it was revoked"}, "shut out"),
+    ({"healthy": False}, "the disk fails"),
+    (FULL, "too full for copies (91.5% used)"),
+    ({**FULL, "draining": True}, "spore drain --undo"),
+    ({"wal": {"waits_seconds": 3}}, "the log is full"),
+    ({"not_running": ["the scrubber"]}, "the scrubber"),
+]
+
+
+@pytest.mark.parametrize(("change", "says"), TROUBLES)
+def test_each_trouble_has_one_line(change: dict[str, Any], says: str) -> None:
+    first, line = summary.judged(WELL | change)
+    assert (first, says in line) == ("not all is well on a of fleet:", True)
+
+
+@pytest.mark.parametrize(
+    "change", [{}, {**FULL, "excluded": True}, {"databases": {"x": "it has changed since its snapshot of 09:05:00"}}]
+)
+def test_what_is_ordinary_is_well(change: dict[str, Any]) -> None:
+    assert summary.judged(WELL | change)[0] == "all is well on a of fleet: 3 nodes up, nothing here is at risk"
+
+
+def test_a_node_that_is_away_is_named_unless_it_may_vanish_or_was_removed() -> None:
+    peers = [{"node": "spot", "state": "down", "ephemeral": True}, {"node": "old", "state": "removed"}]
+    assert summary.judged(WELL, peers)[0].startswith("all is well")
+    peers += [{"node": "b", "state": "down"}, {"node": "c", "state": "left"}, {"node": "d", "state": "alive"}]
+    assert summary.judged(WELL, peers)[1] == "  no answer from b, c; see `spore peers`"
+
+
+def said() -> str:
+    """What stands above the help. Exit code and stream are those of any wrong usage."""
+    result = spore()
+    above, _, below = result.stderr.partition("\nUsage: spore")
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert set(command.commands) <= set(below.split())
+    assert len(below.splitlines()) <= 12
+    assert max(map(len, below.splitlines())) <= 80
+    return " ".join(above.split())
+
+
+def test_the_answer_stands_above_the_help(agent: Agent) -> None:
+    assert "well on node-a of fleet" in said()
+
+
+def test_without_an_agent_it_says_what_to_do(directory: Path) -> None:
+    assert "`spore init` or `spore join`" in said()
+    (directory / "identity").mkdir()
+    assert "start it with `spore agent" in said()
+
+
+def test_an_agent_that_hangs_does_not_keep_the_help_back(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(summary, "ANSWER_SECONDS", 0.05)
+    with ExitStack() as sockets:
+        hanging = sockets.enter_context(socket.socket(socket.AF_UNIX))
+        hanging.bind(str(directory / "agent.sock"))
+        hanging.listen(1)
+        assert "does not answer" in said()
+        with suppress(BlockingIOError):  # until nobody more may even wait
+            while True:
+                waiting = sockets.enter_context(socket.socket(socket.AF_UNIX))
+                waiting.setblocking(False)
+                waiting.connect(str(directory / "agent.sock"))
+        assert "does not answer" in said()
+
+
+def test_the_help_has_each_command_in_one_group_and_in_one_whole_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    groups = spore("--help").stdout.partition("\nEvery day:\n")[2].splitlines()
+    assert [line for line in groups if line[:1].isalpha()] == ["Moving:", "Fleet:", "Repair:"]
+    lines = [line for line in groups if line.startswith(" ")]
+    assert [line.split()[0] for line in lines] == list(command.commands)
+    assert [line for line in lines if len(line) > 80 or line.endswith("...")] == []

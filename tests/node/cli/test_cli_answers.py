@@ -1,0 +1,270 @@
+"""What the command line answers: stable fields in JSON, tables for people, and exit codes."""
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.ipc.interface import Facts
+from node.render.text import in_bytes, in_time, plain
+from node.workflows.progress import POLL_SECONDS
+from protocol.chunks import digest_of
+from tests.support.command_line import (
+    FIELDS,
+    Agent,
+    on_a_terminal,
+    printed,
+    process,
+    put,
+    spore,
+)
+
+# --- looking ---
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["where", "model/a"],
+        ["versions", "model/a"],
+        ["ls"],
+        ["status"],
+        ["peers"],
+        ["risk"],
+        ["events"],
+        ["plan", "model/a"],
+        ["pin", "model/a"],
+        ["broadcast", "model/a"],
+    ],
+    ids=lambda w: w[0],
+)
+def test_json_has_the_stable_fields(agent: Agent, words: list[str]) -> None:
+    put(agent, "a", b"content")
+    found = printed(*words)
+    for row in found if isinstance(found, list) else [found]:
+        assert set(FIELDS[words[0]]) <= set(row)
+    if words[0] == "where":
+        assert set(found["holders"][0]) == {"node", "store", "domain", "state", "verified_at"}
+    if words[0] == "status":
+        assert set(found["at_risk"]) == {"artifacts", "bytes"}
+        assert {"used_percent", "cap_percent", "accepting"} <= set(found["disk"])
+        assert set(found["members"]) == {"alive", "suspect", "down"}
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 450])
+def test_ls_json_is_a_list_of_any_length(agent: Agent, count: int) -> None:
+    agent.door.held = {f"model/{number:03}": b"x" for number in range(count)}
+    agent.door.copies = dict.fromkeys(agent.door.held, 1)
+    assert [row["name"] for row in printed("ls")] == list(agent.door.held)
+    assert [row["name"] for row in printed("ls", "model/*7")] == [n for n in agent.door.held if n.endswith("7")]
+
+
+def test_tables_are_plain_aligned_text_where_no_terminal_is(agent: Agent) -> None:
+    put(agent, "a", b"x" * 2048)
+    put(agent, "a longer name", b"x")
+    assert spore("ls").stdout.splitlines() == [
+        "name                    size  copies  state  origin  digest",
+        f"model/a              2.0 KiB       1  live   node-a  {digest_of(b'x' * 2048)[0].hex()[:12]}",
+        f"model/a longer name      1 B       1  live   node-a  {digest_of(b'x')[0].hex()[:12]}",
+    ]
+
+
+def test_people_are_told_what_matters(agent: Agent) -> None:
+    assert [line.split("  ", 1)[1] for line in spore("events").stdout.splitlines()] == [
+        "info     node-0 is up",
+        "info     node-1 is up",
+    ]
+    assert spore("risk").stdout.startswith("nothing is at risk")
+    put(agent, "a", b"x" * 2048)
+    assert "if this node died now you would lose 1 artifact, 2.0 KiB" in spore("risk").stdout
+    assert "being sent to node-b" in spore("risk").stdout
+    told = spore("status", "--cluster").stdout
+    for words in ("node-a of fleet: worker", "at risk  1 artifact", "41% used", "3 alive, 0 suspect, 1 down", "node-b"):
+        assert words in told
+    assert "not durable yet" in spore("where", "model/a").stdout
+
+
+def test_what_other_nodes_say_cannot_steer_a_terminal(agent: Agent) -> None:
+    async def hostile() -> list[dict[str, Any]]:
+        fields = dict.fromkeys(["node", "address", "state", "role", "provider", "domain", "rtt_ms"], "\x1b[2J[red]\r\n")
+        return [fields]
+
+    agent.door.peers = hostile  # type: ignore[method-assign]
+    told = spore("peers").stdout
+    assert "\x1b" not in told
+    assert "\r" not in told
+    assert "?[2J[red]??" in told
+
+
+def test_output_into_a_closed_pipe_is_no_traceback(agent: Agent) -> None:
+    agent.door.held = {f"model/{number:05}": b"x" for number in range(5000)}
+    agent.door.copies = dict.fromkeys(agent.door.held, 1)
+    listing = process("ls", "--json")
+    assert listing.stdout is not None
+    listing.stdout.readline()
+    listing.stdout.close()
+    assert listing.stderr is not None
+    told = listing.stderr.read()
+    listing.stderr.close()
+    assert listing.wait(60) == 1
+    assert told == b""
+
+
+# --- wait, flush, verify, rm, revoke ---
+
+
+def test_wait_says_whether_it_was_achieved(agent: Agent) -> None:
+    put(agent, "a", b"x")
+    assert printed("wait", "model/a", "--copies", "1")["durable"] is True
+    result = spore("wait", "model/a", "--copies", "2", "--timeout", "5")
+    assert (result.exit_code, result.stderr) == (1, "spore: model/a has 1 of 2 copies in time\n")
+    assert agent.door.calls[-1][1].timeout_seconds == 5.0
+
+
+def test_flush_is_exit_1_while_something_is_at_risk(agent: Agent) -> None:
+    assert printed("flush") == {"durable": True, "at_risk": {"artifacts": 0, "bytes": 10}, "why": ""}
+    put(agent, "a", b"x")
+    result = spore("flush", "--deadline", "3")
+    assert result.exit_code == 1
+    assert "being sent to node-b" in result.stdout
+    assert result.stderr == "spore: 1 artifact, 10 B, not durable after 3.0 s; `spore risk` says why\n"
+    result = spore("flush", "--json")
+    assert result.exit_code == 1
+    assert json.loads(result.stdout)["durable"] is False
+
+
+def test_verify_is_exit_1_when_there_was_damage(agent: Agent) -> None:
+    assert printed("verify") == {"checked": 2, "bytes": 20, "damaged": []}
+    damaged = {"path": "models/a", "digest": "ab" * 32, "problem": "its bytes changed"}
+    agent.door.verify_rows[-1]["damaged"] = [damaged]
+    result = spore("verify")
+    assert result.exit_code == 1
+    assert "models/a  abababababab  its bytes changed" in result.stdout
+    assert "1 damaged file set aside" in result.stderr
+
+
+def test_rebuild_sets_the_manifest_aside_while_no_agent_runs(directory: Path) -> None:
+    (directory / "identity").mkdir()
+    (directory / "manifest.db").write_bytes(b"rubbish")
+    facts = printed("verify", "--rebuild")
+    assert Path(facts["aside"]).read_bytes() == b"rubbish"
+    assert Path(facts["manifest"]).read_bytes().startswith(b"SQLite format 3")
+    assert "start the agent" in spore("verify", "--rebuild").stdout
+
+
+def test_rebuild_refuses_while_an_agent_runs_and_where_no_node_lives(directory: Path) -> None:
+    import fcntl
+
+    assert spore("verify", "--rebuild").exit_code == 2
+    (directory / "identity").mkdir()
+    (directory / "manifest.db").write_bytes(b"precious")
+    with (directory / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        result = spore("verify", "--rebuild")
+    assert result.exit_code == 2
+    assert result.stderr.startswith(f"spore: the agent at {directory} is running; stop it")
+    assert (directory / "manifest.db").read_bytes() == b"precious"
+
+
+def test_rm_and_revoke(agent: Agent) -> None:
+    put(agent, "a", b"x")
+    assert printed("rm", "model/a") == {"name": "model/a", "state": "deleted"}
+    assert spore("rm", "model/a").exit_code == 1
+    assert printed("revoke", "node-b")["node"] == "node-b"
+
+
+def test_remove_says_what_is_left_to_do(agent: Agent) -> None:
+    assert printed("remove", "node-b") == {"node": "node-b", "removed": True, "revoked_at": 1_700_000_000}
+    assert spore("remove", "node-b").stdout == "node-b is gone for good; take it out of the hosts file too\n"
+
+
+def test_a_broadcast_is_watched_until_every_node_has_it(agent: Agent) -> None:
+    put(agent, "a", b"content")
+    shown = spore("broadcast", "model/a").stdout
+    assert "2 of 2 nodes have it, after 2.0 s: 2.00 x the least possible, 1.0 s, which the uplink of node-a" in shown
+    assert "it is down" in shown
+    assert [call[0] for call in agent.door.calls[-3:]] == ["broadcast", "delivery", "delivery"]
+
+
+def test_a_broadcast_that_is_not_there_in_time_is_exit_1_and_goes_on(agent: Agent) -> None:
+    put(agent, "a", b"content")
+    result = spore("broadcast", "model/a", "--timeout", "0.01s")
+    assert result.exit_code == 1
+    assert "1 of 2 nodes have model/a; it goes on by itself" in result.stderr
+    assert spore("broadcast", "model/a", "--detach").exit_code == 0
+
+
+def test_drain_is_exit_1_while_something_depends_on_the_node(agent: Agent) -> None:
+    assert printed("drain", "--copies", "1")["safe"] is True
+    assert agent.door.calls[-1] == ("drain", (1, 3600.0, False))
+    assert "it may be stopped" in spore("drain").stdout
+    agent.door.drained = False
+    result = spore("drain", "--deadline", "5m")
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert result.stderr == (
+        "spore: not safe to stop after 5 min 0 s: 3 artifacts or more depend on this node; it goes on meanwhile\n"
+    )
+    assert spore("drain", "--undo").stdout == "this node accepts again\n"
+
+
+def test_a_drain_that_cannot_succeed_says_that_nothing_was_changed(agent: Agent) -> None:
+    async def drain(**_: Any) -> Facts:
+        return {"safe": False, "draining": False, "at_risk": {"artifacts": 0, "bytes": 0}, "why": "too few nodes"}
+
+    agent.door.drain = drain  # type: ignore[method-assign]
+    assert spore("drain").stderr == "spore: this node cannot be drained, and takes copies as before: too few nodes\n"
+
+
+def test_a_long_drain_says_into_a_pipe_what_it_waits_for(agent: Agent) -> None:
+    async def drain(**_: Any) -> Facts:
+        await asyncio.sleep(2 * POLL_SECONDS)
+        return {"safe": True, "draining": True, "at_risk": {"artifacts": 0, "bytes": 0}, "why": ""}
+
+    agent.door.drain, agent.door.drained = drain, False  # type: ignore[method-assign]
+    assert "artifacts at risk, 3 artifacts or more depend on this node" in spore("drain").stderr
+    assert spore("drain", "--json").stderr == ""
+
+
+def test_drain_names_what_was_written_at_the_last_moment(agent: Agent) -> None:
+    async def drain(**_: Any) -> Facts:
+        return {"safe": True, "draining": True, "at_risk": {"artifacts": 1, "bytes": 10}, "why": ""}
+
+    agent.door.drain = drain  # type: ignore[method-assign]
+    assert spore("drain").stdout == (
+        "nothing depends on this node; it may be stopped, and then first sends what was written just now "
+        "(1 artifact, 10 B)\n"
+    )
+
+
+# --- making nodes ---
+
+
+def test_simulate_prints_the_stable_fields() -> None:
+    facts = printed("simulate", "convergence", "--nodes", "3", "--seed", "7")
+    assert list(facts) == [
+        *("scenario", "seed", "nodes", "coverage", "hops", "seconds_to_full", "copies_per_node"),
+        *("bytes_per_node_per_second", "accepted", "refused", "at_risk", "lost", "violations"),
+        *("trace_hash", "reproduce", "passed", "losses", "perils", "remedies", "shrunk", "figures"),
+    ]
+    assert (facts["scenario"], facts["seed"], facts["nodes"]) == ("convergence", 7, 3)
+
+
+# --- what people see move ---
+
+
+def test_sizes_and_times_are_told_in_words() -> None:
+    assert [in_bytes(size) for size in (0, 1023, 1536, 1 << 30, 3 << 50)] == [
+        *("0 B", "1023 B", "1.5 KiB", "1.0 GiB", "3,072.0 TiB")
+    ]
+    assert [in_time(seconds) for seconds in (0.04, 9.94, 59.4, 61, 3999, 90_000)] == [
+        *("0.0 s", "9.9 s", "59 s", "1 min 1 s", "1 h 6 min", "1 d 1 h")
+    ]
+    assert (plain(None), plain(0), plain("a\tb")) == ("—", "0", "a?b")
+
+
+def test_tables_on_a_terminal_show_names_as_they_are(agent: Agent) -> None:
+    name = put(agent, "[bold]not markup", b"x")
+    shown = on_a_terminal("ls", done=lambda shown: name.encode() in shown, then=lambda: None)
+    assert b"not markup" in shown

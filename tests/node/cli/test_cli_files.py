@@ -1,0 +1,313 @@
+"""The command line carries files: put and get, their progress, and what an interruption leaves."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.cli.cmd.put import _Display
+from node.workflows.progress import Position, ProgressLine
+from node.workflows.put.pipeline import Terms
+from node.workflows.put.sources import Source
+from protocol.chunks import digest_of
+from tests.support.command_line import (
+    Agent,
+    on_a_terminal,
+    printed,
+    process,
+    put,
+    spore,
+    until,
+)
+from tests.support.databases import games_in, writing
+
+LARGE = 3_000_000
+
+
+# --- put ---
+
+
+def test_put_of_one_file_prints_an_object_with_the_stable_fields(agent: Agent) -> None:
+    Path("best.pth").write_bytes(b"weights")
+    Path("best.pth").chmod(0o640)
+    answer = printed("put", "best.pth", "--kind", "model", "--wait", "2", "--domains", "1", "--timeout", "1m")
+    digest = digest_of(b"weights")[0].hex()
+    assert answer == {"name": "model/best.pth", "digest": digest, "size": 7, "kind": "model", "copies": 3}
+    (request,) = agent.door.puts
+    assert (request.wait_copies, request.domains, request.timeout_seconds, request.mode) == (2, 1, 60.0, 0o640)
+
+
+def test_put_of_several_files_prints_a_list_in_their_order(agent: Agent) -> None:
+    for number in range(300):
+        Path(f"{number}.pth").write_bytes(bytes(number * 400))
+    names = [f"{number}.pth" for number in range(300)]
+    answers = printed("put", *names, "--kind", "model")
+    assert [answer["name"] for answer in answers] == [f"model/{name}" for name in names]
+    assert [answer["size"] for answer in answers] == [number * 400 for number in range(300)]
+    assert agent.door.held["model/299.pth"] == bytes(299 * 400)
+    listed = spore("put", *names[:3], "--kind", "model").stdout.splitlines()
+    assert listed[0].split() == ["name", "size", "copies", "digest"]
+    assert listed[1].startswith("model/0.pth")
+    assert spore("put", *names, "--kind", "model").stdout.startswith("300 files, 17.1 MiB, in ")
+
+
+def test_small_and_large_files_go_through_one_connection_unchanged(agent: Agent) -> None:
+    contents = {f"{n}": os.urandom(size) for n, size in enumerate([0, 65_536, 65_537, 10, LARGE, 1 << 20, 2 << 20, 5])}
+    for name, content in contents.items():
+        Path(name).write_bytes(content)
+    printed("put", *contents, "--kind", "model")
+    assert agent.door.held == {f"model/{name}": content for name, content in contents.items()}
+
+
+@pytest.mark.parametrize(
+    ("file", "kind"),
+    [("models/best.pth", "model"), ("run-7/games/a/b.db", "game"), ("models/best.txt", None)],
+)
+def test_the_kind_follows_from_the_globs_of_the_hosts_file(agent: Agent, file: str, kind: str | None) -> None:
+    Path(file).parent.mkdir(parents=True)
+    Path(file).write_bytes(b"x")
+    result = spore("put", file, "--json")
+    assert (json.loads(result.stdout)["kind"] if result.exit_code == 0 else None) == kind
+
+
+def test_without_a_usable_hosts_file_the_kind_must_be_said(agent: Agent) -> None:
+    (agent.directory / "distributed_hosts.yaml").write_text("cluster: 7 7 7\n")
+    Path("a").write_bytes(b"x")
+    result = spore("put", "a")
+    assert result.exit_code == 2
+    assert result.stderr.startswith("spore: the kinds cannot be read (")
+    assert "--kind" in result.stderr
+    assert len(result.stderr.splitlines()) == 1
+
+
+def test_files_that_cannot_be_put_are_named_and_the_others_are_put(agent: Agent) -> None:
+    Path("a").write_bytes(b"a")
+    Path("z").write_bytes(b"z")
+    Path("folder").symlink_to(".")
+    os.mkfifo("pipe")
+    result = spore("put", "a", "none", "folder", "pipe", "z", "--kind", "model", "--json")
+    assert result.exit_code == 2
+    assert [answer["name"] for answer in json.loads(result.stdout)] == ["model/a", "model/z"]
+    assert result.stderr.splitlines() == [
+        "spore: none cannot be read (No such file or directory); check its name and rights",
+        "spore: folder is a link to a folder, which is not followed; put that folder itself",
+        "spore: pipe is no regular file; pipe it into `spore put - --kind KIND --name NAME`",
+    ]
+
+
+def test_one_reason_for_many_files_is_told_once(agent: Agent) -> None:
+    for number in range(50):
+        Path(f"{number}").write_bytes(b"x")
+    result = spore("put", *[f"{number}" for number in range(50)], "--kind", "nothing")
+    assert result.exit_code == 2
+    expected = "0: there is no kind 'nothing'; use one of game, model (and so for 49 more files)"
+    assert result.stderr == f"spore: {expected}\n"
+
+
+@pytest.mark.parametrize("change", ["cut", "rewritten"])
+def test_a_large_file_that_changes_while_it_is_read_is_not_put_and_the_others_are(agent: Agent, change: str) -> None:
+    for name in ("a", "z"):
+        Path(name).write_bytes(name.encode())
+    Path("changing").write_bytes(bytes(64 << 20))
+    agent.call(agent.door.gate.clear)
+    agent.door.reads = 1
+    putting = process("put", "changing", "z", "--kind", "model", "--json")
+    until(lambda: agent.door.in_flight == 1)  # its first block has arrived, and the pipe to the agent is full
+    with Path("changing").open("r+b") as file:
+        if change == "cut":
+            file.truncate(32 << 20)
+        else:
+            file.write(b"a byte of the beginning, read long ago; size and all that is still to be read stay")
+    agent.call(agent.door.gate.set)
+    printed_json, told = putting.communicate(timeout=60)
+    assert putting.returncode == 1
+    assert told.decode() == "spore: changing changed while it was read; put it once its writer is done\n"
+    assert [answer["name"] for answer in json.loads(printed_json)] == ["model/z"]
+    assert set(agent.door.held) == {"model/z"}
+
+
+def test_a_database_in_use_is_put_with_all_that_was_committed(agent: Agent, tmp_path: Path) -> None:
+    live = tmp_path / "live"
+    with writing(live, "wal") as writer:
+        writer.tell("play")
+        before = sorted(path.name for path in tmp_path.iterdir())
+        printed("put", str(live), "--kind", "model", "--name", "named")
+        writer.tell("fill")
+        with live.open("rb") as file:
+            redirected = process("put", "-", "--kind", "model", "--name", "redirected", stdin=file)
+            redirected.communicate(timeout=60)
+        assert redirected.returncode == 0
+        assert sorted(path.name for path in tmp_path.iterdir()) == before
+        writer.end("leave")
+    printed("put", str(live), "--kind", "model", "--name", "at-rest")
+    assert [request.snapshot for request in agent.door.puts] == [True, True, False]
+    for name, games in (("named", 1), ("redirected", 2001)):
+        (tmp_path / name).write_bytes(agent.door.held[f"model/{name}"])
+        assert games_in(tmp_path / name) == games
+    assert agent.door.held["model/at-rest"] == live.read_bytes()
+
+
+def test_a_database_in_use_that_cannot_be_copied_is_refused_with_the_reason(agent: Agent, tmp_path: Path) -> None:
+    (tmp_path / "torn").write_bytes(b"SQLite format 3\0" + bytes(5000))
+    (tmp_path / "torn-wal").write_bytes(b"x" * 100)
+    result = spore("put", str(tmp_path / "torn"), "--kind", "model")
+    assert result.exit_code == 1
+    assert "torn is a database in use, and cannot be copied: " in result.stderr
+    assert agent.door.puts == []
+
+
+@pytest.mark.parametrize("size", [0, 5, LARGE])
+def test_standard_input_is_put_from_a_pipe_or_a_file(agent: Agent, size: int) -> None:
+    content = os.urandom(size)
+    piped = process("put", "-", "--kind", "model", "--name", "piped", stdin=subprocess.PIPE)
+    _, told = piped.communicate(content, timeout=60)
+    assert (piped.returncode, told) == (0, b"")
+    Path("given").write_bytes(content)
+    with Path("given").open("rb") as file:
+        redirected = process("put", "-", "--kind", "model", "--name", "redirected", stdin=file)
+        _, told = redirected.communicate(timeout=60)
+    assert (redirected.returncode, told) == (0, b"")
+    assert agent.door.held == {"model/piped": content, "model/redirected": content}
+
+
+def test_an_interrupted_put_is_one_sentence_and_exit_1(agent: Agent) -> None:
+    Path("a").write_bytes(b"x")
+    agent.call(agent.door.gate.clear)
+    putting = process("put", "a", "--kind", "model", "--wait", "2")
+    until(lambda: agent.door.in_flight == 1)
+    putting.send_signal(signal.SIGINT)
+    _, told = putting.communicate(timeout=60)
+    assert putting.returncode == 1
+    assert told.strip() == b"spore: interrupted; what was accepted before stays accepted"
+    until(lambda: agent.door.cancelled == ["a"])
+
+
+def test_an_agent_that_dies_during_a_put_fails_what_was_not_answered(agent: Agent) -> None:
+    for number in range(20):
+        Path(f"{number}").write_bytes(b"x")
+    agent.call(agent.door.gate.clear)
+    putting = process("put", *[f"{number}" for number in range(20)], "--kind", "model", "--json")
+    until(lambda: agent.door.in_flight == 20)
+    asyncio.run_coroutine_threadsafe(agent._server.stop(), agent._loop).result(60)
+    printed_json, told = putting.communicate(timeout=60)
+    assert putting.returncode == 1
+    assert json.loads(printed_json) == []
+    assert "stopped before it had answered" in told.decode()
+    assert "(and so for 19 more files)" in told.decode()
+
+
+# --- get ---
+
+
+@pytest.mark.parametrize("size", [0, 1, LARGE])
+def test_get_writes_the_bytes_under_the_last_part_of_the_name(agent: Agent, size: int) -> None:
+    content = os.urandom(size)
+    name = put(agent, "deep/best.pth", content)
+    facts = printed("get", name)
+    digest, blake3 = digest_of(content)
+    assert facts == {
+        "name": name,
+        "digest": digest.hex(),
+        "size": size,
+        "blake3": blake3.hex(),
+        "path": "best.pth",
+    }
+    assert Path("best.pth").read_bytes() == content
+    assert spore("get", name, "-o", "other").stdout.startswith("other  ")
+    assert Path("other").read_bytes() == content
+    assert spore("get", name, "-o", "-").stdout_bytes == content
+
+
+def test_get_replaces_a_file_and_refuses_a_folder(agent: Agent) -> None:
+    name = put(agent, "a", b"new")
+    Path("a").write_bytes(b"old")
+    Path("folder").mkdir()
+    assert spore("get", name).exit_code == 0
+    assert Path("a").read_bytes() == b"new"
+    for target in ("folder", "."):
+        result = spore("get", name, "-o", target)
+        assert (result.exit_code, result.stderr) == (
+            2,
+            f"spore: {target} is a folder; name the file to write with -o\n",
+        )
+    result = spore("get", name, "-o", "none/a")
+    assert result.exit_code == 2
+    assert result.stderr.startswith("spore: none/a cannot be written (No such file or directory)")
+
+
+def test_get_never_replaces_what_is_no_regular_file(agent: Agent) -> None:
+    """Root may rename over anything: `-o /dev/null` must not take that from the machine."""
+    name = put(agent, "a", b"new")
+    os.mkfifo("pipe")
+    result = spore("get", name, "-o", "pipe")
+    assert result.exit_code == 2
+    assert result.stderr == "spore: pipe is no regular file and is not replaced; use -o - and redirect that\n"
+    assert Path("pipe").is_fifo()
+
+
+@pytest.mark.parametrize("trouble", ["wrong bytes", "breaks", "unknown name"])
+def test_a_get_that_fails_leaves_the_old_file_and_nothing_else(agent: Agent, trouble: str) -> None:
+    name = put(agent, "a", os.urandom(LARGE))
+    Path("a").write_bytes(b"old")
+    agent.door.wrong_bytes = trouble == "wrong bytes"
+    agent.door.get_breaks_after = 1_000_000 if trouble == "breaks" else None
+    before = sorted(os.listdir())
+    result = spore("get", "model/none" if trouble == "unknown name" else name, "-o", "a")
+    assert result.exit_code == 1
+    assert len(result.stderr.splitlines()) == 1
+    assert Path("a").read_bytes() == b"old"
+    assert sorted(os.listdir()) == before
+
+
+def test_an_interrupted_get_leaves_no_partial(agent: Agent) -> None:
+    name = put(agent, "a", os.urandom(LARGE))
+    before = sorted(os.listdir())
+    agent.call(agent.door.gate.clear)
+    getting = process("get", name)
+    until(lambda: any(entry.endswith(".part") for entry in os.listdir()))
+    getting.send_signal(signal.SIGINT)
+    getting.communicate(timeout=60)
+    assert getting.returncode == 1
+    assert sorted(os.listdir()) == before
+
+
+# --- what people see move ---
+
+
+def test_a_put_says_when_it_waits_for_room_in_the_agents_log() -> None:
+    class Asked:
+        def ask(self, command: str, **_: object) -> dict[str, Any]:
+            assert command == "status"
+            return {"node": "a", "wal": {"waits_seconds": 12.0}}
+
+    display = _Display(Terms(), ProgressLine("put"))
+    display.tally.oldest = Source(None, "model", "best.pth")
+    assert "log is full: waiting 12 s" in display.ask(Asked()).why  # type: ignore[arg-type]
+
+
+def test_progress_tells_rate_time_left_and_why_it_stalls() -> None:
+    now = [0.0]
+    line = ProgressLine("put", clock=lambda: now[0])
+    assert line.describe(Position(0, 100 << 20)) == "0 B of 100.0 MiB"
+    now[0] = 2.0
+    assert line.describe(Position(20 << 20, 100 << 20)) == "20.0 MiB of 100.0 MiB, 10.0 MiB/s, 8.0 s left"
+    now[0] = 60.0
+    assert line.describe(Position(20 << 20, 100 << 20, why="no peer")) == "20.0 MiB of 100.0 MiB, stalled, no peer"
+    assert ProgressLine("x").describe(Position(3, 10, "files")) == "3 of 10 files"
+
+
+def test_a_put_that_waits_shows_why_on_a_terminal(agent: Agent) -> None:
+    Path("a").write_bytes(b"first")
+    put(agent, "a", b"first")
+    agent.call(agent.door.gate.clear)
+    shown = on_a_terminal(
+        *("put", "a", "--kind", "model", "--wait", "2"),
+        done=lambda shown: b"a: 0 of 2 copies, being sent to node-b" in shown,
+        then=lambda: agent.call(agent.door.gate.set),
+    )
+    assert b"model/a" in shown

@@ -1,0 +1,157 @@
+"""What `spore status` tells people of the disk, the root and the copies outside, and expiry, against a fake agent."""
+
+from __future__ import annotations
+
+import json
+import time
+from typing import Any
+
+import pytest
+
+from node.ipc.interface import EXIT_USAGE, DoorError
+from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
+
+DISK = {"used_percent": 68.0, "cap_percent": 70.0, "accepting": True, "max_bytes": 5 << 30, "excess_bytes": 0}
+BYTES = {"held_bytes": 3 << 30, "own_bytes": 1 << 20, "other_bytes": 2 << 40}
+
+
+def told(agent: Agent, **more: Any) -> str:
+    """What `spore status` prints when the agent says this, too."""
+    usual = agent.door.status
+
+    async def status(cluster: bool) -> dict[str, Any]:
+        return await usual(cluster) | more
+
+    agent.door.status = status  # type: ignore[method-assign]
+    return spore("status").stdout
+
+
+def test_our_share_of_the_disk_is_told_from_that_of_other_programs(agent: Agent) -> None:
+    shown = told(agent, disk={**DISK, **BYTES})
+    assert "3.0 GiB held for others (at most 5.0 GiB), 1.0 MiB our own, 2.0 TiB of other programs" in shown
+
+
+def test_who_shares_the_root_is_told_and_where_the_hosts_file_is_wrong(agent: Agent) -> None:
+    shown = told(agent, store={"mates": ["node-b"], "contradictions": ["node-c has another root"]})
+    assert "root     shared with node-b" in shown
+    assert "wrong    node-c has another root" in shown
+
+
+def test_who_hears_no_notices_is_told_why(agent: Agent) -> None:
+    shown = told(agent, notices={"watched": ["aws"], "coming": [], "blind": {"aws": "it did not answer"}})
+    assert "blind    notices of aws cannot be read: it did not answer" in shown
+
+
+@pytest.mark.parametrize(
+    ("last", "runner", "words"),
+    [
+        (None, "node-b", ["nothing was copied yet", "it is the turn of node-b"]),
+        ({"state": "done"}, None, ["node-a copied 4 artifacts, 10 B ", "next in 59 min"]),
+        ({"state": "done", "left": 2}, None, [" ago; 2 could not be copied; "]),
+        ({"state": "running"}, "node-a", ["node-a has copied 4 artifacts, 10 B so far"]),
+        ({"state": "failed", "why": "no route"}, "node-b", ["node-a failed ", " ago (no route); ", "turn of node-b"]),
+    ],
+)
+def test_copies_outside_say_who_made_them_and_what_comes_next(
+    agent: Agent,
+    last: dict[str, Any] | None,
+    runner: str | None,
+    words: list[str],
+) -> None:
+    attempt = last and {"node": "node-a", "at": time.time(), "files": 4, "bytes": 10, "left": 0, "why": "", **last}
+    place = {"host": "backup", "path": "/b", "next_at": time.time() + 3_590, "runner": runner, "last": attempt}
+    shown = told(agent, external=[place])
+    assert "outside  backup:/b: " in shown
+    assert [word for word in words if word not in shown] == []
+
+
+def test_who_is_down_accepts_nothing_whatever_it_said_last(agent: Agent) -> None:
+    usual = agent.door.peers
+
+    async def peers() -> list[dict[str, Any]]:
+        alive, *_ = await usual()
+        return [alive | {"capacity_bytes": 200, "used_bytes": 50}, alive | {"node": "node-c", "state": "down"}]
+
+    agent.door.peers = peers  # type: ignore[method-assign]
+    heading, there, away = (line.split() for line in spore("peers").stdout.splitlines())
+    assert heading[-4:] == ["disk", "accepting", "at", "risk"]
+    assert there[-3:] == ["25%", "yes", "—"]
+    assert away[-3:] == ["—", "—", "—"]
+
+
+def test_what_is_older_than_nothing_is_all_that_matches(agent: Agent) -> None:
+    spore("rm", "--expire", "0", "game/*")
+    assert agent.door.calls[-1] == ("expire", ("game/*", 0.0))
+
+
+def group(folder: str, **more: Any) -> dict[str, Any]:
+    usual = {"folder": folder, "whole": True, "files": 1, "bytes": 2048, "reason": "no kind", "why": "no kind takes it"}
+    return {
+        **usual,
+        "since": None,
+        "example": f"{folder}/x.bin",
+        "add": f'{folder}: {{paths: ["{folder}/**"]}}',
+        **more,
+    }
+
+
+def test_what_is_not_protected_stands_below_what_is_at_risk(agent: Agent) -> None:
+    told_alone = spore("risk").stdout
+    assert "not protected" not in told_alone
+    since = time.mktime((2026, 12, 1, 9, 5, 0, 0, 0, -1))
+    opened = {"whole": False, "reason": "open", "why": "is open for writing", "since": since, "add": ""}
+    agent.door.unprotected_groups = [group("data", files=30_000), group("models", files=3, **opened)]
+    assert spore("risk").stdout == told_alone + "\n".join(
+        [
+            "not protected: 30,003 files in the root, 4.0 KiB",
+            "where                           files     size  why",
+            "data/                          30,000  2.0 KiB  no kind takes it",
+            "models/x.bin and 2 more there       3  2.0 KiB  is open for writing, since 12-01 09:05:00",
+            "to protect what no kind takes, add what you need of this below `kinds:` in the hosts file:",
+            '  data: {paths: ["data/**"]}',
+            "",
+        ]
+    )
+
+
+def test_nothing_is_called_protected_before_all_was_looked_at(agent: Agent) -> None:
+    agent.door.looked_at_all = False
+    assert "there may be files that are not protected" in spore("risk").stdout
+    agent.door.unprotected_groups = [group("data")]
+    assert "not protected: at least 1 file in the root" in spore("risk").stdout
+
+
+def test_of_many_folders_the_largest_are_shown_and_all_are_in_the_json(agent: Agent) -> None:
+    agent.door.unprotected_groups = [group(f"run-{number}") for number in range(30)]
+    shown = spore("risk", "--unprotected").stdout
+    assert "run-19/" in shown
+    assert "run-20" not in shown
+    assert "and 10 more: `spore risk --unprotected --json` has them" in shown
+    facts = json.loads(spore("risk", "--unprotected", "--json").stdout)
+    assert (facts["files"], facts["bytes"], facts["complete"], len(facts["groups"])) == (30, 30 * 2048, True, 30)
+
+
+def test_an_agent_that_does_not_know_what_is_unprotected_says_the_rest(agent: Agent) -> None:
+    async def unknown() -> dict[str, Any]:
+        raise DoorError("there is no command 'unprotected'", EXIT_USAGE)
+
+    agent.door.unprotected = unknown  # type: ignore[method-assign]
+    assert spore("risk").exit_code == 0
+    refused = spore("risk", "--unprotected")
+    assert (refused.exit_code, "too old for this" in refused.stderr) == (EXIT_USAGE, True)
+
+
+def test_the_sum_of_what_is_not_protected_is_in_the_status(agent: Agent) -> None:
+    shown = told(agent, unprotected={"files": 2, "bytes": 2048, "complete": True})
+    assert "not safe 2 files in the root, 2.0 KiB  (see `spore risk`)" in shown
+    assert "not safe" not in told(agent, unprotected={"files": 0, "bytes": 0, "complete": True})
+
+
+def test_peers_says_why_one_cannot_be_reached(agent: Agent) -> None:
+    usual = agent.door.peers
+
+    async def peers() -> list[dict[str, Any]]:
+        return [{**row, "unreachable": "10.0.0.2:7946: nothing listens there"} for row in await usual()]
+
+    agent.door.peers = peers  # type: ignore[method-assign]
+    assert "node-b cannot be reached: 10.0.0.2:7946: nothing listens there" in spore("peers").stdout

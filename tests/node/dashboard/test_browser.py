@@ -1,0 +1,238 @@
+"""The page in Chromium, beside agents that run."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from node.demo.local_fleet import LocalFleet
+from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, plain, running, started, stopped, written
+from tests.support.browser import Browser, Tab, browser, chromium
+from tests.support.buckets import s3_store
+
+pytestmark = [pytest.mark.processes, pytest.mark.skipif(chromium() is None, reason="chromium is not installed")]
+
+ODD = "<img src=x onerror=alert(1)> \"q\" 'r' &amp; [1]* %2f ${x} `spore y`"
+FITS = "document.documentElement.scrollWidth <= innerWidth"
+SETTABLE_CLOCK = "const real = Date.now; window.slept = 0; Date.now = () => real() + window.slept;"
+
+
+@pytest.fixture(scope="module", name="chrome")
+def chrome_fixture() -> Iterator[Browser]:
+    with browser() as opened:
+        yield opened
+
+
+@pytest.fixture(scope="module", name="fleet")
+def fleet_fixture() -> Iterator[LocalFleet]:
+    """Every test leaves it whole, and with nothing that a could lose."""
+    with running({**HOSTS, "d": {"provider": "three"}}) as fleet:
+        yield fleet
+
+
+@pytest.fixture(name="tab")
+def tab_fixture(chrome: Browser, fleet: LocalFleet) -> Iterator[Tab]:
+    url = fleet.ask("a", "page")["url"]
+    with chrome.tab(url, script=SETTABLE_CLOCK) as tab:
+        tab.says("#fleet", "4 up")
+        yield tab
+        assert tab.faults() == []
+        asked = [each["request"]["url"] for each in tab.events("Network.requestWillBeSent")]
+        assert [each for each in asked if not each.startswith((url.partition("#")[0], "data:"))] == []
+
+
+def test_a_checkpoint_is_on_other_machines_and_a_killed_node_is_named(
+    fleet: LocalFleet, tab: Tab, tmp_path: Path
+) -> None:
+    (tmp_path / "weights").write_bytes(b"weights")
+    fleet.spore("a", "put", str(tmp_path), "--kind", "checkpoint", "--name", "run/step-1")
+    tab.says("#verdict", "checkpoint/run/step-1 is on 2 other machines")
+    tab.press("#artifacts", "checkpoint/run/step-1/")
+    tab.says("#details", "Holders")
+    assert "spore-folder" not in tab.text("body")
+    tab.key("Escape")
+    tab.says("#verdict", "Yes, as of")
+    assert tab.value("location.hash") == ""
+    fleet.kill("b")
+    tab.until("/^b (does not answer|is)/.test(document.querySelector('#alarms').innerText)")
+    tab.says("#alarms", "b is down")
+    tab.says("#fleet", "1 down")
+    tab.says("#events", "b is down")
+    started(fleet, "b")
+    tab.says("#fleet", "4 up")
+
+
+def test_odd_names_stay_text_on_a_phone_and_a_file_that_no_kind_takes_is_a_no(fleet: LocalFleet, tab: Tab) -> None:
+    tab.resize(390, 844)
+    name = f"model/models/{ODD}/{'w' * 200}.pth"
+    written(fleet, "a", name.removeprefix("model/"), b"odd")
+    stray = written(fleet, "a", f"{ODD}/\x1b[2J\u202egpj.txt", b"stray")
+    try:
+        tab.says("#verdict", "Not now")
+        tab.says("#unprotected", f"{ODD}/\\u001b[2J\\u202egpj.txt")
+        assert tab.value(FITS)
+    finally:
+        stray.unlink()
+    tab.type("#search", "onerror=alert(1)> ")
+    tab.press("#artifacts", name)
+    tab.says("#details", "Holders")
+    assert tab.text("#details h2") == name
+    assert tab.value("document.querySelectorAll('img:not([src^=data])').length") == 0
+    assert tab.value(f"{FITS} && details.scrollWidth <= details.clientWidth")
+    tab.press("#details", "Sync")
+    tab.press("#confirm", "Sync")
+    tab.says("#confirm", "Moved ")
+    tab.says("#verdict", "Yes, as of")
+
+
+def test_fetch_and_pin_ask_first_and_artifacts_come_in_pages(fleet: LocalFleet, tab: Tab) -> None:
+    names = [f"npz/training/part-{number:02}.npz" for number in range(25)]
+    for name in names:
+        written(fleet, "c", name.removeprefix("npz/"), name.encode())
+    held = {name: {each["node"] for each in durable(fleet, "c", name)["holders"]} for name in names}
+    name = next(name for name in names if "a" not in held[name])
+    durable(fleet, "a", names[-1])
+    tab.type("#search", "npz/*")
+    for number in (9, 19):
+        tab.says("#artifacts tr:nth-child(10)", names[number])
+        tab.press("#artifacts", "Next")
+    tab.says("#artifacts", names[24])
+    tab.type("#search", name)
+    tab.press("#artifacts", name)
+    tab.press("#details", "Fetch")
+    tab.press("#confirm", "Cancel")
+    assert "a" not in holders(fleet, "a", name)
+    tab.press("#details", "Fetch")
+    tab.press("#confirm", "Fetch")
+    tab.says("#confirm", "Moved 1 artifact")
+    assert "a" in holders(fleet, "a", name)
+    tab.press("#confirm", "Close")
+    tab.until("document.querySelector('#details td').innerText === 'a'")
+    tab.press("#details", "Pin…")
+    tab.press("#confirm", "Pin")
+    tab.says("#confirm", "It is pinned to a")
+    assert "pin" in next(each for each in fleet.ask("a", "plan", name=name)["holders"] if each["node"] == "a")["why"]
+
+
+def test_a_drain_by_keyboard_and_every_control_has_a_name(fleet: LocalFleet, tab: Tab) -> None:
+    for key in ("Tab", "Tab", "Enter"):
+        tab.key(key)
+    tab.says("#confirm", "Drain this machine?")
+    assert tab.value("document.activeElement.innerText") == "Cancel"
+    assert not fleet.ask("a", "status")["draining"]
+    for key in ("Tab", "Enter"):
+        tab.key(key)
+    tab.says("#confirm", "It is drained")
+    tab.key("Escape")
+    tab.until("document.activeElement.innerText === 'End the drain…'")  # the focus has outlasted the change
+    for key in ("Enter", "Tab", "Enter"):
+        tab.key(key)
+    tab.says("#confirm", "It takes copies again")
+    tab.key("Escape")
+    assert not fleet.ask("a", "status")["draining"]
+    heard = [node for node in tab.call("Accessibility.getFullAXTree")["nodes"] if not node["ignored"]]
+    named = [(node["role"]["value"], node.get("name", {}).get("value")) for node in heard]
+    assert [role for role, name in named if role in ("button", "searchbox", "image", "region") and not name] == []
+    assert [name for role, name in named if role == "region"] == [
+        *("Could this machine end now?", "Not protected", "Moving", "Fleet", "Artifacts", "Age of the newest"),
+        *("Conflicts", "Copies outside", "Events"),
+    ]
+
+
+def test_an_agent_that_hangs_or_restarts_is_never_a_yes_and_the_tab_goes_on(fleet: LocalFleet, tab: Tab) -> None:
+    tab.says("#verdict", "Yes, as of")
+    with stopped(fleet, "a"):
+        tab.says("#stale", "The agent does not answer")
+        assert "Not known" in tab.text("#verdict")
+        assert tab.value("document.title") == "a · spore"
+    fleet.kill("a")
+    started(fleet, "a")
+    tab.says("#verdict", "Yes, as of")
+    tab.call("Page.reload")
+    tab.says("#link", "live")
+
+
+def test_a_tab_that_wakes_after_a_day_says_nothing_old_and_one_that_is_hidden_asks_nothing(tab: Tab) -> None:
+    tab.says("#verdict", "Yes, as of")
+    hide = "Object.defineProperty(document, 'hidden', {value: %s, configurable: true});"
+    tell = "document.dispatchEvent(new Event('visibilitychange')); document.querySelector('#verdict').innerText"
+    assert "Yes" not in tab.value(hide % "true" + tell)
+    streams = {
+        each["requestId"] for each in tab.events("Network.requestWillBeSent") if "stream" in str(each["request"])
+    }
+    woken = tab.value("window.slept = 86400e3;" + hide % "false" + tell + " + stale.innerText")
+    assert "Yes" not in woken
+    assert "is 24\u00a0h old" in woken
+    tab.says("#verdict", "Yes, as of")
+    assert streams & {each["requestId"] for each in tab.events("Network.loadingFailed") if each["canceled"]}
+
+
+def test_what_lay_in_a_buffer_while_the_machine_slept_is_old(tab: Tab) -> None:
+    tab.says("#verdict", "Yes, as of")
+    # The stream goes on, with frames that are now a day behind; a new one is refused, to keep it at that.
+    tab.value("window.fetch = () => Promise.reject(new Error()); window.slept = 86400e3")
+    tab.says("#stale", "24 h old")
+    assert "Yes" not in tab.text("#verdict")
+
+
+def test_a_lone_node_may_end_once_a_bucket_has_all(chrome: Browser) -> None:
+    with s3_store() as store:
+        url = store.new_bucket()
+        with (
+            running({"a": {}}, env=store.env, allowed_external_storage=[{"schedule": "live", "url": url}]) as alone,
+            chrome.tab(alone.ask("a", "page")["url"]) as tab,
+        ):
+            written(alone, "a", "models/best.pth", b"weights")
+            tab.says("#outside", "this one has sent 1 artifact, 7 B")
+            tab.says("#verdict", "has a confirmed copy on other nodes or in a bucket")
+            assert url in tab.text("#outside")
+            assert alone.ask("a", "status")["at_risk"]["artifacts"] == 1
+            assert tab.faults() == []
+
+
+def test_two_nodes_that_write_one_name_are_a_conflict(fleet: LocalFleet, tab: Tab) -> None:
+    for node in ("b", "c"):
+        written(fleet, node, "checkpoints/last.ckpt", node.encode())
+        durable(fleet, "a", "checkpoint/checkpoints/last.ckpt", plain(node.encode()))
+    tab.says("#conflicts", "1 version set apart")
+    tab.press("#conflicts", "Show")
+    tab.says("#artifacts tbody tr", "last.ckpt~b")
+
+
+@contextmanager
+def other_site() -> Iterator[str]:
+    class Site(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b"<!doctype html><p>another site")
+
+        def log_message(self, *_: object) -> None:
+            """Nobody reads it."""
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Site) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://localhost:{server.server_port}/"
+        finally:
+            server.shutdown()
+
+
+def test_without_the_token_nothing_is_shown_and_another_site_orders_nothing(chrome: Browser, fleet: LocalFleet) -> None:
+    bare = fleet.ask("a", "page")["url"].partition("#")[0]
+    with chrome.tab(bare) as tab:
+        tab.says("#stale", "This address is not valid")
+        assert tab.text("h1") == "spore"
+    with other_site() as site, chrome.tab(site) as tab:
+        tab.says("p", "another site")
+        options = json.dumps({"method": "POST", "mode": "no-cors", "body": '{"do": "drain"}'})
+        tab.value(f"fetch('{bare}api/ask', {options}).catch(() => 0)")
+        heard = lambda: {each["statusCode"] for each in tab.events("Network.responseReceivedExtraInfo")}  # noqa: E731
+        fleet.until(lambda: 403 in heard(), "the agent refuses", GENEROUS_SECONDS)
+    assert not fleet.ask("a", "status")["draining"]

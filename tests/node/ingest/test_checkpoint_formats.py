@@ -1,0 +1,118 @@
+"""Whether a file of a checkpoint is whole, and what it tells of others: by its own format, whatever is in it."""
+
+from contextlib import suppress
+from io import BytesIO
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from node.ingest.checkpoints import pickles
+from node.ingest.checkpoints.formats import Damaged, damage_of, has_exit_record, parse_json, read_ranks, read_shards
+from node.ingest.checkpoints.pickles import answer
+from tests.support.checkpoints import EXIT, REAL_METADATA, lacks, safetensors, saved, wandb_log, write_checkpoint
+
+
+def test_what_torch_wrote_is_read(tmp_path: Path) -> None:
+    (tmp_path / ".metadata").write_bytes(REAL_METADATA)
+    assert read_shards(tmp_path / ".metadata") == {"__0_0.distcp": 1577, "__1_0.distcp": 1577}
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"\x80\x04Nr\x00\x00\x00\x80.",  # remembers something as number 2**31: the list for that takes 32 GiB
+        b"\x80\x04}" + b")" + 60 * b"2\x86" + b"Ns.",  # a key that hashes 2**60 tuples
+        b"\x80\x04" + b"\x8f" * (8 << 20),  # eight million sets
+    ],
+    ids=["memory", "time", "many"],
+)
+def test_a_pickle_that_asks_for_too_much_is_refused_and_harms_nobody(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes
+) -> None:
+    reader = Path(pickles.__file__).read_text()
+    (tmp_path / "impatient.py").write_text(reader.replace("PROCESSOR_SECONDS_MAX = 60", "PROCESSOR_SECONDS_MAX = 2"))
+    monkeypatch.setattr(pickles, "__file__", str(tmp_path / "impatient.py"))
+    folder = write_checkpoint(tmp_path, "torch.distributed.checkpoint")
+    (folder / ".metadata").write_bytes(content)
+    assert lacks(folder) == ".metadata needs more than 1 GiB of memory or 60 seconds to be read"
+
+
+def test_nothing_that_a_pickle_names_runs(tmp_path: Path) -> None:
+    call = b"\x80\x04cos\nsystem\n(V" + f"touch {tmp_path}/ran".encode() + b"\ntR."
+    assert answer(BytesIO(call)) == '{"shards": {}}'
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("content", "count"),
+    [
+        ({"optimizer_state_dict": {"partition_count": 8}}, 8),
+        ({"optimizer_state_dict": {"partition_count": [4, 8]}}, 8),
+        ({"optimizer_state_dict": {"partition_count": "many"}}, 0),
+        ({"optimizer_state_dict": [8]}, 0),
+        ([8], 0),
+    ],
+)
+def test_the_count_of_an_optimizers_parts(tmp_path: Path, content: object, count: int) -> None:
+    (tmp_path / "a.pt").write_bytes(saved(content))
+    assert read_ranks(tmp_path / "a.pt") == (count, 0)
+
+
+@pytest.mark.parametrize("before", [0, 100, *range(32_735, 32_757), 70_000, 200_000])
+def test_the_exit_of_a_run_is_found_at_the_end_of_its_log(tmp_path: Path, before: int) -> None:
+    """Wherever the border of a block falls; what another record has inside is not taken for one."""
+    inside = EXIT * (before // len(EXIT)) + bytes(before % len(EXIT))
+    other = bytes([0x12, before & 0x7F | 0x80, before >> 7 & 0x7F | 0x80, before >> 14]) + inside
+    for records, ended in (((other, EXIT, b"\x08\x47"), True), ((other, b"\x08\x46"), False)):
+        log = wandb_log(*records)
+        (tmp_path / "log").write_bytes(log)
+        assert has_exit_record(tmp_path / "log", len(log)) is ended
+
+
+@pytest.mark.parametrize("ending", ["pt", "pth", "ckpt", "bin"])
+def test_an_old_pickle_is_no_zip_and_is_fine(tmp_path: Path, ending: str) -> None:
+    path = tmp_path / f"a.{ending}"
+    path.write_bytes(b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19.")  # how torch.save began before 1.6
+    assert damage_of(path, path.stat().st_size) == ""
+
+
+quick = settings(max_examples=100, deadline=None, derandomize=True)
+
+
+@quick
+@given(st.dictionaries(st.text(max_size=5), st.integers(0, 50), max_size=4), st.data())
+def test_a_safetensors_file_that_was_cut_is_broken(
+    tmp_path_factory: pytest.TempPathFactory, tensors: dict[str, int], data: st.DataObject
+) -> None:
+    path = tmp_path_factory.getbasetemp() / "cut.safetensors"
+    whole = safetensors({f"t{name}": size for name, size in tensors.items()})
+    path.write_bytes(whole)
+    assert damage_of(path, len(whole)) == ""
+    length = data.draw(st.integers(0, len(whole) - 1))
+    path.write_bytes(whole[:length])
+    assert damage_of(path, length) != ""
+
+
+@quick
+@given(st.integers(0, len(REAL_METADATA) - 1))
+def test_metadata_that_was_cut_is_broken(length: int) -> None:
+    assert answer(BytesIO(REAL_METADATA[:length])) == "null"
+
+
+@quick
+@given(st.binary(max_size=200), st.sampled_from([b"", b"\x80\x04", b"PK\x03\x04", b":W&B\xe1\xbe\x00", b"{"]))
+def test_random_bytes_are_only_ever_damaged(
+    tmp_path_factory: pytest.TempPathFactory, tail: bytes, start: bytes
+) -> None:
+    content = start + tail
+    with suppress(Damaged):
+        parse_json(content)
+    answer(BytesIO(content))
+    path = tmp_path_factory.getbasetemp() / "random"
+    for ending in (".safetensors", ".pt"):
+        path.with_suffix(ending).write_bytes(content)
+        damage_of(path.with_suffix(ending), len(content))
+    if content.startswith(b":W&B"):
+        has_exit_record(path.with_suffix(".pt"), len(content))

@@ -1,0 +1,397 @@
+"""When a folder that a trainer writes is complete, and what it lacks otherwise."""
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from node.ingest.checkpoints.frameworks import WRITERS, Checkpoint, is_draft, will_be_renamed, writer_of
+from storage.archive.tree import read_tree
+from tests.support.checkpoints import (
+    COMPLETE,
+    SHARDS,
+    STATE,
+    WEIGHTS,
+    lacks,
+    metadata,
+    named_writer,
+    saved,
+    set_back,
+    wandb_log,
+    write_checkpoint,
+)
+from tests.support.folders import write_folder
+
+
+def test_every_writer_of_the_table_has_a_layout_here() -> None:
+    assert list(COMPLETE) == [writer.name for writer in WRITERS]
+
+
+@pytest.mark.parametrize("writer", COMPLETE)
+def test_a_complete_folder_lacks_nothing(tmp_path: Path, writer: str) -> None:
+    folder = write_checkpoint(tmp_path, writer)
+    assert (named_writer(folder), lacks(folder)) == (writer, "")
+
+
+@pytest.mark.parametrize(
+    ("writer", "file", "missing"),
+    [
+        ("wandb", "run-1pyrmq9e.wandb", "run-1pyrmq9e.wandb is missing"),
+        ("OLMo-core", ".metadata.json", ".metadata.json is missing"),
+        ("OLMo-core", "train/rank0.pt", "train/rank0.pt is missing"),
+        ("OLMo-core", "model_and_optim/__1_0.distcp", "model_and_optim/__1_0.distcp is missing"),
+        ("Accelerate", "random_states_0.pkl", "random_states_0.pkl is missing"),
+        ("Accelerate", "random_states_1.pkl", "random_states_1.pkl is missing"),
+        ("Megatron-LM", "metadata.json", "metadata.json is missing"),
+        ("Megatron-LM", ".metadata", ".metadata is missing"),
+        ("DeepSpeed", "../latest", "latest beside it is missing"),
+        (
+            "DeepSpeed",
+            "bf16_zero_pp_rank_1_mp_rank_00_optim_states.pt",
+            "only 1 of 2 files bf16_zero_pp_rank_*_mp_rank_00_optim_states.pt are there",
+        ),
+        ("PyTorch Lightning", "meta.pt", "meta.pt is missing"),
+        ("PyTorch Lightning", ".metadata", ".metadata is missing"),
+        ("torch.distributed.checkpoint", ".metadata", ".metadata is missing"),
+        ("torch.distributed.checkpoint", "__0_0.distcp", "__0_0.distcp is missing"),
+        ("Hugging Face Trainer", "trainer_state.json", "trainer_state.json is missing"),
+        ("Hugging Face Trainer", "rng_state_0.pth", "rng_state_0.pth is missing"),
+        ("save_pretrained", "model.safetensors.index.json", "model.safetensors.index.json is missing"),
+        (
+            "save_pretrained",
+            "model-00002-of-00002.safetensors",
+            "only 1 of 2 parts of model.safetensors are there",
+        ),
+        ("a trainer", "actor/model_world_size_2_rank_0.pt", "only 1 of 2 parts of actor/model.pt are there"),
+    ],
+)
+def test_a_file_that_is_not_written_yet_is_named(tmp_path: Path, writer: str, file: str, missing: str) -> None:
+    folder = write_checkpoint(tmp_path, writer)
+    (folder / file).unlink()
+    assert lacks(folder) == missing
+
+
+@pytest.mark.parametrize(
+    ("writer", "file", "content", "broken"),
+    [
+        ("wandb", "run-1pyrmq9e.wandb", b"", "run-1pyrmq9e.wandb is empty"),
+        ("wandb", "run-1pyrmq9e.wandb", wandb_log(b"\x08\x01"), "the run has not ended"),
+        ("OLMo-core", "train/rank0.pt", STATE[:-30], "train/rank0.pt is cut off"),
+        ("Accelerate", "optimizer.bin", STATE[:-30], "optimizer.bin is cut off"),
+        ("Megatron-LM", "metadata.json", b'{"sharded_', "metadata.json is garbled"),
+        ("DeepSpeed", "../latest", b"global_step50", "latest beside it still says global_step50"),
+        ("DeepSpeed", "mp_rank_00_model_states.pt", b"", "mp_rank_00_model_states.pt is empty"),
+        ("torch.distributed.checkpoint", ".metadata.tmp", b"\x80", ".metadata.tmp is still being written"),
+        ("torch.distributed.checkpoint", "__1_0.distcp", bytes(799), "__1_0.distcp is cut off"),
+        ("torch.distributed.checkpoint", ".metadata", b"\x80\x04", ".metadata is garbled"),
+        (
+            "Hugging Face Trainer",
+            "trainer_state.json",
+            b'{"global_step": 400}',
+            "trainer_state.json is of another step",
+        ),
+        ("Hugging Face Trainer", "trainer_state.json", b"", "trainer_state.json is empty"),
+        ("Hugging Face Trainer", "trainer_state.json", b"[500]", "trainer_state.json is garbled"),
+        ("Hugging Face Trainer", "model.safetensors", WEIGHTS[:-1], "model.safetensors is cut off"),
+        ("save_pretrained", ".incomplete", b"", ".incomplete is still in it"),
+        ("a trainer", "data.pt", STATE[:-1], "data.pt is cut off"),
+        ("a trainer", "../global_step_100-unfinished", b"", "global_step_100-unfinished is still beside it"),
+    ],
+)
+def test_a_file_that_is_half_or_in_the_way_is_named(
+    tmp_path: Path, writer: str, file: str, content: bytes, broken: str
+) -> None:
+    folder = write_checkpoint(tmp_path, writer)
+    write_folder(folder, {file: content})
+    assert lacks(folder) == broken
+
+
+# --- the traps ---
+
+
+def test_shards_that_are_written_again_are_newer_than_the_metadata(tmp_path: Path) -> None:
+    folder = write_checkpoint(tmp_path, "torch.distributed.checkpoint")
+    saved_at = time.time() - 60
+    for name in os.listdir(folder):
+        os.utime(folder / name, (saved_at, saved_at))
+    assert lacks(folder) == ""
+    (folder / "__1_0.distcp").write_bytes(SHARDS["__1_0.distcp"])
+    assert lacks(folder) == "__1_0.distcp was written after .metadata"
+
+
+@pytest.mark.parametrize(("first", "content"), [("config.json", b"{}"), ("model.safetensors", WEIGHTS)])
+def test_a_trainer_that_saves_again_into_a_folder_has_not_finished_with_its_first_file(
+    tmp_path: Path, first: str, content: bytes
+) -> None:
+    """A run begun anew: `trainer_state.json` and much else are of the run before."""
+    folder = write_checkpoint(tmp_path, "Hugging Face Trainer")
+    for name in os.listdir(folder):
+        os.utime(folder / name, (time.time() - 3600, time.time() - 3600))
+    (folder / first).write_bytes(content)
+    assert lacks(folder) == f"{first} was written after trainer_state.json"
+    os.utime(folder / first, (time.time() - 600, time.time() - 600))  # by a user, who is done
+    assert lacks(folder) == ""
+
+
+def test_verl_names_a_step_when_all_roles_have_saved(tmp_path: Path) -> None:
+    folder = write_folder(tmp_path / "global_step_100", {"actor/model_world_size_1_rank_0.pt": STATE})
+    tracker = tmp_path / "latest_checkpointed_iteration.txt"
+    assert lacks(folder) == ""
+    tracker.write_text("50")
+    assert lacks(folder) == "latest_checkpointed_iteration.txt beside it still says 50"
+    tracker.write_text("100")
+    assert lacks(folder) == ""
+
+
+def test_each_rank_may_have_its_own_metadata(tmp_path: Path) -> None:
+    folder = write_folder(tmp_path / "step-5", SHARDS)
+    for rank, (name, content) in enumerate(SHARDS.items()):
+        assert lacks(folder) == ("__1.metadata is missing" if rank else ".metadata is missing")
+        (folder / f"__{rank}.metadata").write_bytes(metadata({name: len(content)}))
+    assert lacks(folder) == ""
+
+
+def test_an_older_iteration_stays_complete_when_the_tracker_moves_on(tmp_path: Path) -> None:
+    folder = write_checkpoint(tmp_path, "DeepSpeed")
+    (folder.parent / "latest").write_text("global_step200")
+    assert lacks(folder) == ""
+
+
+def test_the_older_format_of_megatron_is_complete_when_the_tracker_says_it(tmp_path: Path) -> None:
+    folder = write_folder(tmp_path / "iter_0001000", {"mp_rank_00/model_optim_rng.pt": STATE})
+    tracker = tmp_path / "latest_checkpointed_iteration.txt"
+    assert lacks(folder) == "latest_checkpointed_iteration.txt beside it is missing"
+    tracker.write_text("500")
+    assert lacks(folder) == "latest_checkpointed_iteration.txt beside it still says 500"
+    tracker.write_text("1000\n")
+    assert lacks(folder) == ""
+
+
+@pytest.mark.parametrize("said", ["global_step50", ""])
+def test_a_run_that_died_before_it_named_its_last_step_leaves_it_complete(tmp_path: Path, said: str) -> None:
+    """What was never written beside it is waited for until the folder has been at rest, and its files are whole."""
+    folder = write_checkpoint(tmp_path, "DeepSpeed")
+    (folder.parent / "latest").write_text(said)
+    set_back(folder, 200)
+    assert lacks(folder).startswith("latest beside it ")
+    set_back(folder, 400)
+    assert lacks(folder) == ""
+    (folder / "bf16_zero_pp_rank_1_mp_rank_00_optim_states.pt").unlink()
+    assert lacks(folder).startswith("only 1 of 2 files ")
+
+
+def test_a_part_of_the_model_that_a_rank_of_deepspeed_never_wrote_is_missed(tmp_path: Path) -> None:
+    part = saved({"module": {}, "mp_world_size": 2})
+    folder = write_folder(tmp_path / "global_step5", {"mp_rank_00_model_states.pt": part})
+    set_back(folder, 400)
+    assert lacks(folder) == "only 1 of 2 files mp_rank_*_model_states.pt are there"
+    write_folder(folder, {"mp_rank_01_model_states.pt": part})
+    set_back(folder, 400)
+    assert lacks(folder) == ""
+
+
+def test_a_folder_of_orbax_without_a_commit_is_complete_when_its_metadata_has_the_time(tmp_path: Path) -> None:
+    """Releases before 0.12.3 wrote no `commit_success.txt` where a folder can be renamed."""
+    folder = write_checkpoint(tmp_path, "Orbax")
+    (folder / "commit_success.txt").unlink()
+    assert lacks(folder) == ""
+    (folder / "_CHECKPOINT_METADATA").write_text('{"commit_timestamp_nsecs": null}')
+    assert lacks(folder) == "commit_success.txt is missing"
+
+
+def test_the_oldest_folders_of_orbax_are_complete_by_their_name(tmp_path: Path) -> None:
+    """Up to 0.5.0 there is no word of a commit in them, and without OCDBT no manifest."""
+    files = {"_METADATA": b"{}", "checkpoint": b"tree", "w/.zarray": b"{}", "w/0": b"data"}
+    folder = write_folder(tmp_path / "100/default", files)
+    assert (named_writer(folder), lacks(folder)) == ("Orbax", "")
+    assert will_be_renamed("default.orbax-checkpoint-tmp-1734772838", files)
+
+
+def test_a_wandb_run_that_was_killed_is_complete_once_it_is_silent(tmp_path: Path) -> None:
+    folder = write_checkpoint(tmp_path, "wandb")
+    write_folder(folder, {"run-1pyrmq9e.wandb": wandb_log(b"\x08\x01")})
+    set_back(folder, 3600)
+    assert lacks(folder) == ""
+
+
+def test_what_lies_in_a_folder_now_says_more_than_its_first_file(tmp_path: Path) -> None:
+    """diffusers saves with Accelerate into folders that are named as a Trainer's."""
+    folder = tmp_path / "checkpoint-500"
+    trainer = writer_of(folder.name, ["pytorch_lora_weights.safetensors"])
+    assert trainer is not None
+    assert trainer.name == "Hugging Face Trainer"
+    write_folder(folder, {"pytorch_lora_weights.safetensors": WEIGHTS, "optimizer.bin": STATE})
+    assert trainer.lacks(Checkpoint(folder, read_tree(folder))) == "trainer_state.json is missing"
+    write_folder(folder, {"random_states_0.pkl": STATE})
+    assert trainer.lacks(Checkpoint(folder, read_tree(folder))) == ""
+
+
+def test_the_model_that_accelerate_writes_first_is_not_all(tmp_path: Path) -> None:
+    folder = write_folder(tmp_path / "checkpoint_3", {"model.safetensors": WEIGHTS})
+    assert lacks(folder) == "random_states_0.pkl is missing"
+
+
+@pytest.mark.parametrize("files", [{"model.pt": STATE}, {"config.json": b"{}", "model.safetensors": WEIGHTS}])
+def test_a_folder_that_is_only_named_as_one_of_accelerate_needs_nothing_of_it(
+    tmp_path: Path, files: dict[str, bytes]
+) -> None:
+    assert lacks(write_folder(tmp_path / "checkpoint_3", files)) == ""
+
+
+def test_a_temporary_file_counts_while_it_is_the_newest(tmp_path: Path) -> None:
+    """safetensors saves under a name as `.tmpAb3xYz`; one that died there leaves it."""
+    folder = write_folder(tmp_path / "checkpoint_3", {".tmphgMGjo": b"half"})
+    assert lacks(folder) == ".tmphgMGjo is still being written"
+    os.utime(folder / ".tmphgMGjo", (time.time() - 60, time.time() - 60))
+    write_folder(folder, {"model.safetensors": WEIGHTS, "random_states_0.pkl": STATE})
+    assert lacks(folder) == ""
+
+
+def test_lightning_with_deepspeed_has_no_metadata_of_its_own(tmp_path: Path) -> None:
+    folder = write_folder(
+        tmp_path / "last.ckpt", {"latest": b"checkpoint", "checkpoint/mp_rank_00_model_states.pt": STATE}
+    )
+    assert (named_writer(folder), lacks(folder)) == ("PyTorch Lightning", "")
+
+
+# --- names ---
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("tmp_1234", "tmp-checkpoint-500", "100.orbax-checkpoint-tmp", "100.orbax-checkpoint-tmp-1734772838"),
+        *("step1000-tmp", "checkpoint_tmp_5f3a", "tmp8x_k2abc", "tmp", "last.tmp", "model-unfinished", "TMP_x"),
+    ],
+)
+def test_a_temporary_name(name: str) -> None:
+    assert is_draft(name)
+
+
+@pytest.mark.parametrize(
+    "name", ["checkpoint-500", "step_1000", "tmpfs", "template", "run-temp-0.7", "lora-partial", "atmp", ""]
+)
+def test_a_name_that_stays(name: str) -> None:
+    assert not is_draft(name)
+
+
+@pytest.mark.parametrize(
+    ("name", "writer"),
+    [
+        ("checkpoint-500", "Hugging Face Trainer"),
+        ("checkpoint_3", "Accelerate"),
+        ("checkpoint_000003", "a trainer"),  # Ray
+        ("iter_0001000", "Megatron-LM"),
+        ("global_step100", "DeepSpeed"),
+        ("epoch=3-step=100.ckpt", "PyTorch Lightning"),
+        ("run-20241221_092246-abc-1", "wandb"),
+        ("offline-run-20241221_092246-abc", "wandb"),
+        *((name, "a trainer") for name in ("step-1000", "step_1000", "step1000", "epoch_0_step_19", "ep0-ba10")),
+        *((name, "a trainer") for name in ("gpt2-ckpt-7", "llama--val_loss=2.30-epoch=0-last", "global_step_100")),
+    ],
+)
+def test_a_name_is_enough_when_its_first_file_is_there(name: str, writer: str) -> None:
+    found = writer_of(name, ["a-file"])
+    assert found is not None
+    assert found.name == writer
+
+
+@pytest.mark.parametrize(
+    ("name", "names"),
+    [
+        ("checkpoints", ["checkpoint-500"]),
+        ("checkpoints", ["global_step100", "latest", "zero_to_fp32.py"]),
+        ("checkpoints", ["epoch=3-step=100.ckpt", "last.ckpt"]),
+        ("run1", ["checkpoint-500", "config.json", "model.safetensors"]),  # a Trainer's output, with the final model
+        ("models", ["best.pth", "final.pt"]),
+        ("models", ["config.json", "best.pth"]),
+        ("epoch_3", ["step_100", "step_200"]),
+        ("wandb", ["latest-run", "offline-run-20241221_092246-abc"]),
+        ("step1_supervised_finetuning", ["output"]),
+        ("checkpoints", []),
+        ("run-7", ["log.txt"]),
+        ("lr=0.1,max_epoch=10", ["outputs"]),  # Hydra names a run by its settings
+    ],
+)
+def test_a_folder_that_groups_others_or_holds_loose_files_is_nobodys(name: str, names: list[str]) -> None:
+    assert writer_of(name, names) is None
+
+
+@pytest.mark.parametrize(
+    ("name", "names", "will"),
+    [
+        ("tmp-checkpoint-500", [], True),
+        ("step1000-tmp", ["train"], True),
+        ("100.orbax-checkpoint-tmp", [], True),
+        ("tmp", ["checkpoint-500"], False),  # a run that its user calls so
+        ("tmp-ckpt-7", ["checkpoint-500"], False),
+        ("checkpoint-500", [], False),
+    ],
+)
+def test_a_checkpoint_under_a_temporary_name(name: str, names: list[str], will: bool) -> None:
+    assert will_be_renamed(name, names) is will
+
+
+# --- whatever lies there ---
+
+
+def test_a_folder_without_a_file_is_not_complete(tmp_path: Path) -> None:
+    (tmp_path / "step-5" / "empty").mkdir(parents=True)
+    assert lacks(tmp_path / "step-5") == "no file is in it"
+
+
+def test_a_file_that_went_away_or_grew_since_the_listing_is_said(tmp_path: Path) -> None:
+    folder = write_folder(tmp_path / "step-5", {"a.pt": STATE})
+    checkpoint = Checkpoint(folder, read_tree(folder))
+    writer = writer_of(folder.name, checkpoint.names)
+    assert writer is not None
+    (folder / "a.pt").write_bytes(STATE + b"more")
+    assert writer.lacks(checkpoint) == "a.pt is being written"
+    (folder / "a.pt").unlink()
+    assert writer.lacks(checkpoint) == "a.pt is missing"
+    (folder / "a.pt").symlink_to("/dev/zero")
+    assert writer.lacks(checkpoint) == "a.pt cannot be read"
+    (folder / "a.pt").unlink()
+    os.mkfifo(folder / "a.pt")
+    assert writer.lacks(checkpoint) == "a.pt is no regular file"
+
+
+def test_a_file_that_may_not_be_read_is_not_taken_for_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = write_checkpoint(tmp_path, "Hugging Face Trainer")
+    opened = os.open
+
+    def refuse(path: str | Path, flags: int) -> int:
+        if str(path).endswith(("optimizer.pt", "latest")):
+            raise PermissionError(13, "Permission denied")
+        return opened(path, flags)
+
+    monkeypatch.setattr(os, "open", refuse)
+    assert lacks(folder) == "optimizer.pt cannot be read"
+
+
+def test_a_line_break_and_bytes_that_are_no_text_are_escaped_in_what_is_said(tmp_path: Path) -> None:
+    folder = write_folder(tmp_path / "step-5", {"a\nb/c.pt": b""})
+    assert lacks(folder) == r"a\nb/c.pt is empty"
+    (folder / "a\nb/c.pt").unlink()
+    (folder / os.fsdecode(b"\xff.pt")).write_bytes(b"")
+    assert lacks(folder) == r"\udcff.pt is empty"
+
+
+def test_thousands_of_files_are_judged_at_once(tmp_path: Path) -> None:
+    shards = {f"__{rank}_0.distcp": bytes(20) for rank in range(4000)}
+    folder = write_folder(tmp_path / "step-5", shards | {".metadata": metadata(dict.fromkeys(shards, 20))})
+    checkpoint = Checkpoint(folder, read_tree(folder))
+    begun = time.process_time()
+    writer = writer_of(folder.name, checkpoint.names)
+    assert writer is not None
+    assert writer.lacks(checkpoint) == ""
+    assert time.process_time() - begun < 1.5  # 0.2 s on an idle machine
+
+
+def test_a_last_file_that_was_copied_with_its_time_may_have_come_first(tmp_path: Path) -> None:
+    (tmp_path / "_CHECKPOINT_METADATA").write_text("{}")
+    writer = writer_of("500", ["_CHECKPOINT_METADATA"])
+    assert writer.has_ended(Checkpoint(tmp_path, read_tree(tmp_path)))
+    os.utime(tmp_path / "_CHECKPOINT_METADATA", (1e9, 1e9))
+    assert not writer.has_ended(Checkpoint(tmp_path, read_tree(tmp_path)))

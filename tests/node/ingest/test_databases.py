@@ -1,0 +1,261 @@
+"""SQLite databases in watched folders, whatever their kind: what is put of them, and by which host."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.ingest.sqlite import offline_copy, scheduler
+from node.ingest.sqlite.scheduler import Taken
+from protocol.effects import Inline
+from protocol.fleet import Host, Kind
+from protocol.values import SNAPSHOT_MARK, Record
+from storage.blobstore.ingest import Accepted
+from tests.storage.test_acceptance import PlainFiles
+from tests.support.blobstores import Bench
+from tests.support.databases import folder_state, games_in, writing
+from tests.support.ingestors import FLEET, LONG_AGO, Node
+
+STUDY, NAME = "runs/study", "run/runs/study"
+GROUP = replace(FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Node:
+    made = Node(tmp_path)
+    (made.root / "runs").mkdir()
+    return made
+
+
+def games_put(node: Node, folder: Path, name: str = NAME) -> int:
+    """How many games the snapshot holds that was put last."""
+    put = node.puts[name]
+    assert SNAPSHOT_MARK in put.meta
+    assert isinstance(put.source, Inline)
+    assert put.place is None
+    copy = folder / f"put-{put.digest.hex()}"
+    copy.write_bytes(put.source.content)
+    return games_in(copy)
+
+
+def test_a_database_goes_as_the_file_that_it_is_until_a_program_opens_it(node: Node, tmp_path: Path) -> None:
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("leave")
+    node.live(NAME)
+    assert node.puts[NAME].source == Inline((node.root / STUDY).read_bytes())
+    assert SNAPSHOT_MARK not in node.puts[NAME].meta
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        node.live(NAME)
+        assert games_put(node, tmp_path) == 2
+        assert node.withdrawn == [STUDY]
+        writer.tell("play")
+        writer.end("leave")
+    node.live(NAME)  # at rest again: the same games would travel once more as other bytes
+    assert games_put(node, tmp_path) == 3
+
+
+def test_a_large_database_that_is_opened_while_it_is_hashed_keeps_no_second_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(tmp_path, fleet=replace(FLEET, kinds=(Kind("run", paths=("runs/**",), copy_max_bytes=1),)))
+    node.bench = Bench(tmp_path, PlainFiles())
+    (node.root / "runs").mkdir()
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("fill")
+        writer.end("leave")
+    accept_file = node.bench.depot.accept_file
+    held: list[str] = []
+    with ExitStack() as programs:
+
+        def meanwhile(*args: Any, **more: Any) -> Accepted:
+            accepted = accept_file(*args, **more)
+            held.extend(node.bench.depot.held())
+            programs.enter_context(writing(node.root / STUDY, "wal")).tell("play")
+            return accepted
+
+        monkeypatch.setattr(node.bench.depot, "accept_file", meanwhile)
+        node.live(NAME)
+    assert SNAPSHOT_MARK in node.puts[NAME].meta
+    assert held
+    assert node.bench.depot.held() == ()
+
+
+@pytest.mark.parametrize("in_use", [False, True])
+def test_what_a_database_held_before_it_was_begun_anew_stays(node: Node, in_use: bool) -> None:
+    for games in (2, 1):
+        (node.root / STUDY).unlink(missing_ok=True)
+        with writing(node.root / STUDY, "delete") as writer:
+            for _ in range(games):
+                writer.tell("play")
+            if not in_use:
+                writer.end("leave")
+            node.live(NAME)
+    ((old, _),) = node.puts[NAME].apart
+    assert old.digest == node.memory.records[NAME][1].digest
+    assert any(report.event == "begun_anew" for report in node.reports)
+
+
+@pytest.mark.parametrize("journal", ["wal", "delete"])
+def test_what_a_killed_program_had_committed_is_put_whole(node: Node, tmp_path: Path, journal: str) -> None:
+    with writing(node.root / STUDY, journal) as writer:
+        writer.tell("play")
+        writer.tell("play")
+        writer.end("die")
+    before = folder_state(node.root / "runs")
+    node.live(NAME)
+    assert node.puts[NAME].size > 0
+    if journal == "wal":
+        assert games_put(node, tmp_path) == 2
+    assert {path: state[3] for path, state in folder_state(node.root / "runs").items()} == {
+        path: state[3] for path, state in before.items()
+    }
+
+
+def test_a_commit_that_stands_in_the_log_alone_is_seen_although_the_file_is_known(node: Node, tmp_path: Path) -> None:
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("leave")
+    node.live(NAME)
+    with closing(sqlite3.connect(node.root / STUDY)) as reader:
+        reader.execute("SELECT * FROM games").fetchall()
+        node.live()
+        assert node.puts == {}  # a reader leaves an empty log, which says nothing
+        with writing(node.root / STUDY, "wal") as writer:
+            writer.tell("play")
+            node.live(NAME)
+            assert games_put(node, tmp_path) == 2
+
+
+def test_what_a_long_transaction_commits_is_taken_up_soon_though_it_was_looked_at_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A look during the transaction finds nothing new, and must not count as the snapshot of this interval."""
+    node, looks, take = Node(tmp_path), ["begin", "commit"], scheduler.Databases._take
+    (node.root / "runs").mkdir()
+    intervals = iter([0.2])  # after the first snapshot; the next one is not to wait at all
+    monkeypatch.setattr(scheduler.Databases, "_interval", lambda _self: next(intervals, 1_000.0))
+    monkeypatch.setattr(scheduler, "LOCKED_AGAIN_SECONDS", 0.2)
+    with writing(node.root / STUDY, "delete") as writer:
+
+        def looked(*asked: Any) -> Taken | None:
+            taken = take(*asked)
+            if looks:
+                writer.tell(looks.pop(0))
+            return taken
+
+        monkeypatch.setattr(scheduler.Databases, "_take", looked)
+        writer.tell("play")
+        node.live(NAME, until_then=lambda: games_put(node, tmp_path) == 2)
+
+
+def _must_not_open(*_: object, **__: object) -> None:
+    raise AssertionError("SQLite was let into a database that another host may have open")
+
+
+@pytest.fixture
+def _opened_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process that has a database open is on another host."""
+    monkeypatch.setattr(scheduler, "opened_here", lambda _path: False)
+    monkeypatch.setattr(scheduler, "copy_in_use", _must_not_open)
+
+
+@pytest.mark.usefixtures("_opened_elsewhere")
+def test_a_live_database_of_a_shared_root_is_left_to_the_host_that_has_it_open(tmp_path: Path) -> None:
+    first, second = (Node(tmp_path, name, GROUP, shared=True) for name in ("b", "c"))
+    (first.root / "runs").mkdir()
+    with writing(first.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        first.live(trouble=NAME)
+        assert "snapshot_host" in first.troubles[NAME]  # the first of the group tells; nobody else need
+        second.live()
+        assert (first.puts, second.puts, second.troubles) == ({}, {}, {})
+
+
+@pytest.mark.usefixtures("_opened_elsewhere")
+def test_what_nobody_has_open_on_a_shared_root_is_copied_unopened_by_one_of_its_hosts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler, "copy_quiet", partial(offline_copy.copy_quiet, quiet_seconds=0.1))
+    first, second = (Node(tmp_path, name, GROUP, shared=True) for name in ("b", "c"))
+    (first.root / "runs").mkdir()
+    with writing(first.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("die")
+    second.live()
+    assert second.puts == {}
+    first.live(NAME)
+    assert games_put(first, tmp_path) == 1
+    second.memory.records[NAME] = [replace(first.memory.records[NAME][0], hlc=9, origin="c")]
+    with writing(first.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("die")
+    second.live(NAME)  # it copied the last version, so it goes on
+    assert games_put(second, tmp_path) == 2
+
+
+@pytest.mark.parametrize("named", ["b", "c"])
+def test_the_host_that_the_hosts_file_names_copies_and_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str
+) -> None:
+    monkeypatch.setattr(scheduler, "opened_here", lambda _path: named == "b")
+    fleet = replace(GROUP, routing=replace(GROUP.routing, snapshot_host=named))
+    nodes = {name: Node(tmp_path, name, fleet, shared=True) for name in ("b", "c")}
+    (nodes["b"].root / "runs").mkdir()
+    with writing(nodes["b"].root / STUDY, "wal") as writer:
+        writer.tell("play")
+        nodes[named].live(NAME)
+        assert games_put(nodes[named], tmp_path) == 1
+        (other,) = nodes.keys() - {named}
+        nodes[other].live()
+        assert nodes[other].puts == nodes[other].troubles == {}
+
+
+def test_a_host_that_is_named_for_another_root_is_not_waited_for(tmp_path: Path) -> None:
+    fleet = replace(GROUP, hosts=GROUP.hosts | {"a": Host("a")}, routing=replace(GROUP.routing, snapshot_host="a"))
+    node = Node(tmp_path, "b", fleet, shared=True)
+    (node.root / "runs").mkdir()
+    with writing(node.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        node.live(NAME)
+        assert games_put(node, tmp_path) == 1
+
+
+@pytest.mark.usefixtures("_opened_elsewhere")
+def test_what_a_dead_host_has_left_uncopied_on_a_shared_root_is_told_by_the_others(tmp_path: Path) -> None:
+    survivor = Node(tmp_path, "c", GROUP, shared=True)
+    (survivor.root / "runs").mkdir()
+    with writing(survivor.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("die")
+    os.utime(survivor.root / f"{STUDY}-wal", (LONG_AGO, LONG_AGO))
+    survivor.live(trouble=NAME)
+    assert "that b, whose turn it is, has not copied" in survivor.troubles[NAME]
+    copied = Record(NAME, int(LONG_AGO + 1) * 1000 << 16, "b", b"d" * 32, b"b" * 32, 1, 0o644)
+    scheduler._require_copied(survivor.root / STUDY, "b", [copied])
+
+
+@pytest.mark.usefixtures("_opened_elsewhere")
+def test_a_dead_host_is_told_of_although_nothing_changes_any_more(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler, "LEFT_SECONDS", 2.5)
+    survivor = Node(tmp_path, "c", GROUP, shared=True)
+    (survivor.root / "runs").mkdir()
+    with writing(survivor.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("leave")
+    survivor.live(NAME)  # its file is known from now on, and reported only when the log changes
+    survivor.memory.records[NAME] = [replace(survivor.memory.records[NAME][0], origin="b", hlc=1 << 40)]
+    with writing(survivor.root / STUDY, "wal") as writer:
+        writer.tell("play")
+        writer.end("die")
+    survivor.live(trouble=NAME)

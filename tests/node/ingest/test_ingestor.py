@@ -1,0 +1,226 @@
+"""The intake: what the watcher finds becomes puts, many small files at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from node.ingest import ingestor
+from node.ingest.found import Found
+from node.ingest.ingestor import TOGETHER_MAX, Intake
+from protocol.effects import Answer, Inline, PrivateCopy, Report
+from protocol.events import Event, Put, Withdrawn
+from protocol.fleet import Fleet, Host, Kind, Routing
+from protocol.names import held_path
+from protocol.values import Place, Record
+from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
+from storage.manifest.manifest import Manifest
+from tests.support import ingestors
+from tests.support.blobstores import Bench
+from tests.support.net import run, until
+
+FLEET = Fleet(
+    "test", Routing(settle_seconds=0.05, auto_sync_interval_seconds=600), (Kind("checkpoint", paths=("runs/**/*",)),)
+)
+FILES = 3 * TOGETHER_MAX
+
+
+class Empty:
+    """A manifest that knows nothing yet."""
+
+    def __init__(self) -> None:
+        self.queries = SimpleNamespace(places=self._places)
+        self.shelf = SimpleNamespace(stats_at=lambda paths: ())
+
+    def scanned(self) -> bool:
+        return False
+
+    async def set_scanned(self) -> None:
+        return None
+
+    def place(self, path: str) -> Place | None:
+        return None
+
+    def versions(self, name: str) -> Sequence[Record]:
+        return ()
+
+    async def _places(self, after: str, limit: int) -> list[Place]:
+        return []
+
+
+class Counting(ThreadPoolExecutor):
+    """Threads that count what they are asked to do."""
+
+    def __init__(self) -> None:
+        super().__init__(2)
+        self.hops = 0
+
+    def submit(self, call: Callable[..., Any], /, *args: Any, **more: Any) -> Future[Any]:
+        self.hops += 1
+        return super().submit(call, *args, **more)
+
+
+def test_small_files_are_taken_in_together_and_one_that_fails_holds_up_no_other(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    for number in range(FILES):
+        bench.write(f"runs/{number % 7}/{number}", b"%d" % number)
+    bench.write("runs/0/odd", b"odd")
+    bench.write("runs/1/large", bytes(INLINE_BYTES_MAX + 1))
+    accept_file = bench.depot.accept_file
+
+    def accepted(relpath: str, *args: Any, **more: Any) -> Accepted:
+        if relpath.endswith("odd"):
+            raise KeyError("nobody expected this")
+        return accept_file(relpath, *args, **more)
+
+    bench.depot.accept_file = accepted  # type: ignore[method-assign]
+    events: list[Event] = []
+    reports: list[Report] = []
+
+    async def story() -> None:
+        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        with Counting() as threads:
+            taking = Intake(
+                *("here", bench.root, lambda: FLEET, bench.depot, cast(Manifest, Empty()), threads),
+                *(events.append, reports.append, lambda: True, lambda: (1, answer)),
+            )
+            await taking.start()
+            try:
+                await until(lambda: len(puts()) == FILES + 1 and len(reports) == 1, "all but the odd one to be put")
+                assert taking.watcher is not None
+                unprotected = (await taking.watcher.unprotected.now()).groups
+                assert "was not accepted: KeyError: 'nobody expected this'" in [group.why for group in unprotected]
+            finally:
+                await taking.stop()
+            assert threads.hops < FILES // 4
+
+    def puts() -> dict[str, Put]:
+        return {event.name: event for event in events if isinstance(event, Put)}
+
+    run(story)
+    assert all(puts()[f"checkpoint/runs/{n % 7}/{n}"].source == Inline(b"%d" % n) for n in range(FILES))
+    assert isinstance(puts()["checkpoint/runs/1/large"].source, PrivateCopy)
+    assert reports == [
+        Report("error", "fault", "runs/0/odd was not accepted: KeyError: 'nobody expected this'"),
+    ]
+
+
+def test_what_only_a_dead_member_had_recorded_is_taken_in_and_outranks_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ingestor, "UNHEARD_SECONDS", 0.0)
+    group = replace(ingestors.FLEET, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
+    survivor, dead = (ingestors.Node(tmp_path, name, group, shared=True) for name in ("b", "c"))
+    survivor.live()  # so that the file is a new one to it
+    dead.old("runs/best")
+    dead.live("run/runs/best")
+    accepted = dead.puts["run/runs/best"].place
+    assert accepted is not None
+    dead.bench.depot.recorded(accepted)
+    for claim in dead.bench.store.claims.iterdir():
+        os.utime(claim, (ingestors.LONG_AGO, ingestors.LONG_AGO))
+    survivor.live("run/runs/best")
+    assert not survivor.puts["run/runs/best"].known
+
+
+def idle(bench: Bench, events: list[Event], threads: ThreadPoolExecutor) -> Intake:
+    """An intake that does what it is told, and watches nothing."""
+    answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+    return Intake(
+        *("here", bench.root, lambda: FLEET, bench.depot, cast(Manifest, Empty()), threads),
+        *(events.append, lambda report: None, lambda: True, lambda: (1, answer)),
+    )
+
+
+@pytest.mark.parametrize(
+    ("again", "stays"),
+    [
+        ({}, False),
+        ({"live": False}, False),
+        ({"size_bytes": 4}, True),
+        ({"is_open": True}, True),
+        ({"kind": "model"}, True),
+    ],
+)
+def test_a_file_that_is_found_once_more_while_it_is_taken_in_is_not_taken_in_again(
+    tmp_path: Path, again: dict[str, Any], stays: bool
+) -> None:
+    bench, events = Bench(tmp_path), list[Event]()
+    status = bench.write("runs/a", b"abc").stat()
+    found = Found("checkpoint", "runs/a", status.st_dev, status.st_ino, 3, status.st_mtime_ns, 0o644, live=True)
+
+    async def story() -> None:
+        with ThreadPoolExecutor(1) as threads:
+            taking = idle(bench, events, threads)
+            taking.queue["runs/a"] = replace(found, **again)
+            await taking._accept([found])
+            assert list(taking.queue) == ["runs/a"] * stays
+
+    run(story)
+    assert [type(event) for event in events] == [Put]
+
+
+def test_nor_is_a_large_file_that_is_found_while_its_record_is_on_its_way_to_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("storage.blobstore.ingest.try_reflink", lambda *_: False)
+    bench, events = Bench(tmp_path), list[Event]()
+    size = 2 * INLINE_BYTES_MAX
+    status = bench.write("runs/a", bytes(size)).stat()
+    found = Found("checkpoint", "runs/a", status.st_dev, status.st_ino, size, status.st_mtime_ns, 0o644, live=True)
+    accept = bench.depot.accept_file
+    bench.depot.accept_file = lambda path, stamp, **_: accept(path, stamp, copy_max_bytes=0)  # type: ignore[method-assign, assignment, misc]
+
+    async def story() -> None:
+        with ThreadPoolExecutor(1) as threads:
+            taking = idle(bench, events, threads)
+            waited = list[int]()
+
+            async def committed() -> None:
+                waited.append(len(events))
+                taking.found(found)
+
+            taking.committed = committed
+            await taking._accept([found])
+            assert (waited, taking.queue) == ([1], {})
+
+    run(story)
+
+
+def test_what_was_not_taken_in_is_taken_when_it_is_found_again(tmp_path: Path) -> None:
+    bench, events = Bench(tmp_path), list[Event]()
+
+    async def story() -> None:
+        with ThreadPoolExecutor(1) as threads:
+            taking = idle(bench, events, threads)
+            found = Found("checkpoint", "runs/gone", 1, 1, 3, 1, 0o644, live=True)
+            taking.queue["runs/gone"] = found
+            await taking._accept([found])
+            assert taking.queue == {"runs/gone": found}
+
+    run(story)
+    assert events == []
+
+
+def test_a_second_name_that_was_let_go_is_withdrawn_though_the_word_of_who_did_it_was_lost(tmp_path: Path) -> None:
+    bench, events = Bench(tmp_path), list[Event]()
+    held = Place(held_path(b"d" * 32, "here", 1), b"d" * 32, 1, 1, 1, 1)
+    bench.depot.let_go(held.path)
+
+    async def story() -> None:
+        with ThreadPoolExecutor(1) as threads:
+            taking = idle(bench, events, threads)
+            await taking._withdraw_if_missing([held], seen=True)
+            assert events == []  # whoever let it go says why
+            await taking._withdraw_if_missing([held], seen=True)
+
+    run(story)
+    assert events == [Withdrawn(held, f"{held.path} was let go", removed=False)]

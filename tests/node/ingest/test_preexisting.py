@@ -1,0 +1,292 @@
+"""What lay in the root before a node first looked: it alone stays old, and nobody waits for it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from node.ingest import ingestor, initial_scan, provenance, scan, watcher
+from node.ingest.preexisting import Latecomers
+from node.ingest.stability import FileIdentity
+from protocol.fleet import DEFAULT_KINDS, Kind
+from protocol.values import Place
+from storage.errors import StorageFailed
+from tests.support.ingestors import FLEET, LONG_AGO, Node
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Node:
+    return Node(tmp_path)
+
+
+def _link(node: Node) -> None:
+    (node.root / "runs/last").symlink_to("epoch-1")
+
+
+def _dangling_link(node: Node) -> None:
+    (node.root / "runs/last").symlink_to("nothing")
+
+
+def _link_out(node: Node) -> None:
+    (node.root / "runs/last").symlink_to("/etc/hostname")
+
+
+def _pipe(node: Node) -> None:
+    os.mkfifo(node.root / "runs/pipe")
+
+
+def _private_file(node: Node) -> None:
+    node.old("runs/private")
+
+
+def _private_folder(node: Node) -> None:
+    node.old("runs/private/file")
+
+
+def _unusable_name(node: Node) -> None:
+    node.old("runs/line\nbreak")
+
+
+def _garbled_database(node: Node) -> None:
+    node.old("games/garbled.db", b"SQLite format 3\0" + bytes(5000))
+
+
+def _empty_database(node: Node) -> None:
+    node.old("games/new.db", b"")
+
+
+@pytest.fixture
+def _denied(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What is named `private` belongs to somebody else, also where the tests run as root."""
+    look, scandir = scan.look, os.scandir
+
+    def denying(path: str) -> None:
+        if path.endswith("private"):
+            raise PermissionError(errno.EACCES, "Permission denied", path)
+
+    monkeypatch.setattr(scan, "look", lambda path: (denying(path), look(path))[1])
+    monkeypatch.setattr(scan.os, "scandir", lambda path: (denying(os.fspath(path)), scandir(path))[1])
+
+
+TROUBLES = (
+    *(_link, _dangling_link, _link_out, _pipe),
+    *(_private_file, _private_folder, _unusable_name, _garbled_database, _empty_database),
+)
+
+
+@pytest.mark.usefixtures("_denied")
+@pytest.mark.parametrize("trouble", TROUBLES)
+def test_whatever_lies_there_a_change_made_while_the_agent_is_down_is_new(
+    node: Node, trouble: Callable[[Node], None]
+) -> None:
+    node.old("runs/epoch-1")
+    trouble(node)
+    node.live("run/runs/epoch-1")
+    assert not node.puts["run/runs/epoch-1"].known  # nobody knows what it replaces
+    node.bench.write("runs/epoch-1", b"newer")
+    node.old("runs/epoch-2", b"moved here")
+    node.live("run/runs/epoch-1", "run/runs/epoch-2")
+    assert all(put.known for put in node.puts.values())
+
+
+def test_a_file_open_at_the_first_scan_is_new_once_it_was_written_and_else_old(node: Node) -> None:
+    node.old("runs/log")
+    node.old("runs/lock")
+    with (node.root / "runs/log").open("ab") as log, (node.root / "runs/lock").open("ab"):
+        os.utime(node.root / "runs/lock", (LONG_AGO, LONG_AGO))
+        node.live()
+        log.write(b", and what was logged since")
+    node.live("run/runs/log", "run/runs/lock")
+    assert node.puts["run/runs/log"].known
+    assert not node.puts["run/runs/lock"].known
+
+
+@pytest.mark.usefixtures("_denied")
+def test_what_was_hidden_at_the_first_scan_stays_old_when_it_shows(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.old("runs/private/old")
+    node.live()
+    node.live()  # what waits is known by name through any number of starts
+    monkeypatch.undo()
+    node.bench.write("runs/private/new", b"written since")
+    node.live("run/runs/private/old", "run/runs/private/new")
+    assert not node.puts["run/runs/private/old"].known
+    assert node.puts["run/runs/private/new"].known
+    node.old("runs/private/late", b"moved there once all of it was known")
+    node.live("run/runs/private/late")
+    assert node.puts["run/runs/private/late"].known
+
+
+def test_a_locked_database_waits_alone_and_is_new_with_its_next_commit(node: Node) -> None:
+    node.old("runs/epoch-1")
+    (node.root / "games").mkdir()
+    for name in ("left.db", "used.db"):
+        with closing(sqlite3.connect(node.root / "games" / name, isolation_level=None)) as database:
+            database.execute("CREATE TABLE games(moves)")
+        os.utime(node.root / "games" / name, (LONG_AGO, LONG_AGO))
+    with ExitStack() as closers:
+        for name in ("left.db", "used.db"):
+            writer = closers.enter_context(closing(sqlite3.connect(node.root / "games" / name, isolation_level=None)))
+            writer.execute("BEGIN EXCLUSIVE")
+        node.live("run/runs/epoch-1")
+        writer.execute("INSERT INTO games VALUES ('e4')")
+        writer.execute("COMMIT")
+    node.live("game/here/games/left.db", "game/here/games/used.db")
+    assert not node.puts["game/here/games/left.db"].known
+    assert node.puts["game/here/games/used.db"].known
+
+
+def test_a_file_saved_during_the_first_scan_is_new(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.old("runs/epoch-1")
+    read_folder = watcher.read_folder
+
+    def saved_meanwhile(root: str, folder: str, *others: Any) -> Iterator[scan.Entry]:
+        if folder == "runs":
+            node.bench.write("runs/epoch-1", b"saved while the agent started")
+        return read_folder(root, folder, *others)
+
+    monkeypatch.setattr(watcher, "read_folder", saved_meanwhile)
+    node.live("run/runs/epoch-1")
+    assert node.puts["run/runs/epoch-1"].known
+
+
+def test_more_old_files_than_are_remembered_are_told_by_their_times(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(provenance, "OLD_FILES_MAX", 3)
+    node.old("runs/target")
+    with ExitStack() as writers:
+        for number in range(10):
+            writers.enter_context(node.old(f"runs/open-{number}").open("ab"))
+        node.live("run/runs/target", known=False)
+        assert not node.puts["run/runs/target"].known
+        node.bench.write("runs/target", b"newer")
+        node.bench.write("runs/new", b"new")
+        node.live("run/runs/target", "run/runs/new")
+    assert [put.known for put in node.puts.values()] == [True, True]
+
+
+def test_what_a_new_kind_brings_under_watch_is_old_unless_it_was_written_since(node: Node) -> None:
+    node.old("runs/epoch-1")
+    node.old("data/set")
+    node.live("run/runs/epoch-1")
+    node.fleet = replace(FLEET, kinds=(*FLEET.kinds, Kind("data", paths=("data/*",))))
+    node.old("runs/epoch-2")
+    node.live("data/data/set", "run/runs/epoch-2")
+    assert not node.puts["data/data/set"].known
+    assert node.puts["run/runs/epoch-2"].known
+    node.old("data/moved", b"moved here while the agent was down")
+    node.live("data/data/moved")
+    assert node.puts["data/data/moved"].known
+
+
+def test_what_an_upgrade_brings_under_watch_is_old(node: Node) -> None:
+    node.old("models/best.pth")
+    node.old("models/best.pt")
+    node.memory.facts["scanned"] = "1"  # all that the first release notes of a scan
+    node.fleet = replace(FLEET, kinds=DEFAULT_KINDS)
+    node.live("model/models/best.pth", "model/models/best.pt")
+    assert node.puts["model/models/best.pth"].known  # moved there while no agent ran
+    assert not node.puts["model/models/best.pt"].known
+
+
+def test_a_file_that_cannot_be_taken_in_is_told_of_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Though the disk has another number of free bytes at each try."""
+    free = count(1)
+
+    def full(path: str, *asked: object, **more: object) -> None:
+        raise StorageFailed(f"the disk has {next(free)} bytes free")
+
+    node.old("runs/epoch-1")
+    monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(node.bench.depot, "accept_file", full)
+    tries: list[None] = []
+    node.live(until_then=lambda: (tries.append(None), len(tries) > 50)[1])
+    assert [report.message for report in node.reports] == ["runs/epoch-1 was not accepted: the disk has 1 bytes free"]
+
+
+def test_a_manifest_that_cannot_be_read_for_a_moment_ends_no_taking_in(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    problems = [sqlite3.OperationalError("disk I/O error")]
+    place, ended = node.memory.place, list[str]()
+
+    def unreadable(path: str) -> Place | None:
+        if problems:
+            raise problems.pop()
+        return place(path)
+
+    node.old("runs/epoch-1")
+    monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(node.memory, "place", unreadable)
+    node.live("run/runs/epoch-1", until_then=lambda: bool(node.intake and [ended.extend(node.intake.ended())]))
+    assert (problems, ended) == ([], [])
+
+
+def test_a_file_that_cannot_be_looked_up_now_is_looked_at_again(tmp_path: Path) -> None:
+    def is_known(path: str, status: os.stat_result) -> bool:
+        raise sqlite3.OperationalError("disk I/O error")
+
+    (tmp_path / "a").touch()
+    assert initial_scan._known_by_now(is_known, tmp_path, ["a", "gone"]) == ["gone"]
+
+
+def test_a_folder_that_was_read_is_noted_at_once_though_a_file_of_it_still_waits() -> None:
+    late = Latecomers.all_there_is(5)
+    late.scanned({}, ["private"], True, 8)
+    late.noted = late.to_note()
+    late.scanned({"private/old": FileIdentity(1, 1, 1, 1)}, [], True, 8)
+    assert late.worth_noting()  # else what is moved there while the agent is down would count as old
+    late.noted = late.to_note()
+    assert not late.worth_noting()
+
+
+def test_a_file_that_a_thread_finds_taken_in_while_the_note_is_written_does_not_break_it() -> None:
+    class State(tuple[int, int]):
+        """Another thread has its turn while this one is noted."""
+
+        def __iter__(self) -> Iterator[int]:
+            late.taken_in("a")
+            return super().__iter__()
+
+    late = Latecomers(5, {"a": State((1, 1)), "b": (2, 2)})
+    assert Latecomers.read(late.note()).files == {"a": (1, 1), "b": (2, 2)}
+    assert late.files == {"b": (2, 2)}
+
+
+PATHS = st.text("ab/", min_size=1, max_size=5).filter(lambda path: "//" not in path and path.strip("/") == path)
+TIMES = st.integers(0, 9)
+STATES = st.builds(FileIdentity, st.just(1), st.just(1), TIMES, TIMES)
+
+
+@given(st.dictionaries(PATHS, STATES), st.sets(PATHS), st.booleans(), st.dictionaries(PATHS, STATES))
+def test_a_note_tells_the_next_life_what_this_one_knew(
+    old: dict[str, FileIdentity], unread: set[str], complete: bool, asked: dict[str, FileIdentity]
+) -> None:
+    late = Latecomers.all_there_is(5)
+    late.scanned(old, unread, complete, 8)
+    read = Latecomers.read(late.note())
+    for path, state in {**asked, **old}.items():
+        said = late.include(path, state.size_bytes, state.mtime_ns, 8)
+        assert read.include(path, state.size_bytes, state.mtime_ns, 8) == said
+        was_there = not 5 <= state.mtime_ns <= 8
+        if old.get(path) == state:
+            assert said == was_there
+        elif path not in old:
+            hidden = not complete or any(path == folder or path.startswith(f"{folder}/") for folder in unread)
+            assert said == (hidden and was_there)
+
+
+@given(st.text())
+def test_a_note_of_anything_else_names_nobody(text: str) -> None:
+    assert not Latecomers.read(text).include("a", 1, 1, 2) or text.startswith("[")

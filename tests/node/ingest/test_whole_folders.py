@@ -1,0 +1,356 @@
+"""The intake of checkpoint folders: each is taken in when it is complete, whole, or not at all."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import sqlite3
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from node.ingest.barrier import look
+from node.ingest.checkpoints import frameworks, ingest
+from protocol.events import Put
+from protocol.fleet import Host, Kind
+from protocol.names import called, folder_name
+from protocol.values import OPEN_MARK
+from storage.archive.tree import Tree
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.ingest import Accepted
+from tests.support.checkpoints import COMPLETE, EXIT, STATE, WEIGHTS, wandb_log
+from tests.support.folders import read_folder, write_folder
+from tests.support.ingestors import FOLDERS, Node
+
+STEP = "checkpoints/checkpoint-500"
+NAME = folder_name(f"checkpoint/{STEP}")
+FILES = COMPLETE["Hugging Face Trainer"][1]
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Node:
+    return Node(tmp_path, fleet=FOLDERS)
+
+
+def test_a_complete_folder_is_one_artifact_and_none_of_its_files_is(node: Node) -> None:
+    write_folder(node.root / STEP, FILES)
+    node.live(NAME)
+    assert list(node.puts) == [NAME]
+    assert node.puts[NAME].place is not None
+    assert node.puts[NAME].place.path == f"{STEP}/"
+
+
+def test_what_is_written_while_we_watch_is_taken_when_its_last_file_is_there(node: Node) -> None:
+    last = "trainer_state.json"
+
+    def write() -> bool:
+        if not (node.root / STEP).exists():
+            write_folder(node.root / STEP, {path: FILES[path] for path in FILES if path != last})
+        elif node.lacks(STEP):
+            write_folder(node.root / STEP, {last: FILES[last]})
+        return NAME in node.puts
+
+    node.live(until_then=write)
+    assert list(node.puts) == [NAME]
+    assert node.puts[NAME].known  # it was written while we watched: it outranks what the cluster has
+
+
+def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node) -> None:
+    """A Trainer leaves the final model in its folder, and the next run saves its checkpoints there."""
+    run = write_folder(node.root / "checkpoints/run", {"config.json": b"{}", "model.safetensors": WEIGHTS})
+    node.without_folders = ("old",)
+    node.live(*(f"checkpoint/checkpoints/run/{path}" for path in ("config.json", "model.safetensors")))
+    node.without_folders = ()
+
+    def save() -> bool:
+        watcher = node.intake.watcher if node.intake is not None else None
+        if watcher is not None and "checkpoints/run" in watcher.units.found and not (run / "checkpoint-500").exists():
+            write_folder(run / "checkpoint-500", FILES)
+        return folder_name("checkpoint/checkpoints/run/checkpoint-500") in node.puts
+
+    node.live(until_then=save)
+    assert list(node.puts) == [folder_name("checkpoint/checkpoints/run/checkpoint-500")]
+
+
+@pytest.mark.parametrize(
+    ("draft", "path", "inside"),
+    [
+        ("tmp-checkpoint-500", STEP, "global_step500/mp_rank_00_model_states.pt"),
+        ("100.orbax-checkpoint-tmp-12", "checkpoints/100", "default/manifest.ocdbt"),
+    ],
+)
+def test_nothing_is_taken_from_a_folder_that_is_renamed_when_it_is_complete(
+    node: Node, draft: str, path: str, inside: str
+) -> None:
+    writer = "Orbax" if "orbax" in draft else "Hugging Face Trainer"
+    half = write_folder(node.root / "checkpoints" / draft, COMPLETE[writer][1] | {inside: STATE})
+
+    def rename() -> bool:
+        if half.exists() and node.lacks(f"checkpoints/{draft}") == "is incomplete: its name is a temporary one":
+            half.rename(node.root / path)
+        return folder_name(f"checkpoint/{path}") in node.puts
+
+    node.live(until_then=rename)
+    assert list(node.puts) == [folder_name(f"checkpoint/{path}")]
+
+
+def test_an_incomplete_folder_is_named_with_what_it_lacks_and_nothing_of_it_is_taken(node: Node) -> None:
+    write_folder(node.root / STEP, {path: FILES[path] for path in FILES if path != "trainer_state.json"})
+    node.live(until_then=lambda: node.lacks(STEP) == "is incomplete: trainer_state.json is missing")
+    assert node.puts == {}
+
+
+def test_one_that_is_never_completed_is_kept_under_a_name_that_says_so(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ingest, "INCOMPLETE_SECONDS", 0.2)
+    write_folder(node.root / STEP, {path: FILES[path] for path in FILES if path != "trainer_state.json"})
+    node.live(f"{NAME}~incomplete")
+    assert list(node.puts) == [f"{NAME}~incomplete"]
+    assert "is incomplete (trainer_state.json is missing), and is kept as" in node.reports[-1].message
+
+
+def test_one_that_a_file_beside_it_completes_gets_its_own_name(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ingest, "INCOMPLETE_SECONDS", 0.2)
+    monkeypatch.setattr(ingest, "UNCHANGED_SECONDS", 0.0)
+    step, name = "checkpoints/global_step200", folder_name("checkpoint/checkpoints/global_step200")
+    write_folder(node.root / step, COMPLETE["DeepSpeed"][1])
+    (node.root / "checkpoints/latest").write_text("global_step100")
+    node.live(f"{name}~incomplete")
+    half = node.puts[f"{name}~incomplete"]
+    (node.root / "checkpoints/latest").write_text("global_step200")
+    node.live(name)
+    assert node.puts[name].digest == half.digest
+
+
+def test_checkpoints_that_are_saved_into_a_model_we_keep_have_names_of_their_own(node: Node) -> None:
+    run = write_folder(node.root / "checkpoints/run", {"config.json": b"{}", "model.safetensors": WEIGHTS})
+    node.live(folder_name("checkpoint/checkpoints/run"))
+    node.puts.clear()
+    write_folder(run / "checkpoint-500", FILES)
+    node.live(folder_name("checkpoint/checkpoints/run/checkpoint-500"))
+    assert folder_name("checkpoint/checkpoints/run") not in node.puts
+    assert node.withdrawn == ["checkpoints/run/"]
+
+
+def test_a_folder_that_an_older_release_has_kept_file_by_file_stays_so(node: Node) -> None:
+    write_folder(node.root / STEP, FILES)
+    node.without_folders = ("old",)
+    files = {f"checkpoint/{STEP}/{path}" for path in FILES}
+    node.live(*files)
+    node.without_folders = ()
+    node.live()
+    assert node.puts == {}
+
+
+def test_while_a_member_knows_no_folders_each_file_goes_by_itself(node: Node) -> None:
+    write_folder(node.root / STEP, FILES)
+    node.without_folders = ("old",)
+    node.live(*(f"checkpoint/{STEP}/{path}" for path in FILES))
+    assert NAME not in node.puts
+
+
+def test_a_manifest_that_cannot_be_read_for_a_moment_does_not_end_the_taking_in_of_folders(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[None] = []
+
+    def without_folders(node: Node) -> tuple[str, ...]:
+        asked.append(None)
+        if len(asked) == 2:  # first the watcher asks, at the start
+            raise sqlite3.OperationalError("disk I/O error")
+        return ()
+
+    monkeypatch.setattr(Node, "without_folders", property(without_folders, lambda node, value: None), raising=False)
+    write_folder(node.root / STEP, FILES)
+    ended: list[str] = []
+
+    def taken_in() -> bool:
+        ended.extend(node.intake.ended() if node.intake is not None else ())
+        return bool(ended) or NAME in node.puts
+
+    node.live(known=False, until_then=taken_in)
+    assert (ended, list(node.puts)) == ([], [NAME])
+
+
+def test_a_folder_that_too_few_can_hold_goes_file_by_file_as_well(node: Node) -> None:
+    write_folder(node.root / STEP, FILES)
+    files = {f"checkpoint/{STEP}/{path}" for path in FILES}
+
+    def a_released_agent_comes() -> bool:
+        node.without_folders = ("old",) if NAME in node.puts else ()
+        return files <= node.puts.keys()
+
+    node.is_durable = lambda digest: False
+    node.live(until_then=a_released_agent_comes)
+    assert NAME in node.puts
+
+
+def test_what_its_user_deletes_is_withdrawn(node: Node) -> None:
+    write_folder(node.root / STEP, FILES)
+
+    def delete() -> bool:
+        if NAME in node.puts:
+            shutil.rmtree(node.root / STEP, ignore_errors=True)
+        return f"{STEP}/" in node.withdrawn
+
+    node.live(until_then=delete)
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_checkpoint_that_is_half_deleted_is_no_new_version(node: Node, killed: bool) -> None:
+    """Large files take seconds to delete, and a trainer can be killed between two of them."""
+    write_folder(node.root / STEP, FILES)
+    ends = 0.0
+
+    def delete() -> bool:
+        nonlocal ends
+        if NAME in node.puts and not ends:
+            (node.root / STEP / "model.safetensors").unlink()
+            ends = time.monotonic() + 1
+        return bool(ends) and time.monotonic() > ends
+
+    node.live(until_then=delete)
+    whole = node.puts[NAME].digest
+    assert f"{STEP}/" in node.withdrawn
+    if killed:
+        del node.memory.places[f"{STEP}/"]
+        ends = time.monotonic() + 1
+        node.live(until_then=delete)
+        assert node.puts == {}
+    write_folder(node.root / STEP, FILES)
+    node.live(NAME)
+    assert node.puts[NAME].digest == whole
+
+
+def test_what_its_trainer_deletes_while_it_is_read_is_kept(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It lay there at the start, and `save_total_limit=1` takes it away: by then its files have names of ours."""
+
+    def accept(depot: Depot, path: str, found: Tree, *, take_over: bool) -> Accepted:
+        accepted = accept_folder(depot, path, found, take_over=take_over)
+        shutil.rmtree(node.root / path)
+        return accepted
+
+    accept_folder = Depot.accept_folder
+    monkeypatch.setattr(Depot, "accept_folder", accept)
+    write_folder(node.root / STEP, FILES)
+    node.live(NAME)
+
+
+def test_a_change_inside_makes_a_new_version_of_the_whole(node: Node) -> None:
+    write_folder(node.root / STEP, FILES)
+    node.live(NAME)
+    before = node.puts[NAME].digest
+    (node.root / STEP / "notes.txt").write_text("added by a callback")
+    node.live(NAME)
+    assert node.puts[NAME].digest != before
+
+
+def test_what_a_folder_is_kept_without_is_said(node: Node) -> None:
+    os.mkfifo(write_folder(node.root / STEP, FILES) / "control")
+    node.live(NAME)
+    said = [report.message for report in node.reports if report.event == "left_out"]
+    assert said == [f"{STEP} is kept without 'control', which is no file; copy into the folder what belongs to it"]
+
+
+def test_a_run_that_logs_into_its_folder_has_copies_until_it_ends(node: Node) -> None:
+    """Its log grows all the time; a machine that dies takes only the last lines."""
+    path, files = COMPLETE["wandb"]
+    name, folder = folder_name(f"checkpoint/{path}"), node.root / path
+    log = folder / next(file for file in files if file.endswith(".wandb"))
+    write_folder(folder, files | {log.name: wandb_log(b"\x08\x01")})
+    seen: list[Put] = []
+
+    def go_on() -> bool:
+        if name in node.puts and node.puts[name] not in seen:
+            seen.append(node.puts[name])
+            if len(seen) == 2:
+                log.write_bytes(wandb_log(b"\x08\x01", b"\x08\x02", EXIT))
+        with log.open("ab") as file:
+            file.write(b"" if len(seen) > 1 else b"\x00")
+        return len(seen) == 3
+
+    node.live(until_then=go_on)
+    assert [OPEN_MARK in put.meta for put in seen] == [True, True, False]
+    assert [put.known for put in seen[1:]] == [True, True]  # each goes on from the one before
+    assert (node.withdrawn, node.reports) == ([], [])
+
+
+def test_a_run_that_was_killed_is_taken_in_once_it_has_been_silent(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(frameworks, "SILENT_SECONDS", 1.5)
+    path, files = COMPLETE["wandb"]
+    name = folder_name(f"checkpoint/{path}")
+    write_folder(node.root / path, files | {"run-1pyrmq9e.wandb": wandb_log(b"\x08\x01")})
+    node.live(name)
+    assert OPEN_MARK in node.puts[name].meta
+    node.live(until_then=lambda: name in node.puts and OPEN_MARK not in node.puts[name].meta)
+
+
+def test_what_a_running_program_has_written_is_copied_when_somebody_asks(node: Node) -> None:
+    path, files = COMPLETE["wandb"]
+    node.fleet = replace(FOLDERS, routing=replace(FOLDERS.routing, auto_sync_interval_seconds=3600))
+    log = write_folder(node.root / path, files | {"run-1pyrmq9e.wandb": wandb_log(b"\x08\x01")}) / "output.log"
+    digests: list[bytes] = []
+
+    async def ask() -> None:
+        assert node.intake is not None
+        for line in ("1\n", "2\n"):
+            with log.open("a") as file:
+                file.write(line)
+                file.flush()
+                assert await look(node.intake, asyncio.get_running_loop().time() + 60) == {}
+                digests.append(node.puts[folder_name(f"checkpoint/{path}")].digest)
+
+    asked: list[asyncio.Task[None]] = []
+
+    def done() -> bool:
+        if not asked:
+            asked.append(asyncio.get_running_loop().create_task(ask()))
+        return asked[0].done()
+
+    node.live(until_then=done)
+    asked[0].result()
+    assert len(set(digests)) == 2
+
+
+@pytest.mark.parametrize("writer", COMPLETE)
+def test_the_folders_of_each_writer_are_taken_whole(node: Node, writer: str) -> None:
+    folder, files = COMPLETE[writer]
+    folder = folder if folder.startswith(("checkpoints/", "wandb/", "models/")) else f"checkpoints/{folder}"
+    write_folder(node.root / folder, files)
+    node.live(until_then=lambda: any(called(name).endswith(f"/{folder}") for name in node.puts))
+    assert all(not called(name).partition("/")[2].startswith(f"{folder}/") for name in node.puts)
+    assert read_folder(node.root / folder).keys() == {path for path in files if not path.startswith("../")}
+
+
+def test_what_a_member_of_the_group_claims_is_left_to_it_unless_it_died(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = replace(FOLDERS, hosts={name: Host(name, nfs_group="b") for name in ("b", "c")})
+    survivor, dead = (Node(tmp_path, name, group, shared=True) for name in ("b", "c"))
+    write_folder(dead.root / STEP, FILES)
+    dead.live(NAME)  # and it dies before any manifest has the record
+    ends = time.monotonic() + 1
+    survivor.live(until_then=lambda: time.monotonic() > ends)
+    assert survivor.puts == {}
+    monkeypatch.setattr(ingest, "UNHEARD_SECONDS", 0.1)
+    survivor.live(NAME)
+
+
+def test_a_folder_that_the_hosts_file_names_is_taken_when_its_marker_is_there(node: Node) -> None:
+    run = Kind("run", folders=("runs/*",), complete="DONE")
+    node.fleet = replace(FOLDERS, kinds=(run, *FOLDERS.kinds))
+    (node.root / "runs").mkdir(parents=True)
+
+    def write() -> bool:
+        if not (node.root / "runs/1").exists():
+            write_folder(node.root / "runs/1", {"loss.csv": b"1"})
+        elif node.lacks("runs/1") == "is incomplete: DONE is missing":
+            write_folder(node.root / "runs/1", {"DONE": b""})
+        return folder_name("run/runs/1") in node.puts
+
+    node.live(until_then=write)
+    assert list(node.puts) == [folder_name("run/runs/1")]

@@ -1,0 +1,124 @@
+"""From what people type, and have lying around, to what a mirror does and when."""
+
+import json
+import math
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from node.config import inspect_fleet, parse_fleet
+from node.mirror.addresses import Address, read_address
+from node.mirror.endpoint.channel import Refused
+from node.mirror.mirror import Debounce
+from node.mirror.plans import Plan, source_path
+from node.mirror.task_files import sky_pairs, with_osmo
+from tests.support.mirrors import write
+
+TASK = """name: pipeline
+---
+envs: {SIZE: 7b}
+workdir: &code ./project
+
+file_mounts:
+  /remote/${SIZE}: ~/my data
+  ~/.vimrc: ~/.vimrc
+  again: *code
+  /s3-data: s3://bucket/path
+  /outputs: {name: my-outputs, store: s3, mode: MOUNT}
+"""
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(write(tmp_path, {"project": None, "my data": None, ".vimrc": b"", "a:b": None}))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    return tmp_path
+
+
+def test_a_burst_is_due_after_a_quiet_moment_and_never_later_than_the_bound() -> None:
+    debounce, dues = Debounce(3, 7), []
+    for now in (0, 2, 4, 6):
+        debounce.on_change(str(now), now)
+        dues.append(debounce.due)
+    assert (dues, debounce.take(), debounce.due) == ([3, 5, 7, 7], set("0246"), math.inf)
+
+
+def test_any_path_stays_text_and_no_host_is_an_option() -> None:
+    random = Random(1)
+    for _ in range(2000):
+        path = "".join(random.choices("a:@/ ~*$'\n-[]é", k=random.randrange(8))).replace("//", "/x")
+        typed = random.choice([path, path.replace(":", "\\:")])
+        assert read_address(f"gpu-[12]:{typed}") == Address("gpu-[12]", path)
+        assert read_address(f"me@[::1]:{typed}") == Address("me@::1", path, ("ssh",))
+        with pytest.raises(Refused):
+            read_address(random.choice(["-", "@-", "./", "s3://"]) + path)
+
+
+def test_a_source_keeps_its_slash(home: Path) -> None:
+    typed = ["project", "project/", ".", "~/my data", "a\\:b"]
+    assert [source_path(each).removeprefix(str(home)) for each in typed] == [
+        "/project",
+        "/project/",
+        "/",
+        "/my data",
+        "/a:b",
+    ]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_skypilot_task_gives_its_workdir_and_mounts_and_names_its_buckets(home: Path, encoding: str) -> None:
+    write(home, {"task.yaml": TASK.replace("\n", " \r\n").encode(encoding)})
+    buckets: list[tuple[str, str]] = []
+    pairs, left = sky_pairs(home / "task.yaml", ["gpu-*"], lambda mount, place: buckets.append((place, mount.url)))
+    assert pairs == {
+        f"{home}/project/": ["gpu-*:~/sky_workdir", "gpu-*:~/sky_workdir/again"],
+        f"{home}/my data/": ["gpu-*:/remote/7b"],
+        f"{home}/.vimrc": ["gpu-*:~/.vimrc"],
+    }
+    assert (buckets, left) == ([("/s3-data", "s3://bucket/path"), ("/outputs", "s3://my-outputs")], [])
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        (b"", "no `workdir`"),
+        (b"a: 1\n\tb: 2", "line 2"),
+        (b"workdir: caf\xe9", "UTF-8"),
+        (b"file_mounts: [a]", "key: value"),
+        (b"file_mounts: {/a: {name: b, mode: FUSE}}", "the mode is one of"),
+        (b"file_mounts: {/a: 'cos://eu/b'}", "/a is left out"),
+    ],
+)
+def test_a_task_that_cannot_be_used_names_the_cause(home: Path, text: bytes, says: str) -> None:
+    with pytest.raises(Refused, match=says):
+        sky_pairs(write(home, {"task.yaml": text}) / "task.yaml", ["a"], lambda mount, place: None)
+
+
+def test_osmos_settings_give_timing_and_the_lower_rate(home: Path) -> None:
+    rsync = {"daemon_debounce_delay": 30.0, "client_upload_rate_limit": 2097152, "write_bandwidth_limit": "2621440"}
+    write(home, {"osmo.json": json.dumps({"plugins_config": {"rsync": rsync}}, indent="\t").encode()})
+    plan, _ = with_osmo(Plan({"a": ["n:/osmo/run/workspace/x"]}, ""), home / "osmo.json")
+    assert plan == Plan({"a": ["n:~/x"]}, "", debounce_seconds=30, bytes_per_second=2097152)
+    with pytest.raises(Refused, match="enabled: false"):
+        with_osmo(plan, write(home, {"off.yaml": b"enabled: No"}) / "off.yaml")
+
+
+@pytest.mark.parametrize(
+    ("more", "says"),
+    [
+        ("targets: {desk: {path: /x}}", "on a node or behind SSH"),
+        ("targets: {desk: {node: a}}\nkinds: {model: {send_to: [dsek]}}", "there is no target dsek"),
+        ("targets: {desk: {ssh: {host: h}}}\nkinds: {model: {send_to: [desk]}}", "key and host_key"),
+        ("sync_routing: {allowed_paths: {d: {path: /x, writeable: true}}}", "writable"),
+    ],
+)
+def test_a_mistake_in_the_hosts_file_is_named(more: str, says: str) -> None:
+    found = inspect_fleet(f"cluster: c\nhosts: {{a: {{}}}}\n{more}")
+    assert (found.fleet, says in found.report()) == (None, True)
+
+
+def test_a_host_may_open_other_paths_than_the_fleet() -> None:
+    own = "hosts: {a: {allowed_paths: {d: {path: /own/, writable: true}}}}"
+    fleet = parse_fleet(f"{own}\nsync_routing: {{allowed_paths: {{d: {{path: /all}}}}}}")
+    assert [fleet.routing_for(node).allowed_paths for node in ("a", "spot")] == [(("/own/", True),), (("/all", False),)]

@@ -1,0 +1,130 @@
+"""What a mirror leaves at home is what git ignores, whether git is installed or not."""
+
+import os
+import re
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from node.mirror.gitignore import Patterns
+from node.mirror.mirror import Source
+from node.mirror.plans import Plan
+from tests.support.mirrors import git, write
+
+NAMES = ["a", "b", "ab", "A", "a.py", "b.o", "1", "a b", "a ", "#a", "!a", "[a]", "*", "é", "-", "]", ".a", "a\\"]
+WILD = [
+    "*",
+    "*",
+    "**",
+    "**",
+    "?",
+    "??",
+    "*.py",
+    "[ab]",
+    "[!a]",
+    "[^b]",
+    "[a-c]",
+    "[c-a]",
+    "[]a]",
+    "[a-]",
+    "[[:digit:]]",
+]
+RARE = ["\\", "\\ ", "\\#", "\\!", "\\*", "[", "[[:no:]]", "[[:]", "[a/b]", "[\\]]", "[A-\\]]", "[[:punct:]a]", "***"]
+
+
+@pytest.fixture(autouse=True)
+def own_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+
+
+def travelling(root: Path, *excludes: str) -> set[str]:
+    tree = Source(str(root), Plan({str(root): []}, "", excludes)).tree
+    tree.look()
+    return set(tree.entries)
+
+
+def files(root: Path, *excludes: str) -> set[str]:
+    return {path for path in travelling(root, *excludes) if "/." not in f"/{path}" and (root / path).is_file()}
+
+
+def random_lines(random: Random, names: list[str], count: int) -> bytes:
+    lines = []
+    while len(lines) < count:
+        parts = [
+            "".join(
+                random.choice(random.choices([names, WILD, RARE], [6, 5, 1])[0])
+                for _ in range(random.choice([1, 1, 2, 3]))
+            )
+            for _ in range(random.choice([1, 1, 2, 3]))
+        ]
+        line = random.choice(["", "", "!", "/", "!/"]) + "/".join(parts) + random.choice(["", "", "/", "  ", "\r"])
+        if not re.match(r"[^*?\[\\]*[^*?\[\\/!]\*\*+(\\?/|\s*$)", line):  # of `a**/b` git 2.39 and its manual differ
+            lines.append(line)
+    return "\n".join(lines).encode()
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 21))])
+def test_ten_thousand_random_paths_are_ignored_as_git_says(
+    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    random, paths = Random(seed), []
+    git(tmp_path, "init")
+    write(tmp_path, {".git/info/exclude": b"*.o\n!a/\n"})
+    while len(paths) < 10_000:
+        names, folders = random.sample(NAMES, 4), [f"case{len(paths)}"]
+        made = {f"{folders[0]}/.gitignore": random_lines(random, names, 5)}
+        for _ in range(30):
+            path = f"{random.choice(folders)}/{random.choice(names)}"
+            if made.setdefault(path, random.choice([None, b""])) is None:
+                folders.append(path)
+        write(tmp_path, made | {f"{random.choice(folders)}/.gitignore": random_lines(random, names, 3)})
+        paths += made
+    ignored = set(git(tmp_path, "check-ignore", "--stdin", "-z", given="\0".join(paths)).split("\0")) - {""}
+    assert 2_000 < len(ignored) < 8_000
+    assert set(paths) - travelling(tmp_path) == ignored
+    monkeypatch.setenv("PATH", os.devnull)
+    assert set(paths) - travelling(tmp_path) == ignored
+
+
+def test_what_git_alone_knows_counts_where_there_is_git(tmp_path: Path) -> None:
+    names = ["src/a.py", "src/a.LOG", "src/notes.private", "data/kept.csv", "data/raw.csv", "inner/own.log"]
+    root = write(tmp_path / "repo", {**dict.fromkeys(names, b""), ".gitignore": b"*.log\ndata/\n"})
+    git(root, "init")
+    git(root, "config", "core.excludesFile", str(write(tmp_path, {"global": b"*.private"}) / "global"))
+    git(root, "config", "core.ignoreCase", "true")
+    git(root, "add", "-f", "data/kept.csv")
+    git(root / "inner", "init")
+    assert files(root) == {"src/a.py", "data/kept.csv", "inner/own.log"}
+    assert files(root / "src") == {"a.py"}
+    assert files(root / "data") == {"kept.csv", "raw.csv"}
+
+
+def test_a_skyignore_replaces_gits_rules_and_exclude_goes_before_both(tmp_path: Path) -> None:
+    write(tmp_path, {**dict.fromkeys("abcd", b""), ".gitignore": b"a", ".git/info/exclude": b"b"})
+    assert files(tmp_path, "d", "!a") == {"a", "c"}
+    assert files(write(tmp_path, {".skyignore": b"c"})) == {"a", "b", "d"}
+
+
+def test_git_travels_whole_but_for_its_locks_unless_it_is_named(tmp_path: Path) -> None:
+    write(tmp_path, {".git/logs/HEAD": b"", ".git/index.lock": b"", ".gitignore": b".*\nHEAD", "uv.lock": b""})
+    assert travelling(tmp_path, "logs") == {".git", ".git/logs", ".git/logs/HEAD", "uv.lock"}
+    assert travelling(tmp_path, ".git/logs") == {".git", "uv.lock"}
+    assert travelling(tmp_path, ".git") == {"uv.lock"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_an_ignore_file_means_the_same_however_it_was_saved(tmp_path: Path, encoding: str) -> None:
+    write(tmp_path, {**dict.fromkeys("aéc", b""), ".gitignore": "a  \r\n\r\né\r\n".encode(encoding)})
+    assert files(tmp_path) == {"c"}
+
+
+def test_an_escaped_slash_behind_two_stars_needs_a_folder() -> None:
+    assert [Patterns(["**\\/a"]).ignores(path, False) for path in ("a", "b/a", "c/b/a")] == [None, True, True]
+
+
+def test_no_pattern_is_slow() -> None:
+    patterns = Patterns(["*a" * 40 + "b", "**/a/" * 40 + "b"])
+    assert patterns.ignores("a/" * 200 + "a" * 200, False) is None
+    assert patterns.ignores("a/" * 200 + "b", False)

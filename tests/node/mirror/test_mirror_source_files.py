@@ -1,0 +1,154 @@
+"""Mirrors, sends and fetches where the file at the destination may be the only one."""
+
+import math
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from node.mirror.endpoint import generations
+from node.mirror.endpoint.access import READ, STATE, WRITE, Access
+from node.mirror.endpoint.channel import Refused
+from node.mirror.outputs import outputs
+from node.mirror.runs import SERIES, Load, Selection, loads_of
+from tests.node.mirror import test_mirror_endpoints
+from tests.support.loop_disks import MIB, loop_disk
+from tests.support.mirrors import git, mirrored, read, write
+
+here, there = test_mirror_endpoints.here, test_mirror_endpoints.there
+
+
+def kept(here: Path, there: Path, **manner: bool) -> dict[str, bytes]:
+    return {path: (there / name).read_bytes() for path, name in mirrored(here, there, **manner).outcome.kept.items()}
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_results_that_were_fetched_into_the_source_outlive_its_cleaning(here: Path, there: Path, whole: bool) -> None:
+    results = {"out/best.pt": b"weights", "score": b"0.9"}
+    mirrored(write(here, results), write(there, results), whole=whole)
+    shutil.rmtree(here / "out")
+    assert kept(write(here, {"score": b""}), there, whole=whole) == results
+    assert sum(group.files for group in outputs(str(there.parent), [str(here)], math.inf)) == 2
+    assert read(there) == read(here)
+    assert kept(write(here, {"score": b"1"}), there, whole=whole) == {}
+
+
+def test_a_source_that_is_another_folder_now_destroys_nothing(here: Path, there: Path) -> None:
+    before = read(here.rename(here.with_name("away")))
+    assert kept(write(here, {"logs": None}), there) == before
+
+
+@pytest.mark.root
+def test_a_disk_that_is_unmounted_in_the_source_destroys_nothing(here: Path, there: Path) -> None:
+    with loop_disk(here, 4 * MIB) as disk:
+        disk.image.unlink()
+        write(disk.at, {"set.npz": b"samples"})
+        mirrored(here, there)
+    assert kept(here, there) == {f"{disk.at.name}/set.npz": b"samples"}
+
+
+def test_a_send_keeps_the_result_that_it_replaces(here: Path, tmp_path: Path) -> None:
+    for content in (b"first", b"good", b""):
+        mirrored(write(here, {"lib/b": content}), tmp_path / "backup", mirror=False, delete=False)
+    assert read(tmp_path / "backup" / STATE / "previous") == {"lib/b": b"good"}
+    (here / "lib/b").unlink()
+    for content in (b"a folder now", b"again"):
+        sent = mirrored(write(here, {"lib/b/c": content}), tmp_path / "backup", mirror=False, delete=False)
+        assert sent.outcome.left == {}
+    access = Access(str(tmp_path), {str(tmp_path): WRITE}, "me@a")
+    assert access.resolve(f"backup/{STATE}/previous", READ)
+    for who, right in ((access, WRITE), (access._replace(guest=True), READ)):
+        with pytest.raises(Refused):
+            who.resolve(f"backup/{STATE}/previous", right)
+
+
+def test_an_old_name_stays_until_the_new_one_has_arrived(here: Path, there: Path) -> None:
+    mirrored(write(here, {"old": b"a size of its own"}), there)
+    with (here / "old").rename(here / "new").open("ab"):
+        assert set(mirrored(here, there).outcome.left) == {"old", "new"}
+        assert (there / "old").exists()
+    mirrored(here, there)
+    assert read(there) == read(here)
+
+
+def test_what_a_job_writes_during_a_switch_is_in_the_new_folder(here: Path, there: Path, monkeypatch) -> None:
+    write(there, {"last.ckpt": b"old"})
+    exchange = generations.exchange
+
+    def late(*names: object) -> None:
+        write(there, {"out/1": b"result", "draft": b"new"}).joinpath("draft").rename(there / "last.ckpt")
+        exchange(*names)
+
+    monkeypatch.setattr(generations, "exchange", late)
+    mirrored(write(here, {"a": b"second"}), there, whole=True)
+    assert read(there) == read(here) | {"out/1": b"result", "last.ckpt": b"new"}
+
+
+def test_an_earlier_folder_keeps_what_no_mirror_brought_and_safe_names_it(here: Path, tmp_path: Path) -> None:
+    there = write(tmp_path / "workspace/p", {"best.pt": b"first job"})
+    mirrored(here, there, whole=True)
+    mirrored(here / "a", there.parent / "single")
+    (there / "best.pt").unlink()
+    for number in range(5):
+        mirrored(write(here, {"a": b"x" * number}), there, whole=True)
+    write(there, {"lib/__pycache__/b.pyc": b"made again"})
+    (group,) = outputs(str(there.parent), (), math.inf)
+    assert (group.files, (tmp_path / group.example).read_bytes()) == (1, b"first job")
+
+
+def test_a_database_is_not_opened_where_it_lies(here: Path, there: Path) -> None:
+    """Its program may run on another host. Whoever opens it makes or maps the `-shm`."""
+    script = "pragma journal_mode=wal; create table t(n collate own unique); insert into t values (1)"
+    program = "import os, sqlite3; c = sqlite3.connect('g.db'); c.create_collation('own', min)"
+    program += f"; c.executescript({script!r}); os._exit(0)"
+    subprocess.run([sys.executable, "-c", program], cwd=here, check=True)
+    (here / "g.db-shm").unlink()
+    before = read(here)
+    assert (mirrored(here, there).outcome.left, read(here)) == ({}, before)
+    with closing(sqlite3.connect(there / "g.db")) as copy:
+        copy.create_collation("own", min)
+        assert copy.execute("select * from t").fetchall() == [(1,)]
+
+
+def test_without_deletions_git_still_has_the_newest_commit(here: Path, there: Path) -> None:
+    git(here, "init")
+    for step in ("status", "gc"):
+        git(here, "commit", "--allow-empty", "-m", step)
+        git(here, step)
+        mirrored(here, there, delete=False)
+    assert git(there, "rev-parse", "HEAD") == git(here, "rev-parse", "HEAD")
+    shutil.rmtree(here / ".git")
+    assert mirrored(here, there, delete=False).outcome.changes == {}
+
+
+def test_a_mode_that_was_changed_over_there_is_set_again(here: Path, there: Path) -> None:
+    mirrored(here, there)
+    before = (there / "a").stat()
+    while (there / "a").stat().st_ctime_ns == before.st_ctime_ns:
+        (there / "a").chmod(0o700)
+    mirrored(here, there)
+    assert (there / "a").stat().st_mode == before.st_mode
+
+
+def test_neither_a_link_nor_an_empty_successor_keeps_the_weights_at_home(tmp_path: Path) -> None:
+    older = {"m:v6": b"six", "checkpoint-50/w": b"weights"}
+    write(
+        tmp_path / "run",
+        older | {"m:v7": b"7th", "m:latest": "m:v7", "checkpoint-100/w": b"weights", "checkpoint-200": None},
+    )
+    write(tmp_path / "run", {"loop": "loop"})
+    chosen = Selection(Load(tmp_path, "", False), {"run"}, SERIES, 0)
+    chosen.look()
+    assert chosen.ignored == {"run/m:v6", "run/checkpoint-50"}
+
+
+@pytest.mark.parametrize(("words", "why"), [(["exp"], "a sweep and a path"), (["../1/run", "../2/run"], "one folder")])
+def test_what_could_mean_two_things_is_not_sent(tmp_path: Path, monkeypatch, words: list[str], why: str) -> None:
+    monkeypatch.chdir(write(tmp_path, dict.fromkeys(["p/exp", "p/outputs/exp", "1/run", "2/run"])) / "p")
+    with pytest.raises(Refused, match=why):
+        loads_of(words, Path(os.getcwd()))

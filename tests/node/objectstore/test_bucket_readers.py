@@ -1,0 +1,178 @@
+"""What the client reads of people and of servers, and what transfers reckon: addresses, answers, lists, shares."""
+
+import io
+import random
+import tracemalloc
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from http.client import HTTPException
+from pathlib import Path
+
+import pytest
+
+from node.cli.views.transfer import progress_lines
+from node.mirror.endpoint.access import of_this_login
+from node.objectstore.locations import Location, read_location
+from node.objectstore.opening import open_bucket
+from node.objectstore.responses import Response
+from node.objectstore.values import BucketError
+from node.transfer import upload_dir
+from node.transfer.jobs import Chunk, Order, State
+from node.transfer.partition import Entry, Shares
+from node.transfer.reports import report_of
+from tests.support.gates import Asked, Gate, Reply
+from tests.support.transfers import MIB, fill
+
+TEAM = ["a", "b", "c", "d"]
+
+
+def test_an_address_is_taken_as_it_is_typed() -> None:
+    assert read_location("S3://b/a b+c%20?#/") == Location("s3", "b", "a b+c%20?#/")
+    assert read_location("az://firm@box/x", "host:1/") == Location("az", "box", "x", "https://host:1", account="firm")
+    assert [read_location("gs://b/a").holds(read_location(f"gs://b/{key}")) for key in ("a", "a/b", "ab", "")] == [
+        *(True, True, False, False)
+    ]
+
+
+@pytest.mark.parametrize("text", ["s3:/b", "s3://", "s3://key:secret@b", "s3://b/a/../c", "s3://a b", "http://b/a"])
+def test_what_is_no_address_is_refused_without_its_secret(text: str) -> None:
+    with pytest.raises(ValueError, match=r"bucket|address") as refusal:
+        read_location(text)
+    assert "secret" not in str(refusal.value)
+
+
+def test_any_text_is_an_address_that_reads_back_or_is_refused() -> None:
+    chance, read = random.Random(1), 0
+    for _ in range(5_000):
+        with suppress(ValueError):
+            rest = "".join(chance.choices(["b", "/", ".", "@", " ", "ä", "\n", "%"], [9, 3, 1, 1, 1, 1, 1, 1], k=6))
+            location = read_location(f"{chance.choice(['s3', 'az'])}://{rest}")
+            read += 1
+            assert read_location(str(location)) == location
+    assert 1_000 < read < 4_000
+
+
+def test_answers_are_read_in_every_framing_and_none_that_is_cut_passes_as_whole() -> None:
+    chance = random.Random(2)
+    for _ in range(500):
+        pieces = [chance.randbytes(chance.randint(1, 40)) for _ in range(chance.randint(1, 4))]
+        content = b"".join(pieces)
+        chunks = b"".join(b"%x;x=y\r\n%b\r\n" % (len(piece), piece) for piece in pieces)
+        framed = chance.choice(
+            [
+                b"Content-Length: %d\r\n\r\n%b" % (len(content), content),
+                b"Transfer-Encoding: Chunked\r\n\r\n%b0\r\n\r\n" % chunks,
+            ]
+        )
+        whole = b"HTTP/1.1 100 Continue\r\n\r\n" * chance.randint(0, 1) + b"HTTP/1.1 200 OK\r\nA: 1\r\na:2\r\n" + framed
+        incoming = io.BufferedReader(io.BytesIO(whole + b"next"), chance.randint(1, 64))
+        answer = Response(incoming, "GET")
+        assert (answer.read(1000), answer.headers["a"], incoming.read()) == (content, "1, 2", b"next")
+        assert answer.leaves_connection_usable
+        with pytest.raises(HTTPException):
+            Response(io.BufferedReader(io.BytesIO(whole[: chance.randrange(len(whole))])), "GET").read(1000)
+        damaged = bytearray(whole)
+        damaged[chance.randrange(len(whole))] = chance.randrange(256)
+        with suppress(HTTPException):
+            Response(io.BufferedReader(io.BytesIO(damaged)), "GET").read(1000)
+
+
+@pytest.fixture
+def gate() -> Iterator[Gate]:
+    made = Gate(0, "s3")
+    yield made
+    made.close()
+
+
+def count_listed(gate: Gate, pages: int) -> int:
+    """Of a bucket with so many pages of 1,000 names, each followed by an empty one."""
+
+    def page(asked: Asked, _: object) -> Reply:
+        number = int(asked.query.get("continuation-token", 0))
+        said = "<Size>1</Size><LastModified>2026-01-01T00:00:00.000Z</LastModified>"
+        rows = "".join(
+            f"<Contents><Key>{number}/{at}+%2B</Key>{said}</Contents>" for at in range(1000 * (1 - number % 2))
+        )
+        more = f"<IsTruncated>{number + 1 < 2 * pages}</IsTruncated>"
+        more += f"<NextContinuationToken>{number + 1}</NextContinuationToken>"
+        return Reply(
+            200, {}, f"<ListBucketResult><EncodingType>url</EncodingType>{rows}{more}</ListBucketResult>".encode()
+        )
+
+    gate.rule = page
+    with open_bucket(read_location("s3://b", gate.url), env={"HOME": "/nonexistent"}, anonymous=True) as bucket:
+        return sum(info.key.endswith(" +") for info in bucket.objects(""))
+
+
+def test_a_list_goes_on_after_empty_pages_in_the_memory_of_one(gate: Gate) -> None:
+    tracemalloc.start()
+    try:
+        assert count_listed(gate, 20) == 20_000
+        assert tracemalloc.get_traced_memory()[1] < 3 * MIB  # all names would take 4
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(
+    "content",
+    [b"<html>a login page</html>", b"", b"<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>"],
+)
+def test_what_is_no_whole_list_is_not_taken_for_an_empty_one(gate: Gate, content: bytes) -> None:
+    gate.rule = lambda asked, _: Reply(200, {}, content)
+    bucket = open_bucket(read_location("s3://b", gate.url), env={"HOME": "/nonexistent"}, anonymous=True)
+    with bucket, pytest.raises(BucketError, match="does not answer as such a store"):
+        list(bucket.objects(""))
+
+
+def test_a_folder_is_walked_in_the_order_of_a_bucket_however_large(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upload_dir, "SORTED_MAX", 4)
+    names = ["a/b", "a.txt", "a0", "a b", "B", "ä", "line\nend", "\U0001f600", "\uff5e", *map(str, range(15))]
+    fill(tmp_path, dict.fromkeys([*names, ".spore/store", ".spore-part-1/x"], b""))
+    assert [entry.name for entry in upload_dir.walk(str(tmp_path), of_this_login())] == sorted(names, key=str.encode)
+
+
+def owners(team: list[str], entries: list[Entry], **rates: int) -> list[str]:
+    shares = Shares(team, rates, by_name=False)
+    return [node for entry in entries for node in shares.owners(entry)]
+
+
+def test_shares_are_even_follow_the_limits_and_spread_what_the_dead_leave() -> None:
+    entries = [Entry("large", 8000 * MIB)]
+    first = owners(TEAM, entries)
+    assert Counter(first) == dict.fromkeys(TEAM, 250)
+    assert Counter(owners(["a", "b"], entries, a=3, b=1)) == {"a": 750, "b": 250}
+    for living in (["a", "b", "c"], ["a", "c"]):
+        left = Counter(now for then, now in zip(first, owners(living, entries), strict=True) if then not in living)
+        assert max(left.values()) < 1.15 * left.total() / len(living)
+
+
+def test_an_artifact_is_sent_by_those_who_hold_it() -> None:
+    assert set(owners(TEAM, [Entry("a", 100 * MIB, holders=("b", "d", "other"))])) == {"b", "d"}
+    assert len(owners(TEAM, [Entry("a", 100 * MIB, holders=("other",))])) == 1
+
+
+def test_progress_is_told_of_the_whole_and_of_each_node() -> None:
+    ours = State(phase="moving", view="v", size_bytes=100 * MIB, counted=True, done_bytes=30 * MIB, flying_bytes=MIB)
+    ours.chunks, ours.trouble = [Chunk(0, 1, 9 * MIB, 3)], "s3://b is not available"
+    states = {"a": ours, "dead": State(view="v", chunks=[Chunk(0, 1, 5 * MIB, 1)])}
+    assert [" ".join(line.split()) for line in progress_lines(states, ["a"], {"a": 3 * MIB})] == [
+        "31%, 31.0 MiB of 100.0 MiB, 4 files moved, 3.0 MiB/s, 23 s left",
+        "a 10.0 MiB 3.0 MiB/s s3://b is not available",
+        "dead 5.0 MiB 0 B/s away",
+    ]
+
+
+def test_the_rate_in_a_report_is_reckoned_as_in_osmos_example() -> None:
+    state = State(chunks=[Chunk(1741290915889, 1741290920902, 104857600, 100)])
+    assert report_of(Order("a", "s3://b"), {"n": state}, [])["benchmark_results"][0]["average_mbps"] == 159
+
+
+@pytest.mark.parametrize(
+    "said", [None, [], {"source": 1, "destination": ""}, {"source": "", "destination": "", "new": 1}]
+)
+def test_an_order_that_is_not_understood_is_not_carried_out(said: object) -> None:
+    with pytest.raises(ValueError, match=r"\w"):
+        Order.read(said)

@@ -1,0 +1,102 @@
+"""Stores as they really are reached: over TLS, with a certificate of the test's own, and through a proxy."""
+
+import socket
+import ssl
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from select import select
+
+import pytest
+
+from node.objectstore.locations import read_location
+from node.objectstore.opening import open_bucket
+from node.objectstore.values import Control, Denied
+from tests.support.buckets import CLOSED, s3_store
+from tests.support.transfers import MIB, Command, contents_of, fill, some_files
+
+
+@pytest.fixture
+def certificate(tmp_path: Path) -> Path:
+    """With its key."""
+    made = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout - -subj /CN=store"
+    path = tmp_path / "store.pem"
+    path.write_bytes(subprocess.check_output([*made.split(), "-addext", "subjectAltName=IP:127.0.0.1"]))
+    return path
+
+
+@contextmanager
+def serving(answer: Callable[[socket.socket], None], certificate: Path | None = None) -> Iterator[int]:
+    """Its port. Each connection has a thread."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    if certificate:
+        context.load_cert_chain(certificate)
+
+    def one(plain: socket.socket) -> None:
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # closing drops what has not left
+        with suppress(OSError), context.wrap_socket(plain, server_side=True) if certificate else plain as client:
+            answer(client)
+
+    def accept() -> None:
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=one, args=(server.accept()[0],), daemon=True).start()
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=accept, daemon=True).start()
+        try:
+            yield server.getsockname()[1]
+        finally:
+            server.shutdown(socket.SHUT_RDWR)
+
+
+def relay(client: socket.socket, port: int) -> None:
+    with socket.create_connection(("127.0.0.1", port)) as behind:
+        while piece := (ready := select([client, behind], [], [])[0][0]).recv(MIB):
+            (behind if ready is client else client).sendall(piece)
+
+
+def test_files_go_over_tls_and_through_a_proxy_and_only_to_who_is_trusted(tmp_path: Path, certificate: Path) -> None:
+    def tunnel(client: socket.socket) -> None:
+        head = b""
+        while not head.endswith(b"\r\n\r\n") and (piece := client.recv(MIB)):
+            head += piece
+        heads.append(head.decode())
+        client.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+        relay(client, port)
+
+    heads: list[str] = []
+    files = some_files(6, large=17)
+    with (
+        s3_store() as store,
+        serving(lambda client: relay(client, int(store.gate.url.rpartition(":")[2])), certificate) as port,
+        serving(tunnel) as proxy,
+    ):
+        url, source = store.new_bucket(), fill(tmp_path / "source", files)
+        env = store.env | {"AWS_ENDPOINT_URL_S3": f"https://127.0.0.1:{port}", "AWS_CA_BUNDLE": ""}
+        env |= {"https_proxy": f"http://me:p%40ss@127.0.0.1:{proxy}", "no_proxy": "127.0.0.1"}
+        assert "its server is not trusted" in Command(env, source, url).ended().stderr
+        assert store.gate.seen == []
+        env["AWS_CA_BUNDLE"] = str(certificate)
+        Command(env, source, url, "--json").report()
+        assert (store.contents(url), heads) == (files, [])
+        Command(env | {"no_proxy": "other.invalid"}, url, tmp_path / "copy", "--json").report()
+    assert contents_of(tmp_path / "copy") == files
+    assert heads[0].startswith(f"CONNECT 127.0.0.1:{port} ")
+    assert "Proxy-Authorization: Basic bWU6cEBzcw==" in heads[0]
+
+
+def test_a_refusal_before_the_end_of_a_body_is_heard(certificate: Path) -> None:
+    """Else a token that expires during a large upload looks like a broken network, and is never renewed."""
+
+    def refuse(client: socket.socket) -> None:
+        client.recv(100)
+        client.sendall(b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n")
+
+    with serving(refuse, certificate) as port:
+        location = read_location("s3://b", f"https://127.0.0.1:{port}", "us-east-1")
+        env = CLOSED | {"AWS_CA_BUNDLE": str(certificate)}
+        with open_bucket(location, Control(patience_seconds=0), env, anonymous=True) as bucket, pytest.raises(Denied):
+            bucket.put("key", bytes(32 * MIB))

@@ -1,0 +1,16 @@
+"""A provider is asked often enough for its shortest notice."""
+
+from node.preemption.gcp import PREEMPTED_PATH, Gcp
+from node.preemption.metadata import Metadata
+from tests.support.metadata_servers import GcpService, serving
+
+
+def test_gcp_is_asked_for_maintenance_several_times_within_its_sixty_seconds() -> None:
+    """The question comes after each wait for a preemption."""
+    service = GcpService()
+    with serving(service) as url:
+        source = Gcp(Metadata(url))
+        source.look()
+        service.put(PREEMPTED_PATH, "TRUE")
+        source.look()
+    assert int(service.asked[-1][1].partition("timeout_sec=")[2].partition("&")[0]) <= 60 / 4

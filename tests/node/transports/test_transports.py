@@ -1,0 +1,264 @@
+"""Transports with their real programs: aria2, nodes that carry for others, and what holds for every way."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from node.bulk.client import Job
+from node.transports import aria2, rsync, selection
+from node.transports.relay_server import RelayDesk
+from protocol.chunks import CHUNK_BYTES
+from protocol.values import Record
+from tests.support.bulk_world import MIB, Node, World, leaves_of, record_of
+from tests.support.transports import (
+    CONTENT,
+    GENEROUS_SECONDS,
+    Fetcher,
+    _below,
+    _when,
+    _written,
+)
+
+# --- aria2 ---
+
+
+@pytest.fixture
+def two_sources(world: World, monkeypatch: pytest.MonkeyPatch) -> tuple[Fetcher, Record, Node, Node]:
+    if not selection or aria2.lacking("aria2c"):
+        pytest.skip("aria2c is not installed")
+    monkeypatch.setattr(selection, "ARIA2_BYTES_MIN", 4 * MIB)
+    a, c, b = world.node("a"), world.node("c"), world.node("b")
+    record = a.shelf.hold(CONTENT)
+    c.shelf.hold(CONTENT)
+    return Fetcher(b), record, a, c
+
+
+def test_aria2_fetches_from_several_nodes_at_once(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
+    fetcher, record, _, _ = two_sources
+    assert fetcher.fetch(record, "a", "c") == ""
+    assert fetcher.has(record, CONTENT)
+    assert fetcher.by(record) == [("aria2", True)]
+    assert not _below(os.getpid(), "aria2c")
+
+
+def test_aria2_goes_on_when_one_of_its_sources_dies(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
+    fetcher, record, a, c = two_sources
+    a.throttle.set_rate(4.0 * MIB)
+    c.throttle.set_rate(4.0 * MIB)
+
+    def die() -> None:
+        c.port.close()
+        assert c.server.stop(GENEROUS_SECONDS)
+        a.throttle.set_rate(None)
+
+    timer = _when(lambda: _written(fetcher.workshop) > MIB, die)
+    assert fetcher.fetch(record, "a", "c") == ""
+    timer.join()
+    assert fetcher.has(record, CONTENT)
+
+
+def test_what_aria2_wrote_wrong_is_fetched_again_by_our_own_protocol(
+    two_sources: tuple[Fetcher, Record, Node, Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both sources send a wrong byte to whoever does not verify; aria2 does not. Then they are honest."""
+    fetcher, record, _, _ = two_sources
+    honest = aria2.absorb
+
+    def spoiled(kit: object, order: object, scratch: object) -> str:
+        with scratch.file.open("r+b") as file:  # type: ignore[attr-defined]
+            file.seek(5 * CHUNK_BYTES)
+            file.write(b"HTTP/1.1 502 Bad Gateway")
+        return honest(kit, order, scratch)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(aria2, "absorb", spoiled)
+    assert fetcher.fetch(record, "a", "c") == ""
+    assert fetcher.has(record, CONTENT)
+    assert fetcher.by(record) == [("aria2", False), ("p2p_http", True)]
+
+
+def test_a_full_disk_stops_aria2_before_it_starts(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
+    fetcher, record, _, _ = two_sources
+    fetcher.refusal = "less than min_free_bytes (1073741824) would stay free"
+    assert fetcher.fetch(record, "a", "c") == ""  # by our own protocol, which writes into staging alone
+    assert fetcher.by(record) == [("aria2", False), ("p2p_http", True)]
+
+
+def test_aria2_shows_the_certificate_of_this_node(two_sources: tuple[Fetcher, Record, Node, Node]) -> None:
+    fetcher, record, a, c = two_sources
+    for node in (a, c):
+        node.revocations["b"] = 1 << 40  # whoever joined before then is out
+    fetcher.fetch(record, "a", "c")
+    assert fetcher.by(record) == [("aria2", False), ("p2p_http", False)]
+    assert any(
+        reason == "revoked" or "revoked" in sentence for reason, _, sentence in a.heard.refused + c.heard.refused
+    )
+
+
+# --- relay ---
+
+
+class CarryingNode:
+    """Node c, which reaches both; it has what it is asked to carry when `come` is called."""
+
+    def __init__(self, node: Node, most: int = 4) -> None:
+        from concurrent.futures import Future
+
+        self.node = node
+        self.futures: dict[bytes, Future[Record]] = {}
+        self.most = most
+
+        def bring(digest: bytes) -> Future[Record]:
+            return self.futures.setdefault(digest, Future())
+
+        self.desk = node.server.desk = RelayDesk(
+            node.name,
+            node.shelf.depot,
+            bring,
+            lambda digest: 0,
+            lambda: self.most,
+            lambda report: node.heard.add(node.heard.reports, report),
+        )
+
+    def come(self, record: Record, content: bytes) -> None:
+        partial = self.node.shelf.partial(record)
+        if record.size <= CHUNK_BYTES:
+            assert self.node.shelf.arrive_small([(record, content)]) == []
+        else:
+            partial.set_leaves(leaves_of(content))
+            for index in range(0, -(-record.size // CHUNK_BYTES)):
+                partial.write_chunk(index, content[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES])
+        partial.close()
+        self.futures[record.digest].set_result(record)
+
+
+@pytest.mark.parametrize("size", [5, 9 * MIB + 5])
+def test_a_node_that_both_reach_carries_an_artifact_and_does_not_keep_it(world: World, size: int) -> None:
+    content = CONTENT[:size]
+    b, c = world.node("b"), world.node("c")
+    carrying = CarryingNode(c)
+    fetcher = Fetcher(b, relays=("c",))
+    record = record_of(content)
+    timer = _when(lambda: record.digest in carrying.futures, lambda: carrying.come(record, content))
+    assert fetcher.fetch(record, "a") == ""  # nobody knows an address of a
+    timer.join()
+    assert fetcher.has(record, content)
+    assert fetcher.by(record) == [("relay", True)]
+    assert (carrying.desk.carried, carrying.desk.carried_bytes, carrying.desk.facts()) == (1, size, [])
+    assert {"relay", "relayed"} <= {report.event for report in c.heard.reports}
+    assert c.shelf.depot.open_blob(record.digest) is None  # not a holder
+
+
+def test_a_carrier_serves_an_errand_only_to_whom_it_was_run_for(world: World) -> None:
+    b, c = world.node("b"), world.node("c")
+    carrying = CarryingNode(c)
+    record = record_of(CONTENT)
+    assert carrying.desk.ask("b", record.digest) == (200, {"here": False, "bytes_done": 0})
+    carrying.come(record, CONTENT)
+    assert carrying.desk.ask("b", record.digest) == (200, {"here": True})
+    assert carrying.desk.open_blob("d", record.digest) is carrying.desk.leaves("d", record.digest) is None
+    assert Fetcher(b).fetch(record, "c") == ""
+
+
+def test_errands_are_bounded_and_one_that_nobody_asks_after_is_dropped(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    c = world.node("c")
+    desk = CarryingNode(c, most=2).desk
+    digests = [bytes([number]) * 32 for number in range(3)]
+    assert [desk.ask("b", digest)[0] for digest in digests] == [200, 200, 503]
+    assert "carries 2 artifacts for others and 2 is its most" in str(desk.ask("b", digests[2])[1]["error"])
+    monkeypatch.setattr("node.transports.relay_server.FORGOTTEN_SECONDS", -1.0)
+    desk.tidy()
+    assert desk.facts() == []
+    assert desk.ask("b", digests[2])[0] == 200
+
+
+def test_a_carrier_that_cannot_bring_it_says_why_and_the_next_one_is_asked(world: World) -> None:
+    b, c, d = world.node("b"), world.node("c"), world.node("d")
+    first, second = CarryingNode(c), CarryingNode(d)
+    record = record_of(CONTENT)
+    fetcher = Fetcher(b, relays=("c", "d"))
+    failing = _when(
+        lambda: record.digest in first.futures,
+        lambda: first.futures[record.digest].set_exception(RuntimeError("a is down")),
+    )
+    coming = _when(lambda: record.digest in second.futures, lambda: second.come(record, CONTENT))
+    assert fetcher.fetch(record, "a") == ""
+    failing.join()
+    coming.join()
+    assert fetcher.has(record, CONTENT)
+
+
+def test_why_a_carrier_does_not_bring_it_is_heard(world: World) -> None:
+    b = world.node("b")
+    CarryingNode(world.node("c"), most=0)
+    assert "c carries 0 artifacts for others and 0 is its most" in Fetcher(b, relays=("c",)).fetch(
+        record_of(CONTENT), "a"
+    )
+
+
+def test_a_node_that_carries_for_nobody_says_so(world: World) -> None:
+    b, _ = world.node("b"), world.node("c")
+    assert "carries nothing for others" in Fetcher(b, relays=("c",)).fetch(record_of(CONTENT), "a")
+
+
+# --- the outside ---
+
+
+def test_a_transport_that_fails_is_named_with_its_reason(only_ssh: tuple[Fetcher, Record]) -> None:
+    fetcher, record = only_ssh
+    fetcher.fetch(record, "a")
+    events = [report.event for report in fetcher.node.heard.reports]
+    assert events == ["transport", "transport_failed", "transport"]  # it arrived by the second way
+    (chosen,) = [r.message for r in fetcher.node.heard.reports if " by rsync: " in r.message]
+    assert chosen.startswith(f"{record.name} from a by rsync: a is reached by SSH")
+
+
+def test_what_the_last_life_left_is_swept(tmp_path: Path) -> None:
+    from node.transports.scratch import sweep
+
+    (tmp_path / "t" / "x").mkdir(parents=True)
+    sweep(tmp_path / "t")
+    assert not (tmp_path / "t").exists()
+    sweep(tmp_path / "t")
+
+
+def test_a_program_gets_no_environment_of_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from node.transports.subprocesses import Program
+
+    monkeypatch.setenv("http_proxy", "http://elsewhere")
+    monkeypatch.setenv("SSH_AUTH_SOCK", "/tmp/agent")
+    with Program([sys.executable, "-c", "import os; print(sorted(os.environ))"], Job(), tmp_path) as program:
+        printed = program.wait(GENEROUS_SECONDS).decode()
+    assert "proxy" not in printed
+    assert "SSH" not in printed
+
+
+def test_a_program_that_says_nothing_for_too_long_is_ended_with_all_it_started(tmp_path: Path) -> None:
+    from node.transports.subprocesses import Program, ProgramFailed
+
+    script = "sleep 600 & echo $! > started; mv started child; wait"
+    with Program(["sh", "-c", script], Job(), tmp_path) as program:
+        _when((tmp_path / "child").exists, lambda: None).join()
+        with pytest.raises(ProgramFailed, match="made no progress for 1 s and was ended"):
+            program.wait(1.0)
+    child = Path("/proc", (tmp_path / "child").read_text().strip(), "stat")
+    _when(lambda: not child.exists() or child.read_text().split()[2] == "Z", lambda: None).join()
+    assert not child.exists() or child.read_text().split()[2] == "Z"
+
+
+def test_rsync_is_told_its_rate_in_kibibytes() -> None:
+    assert "--bwlimit=1024" in rsync._options({"bytes_per_second": MIB})
+    assert not [word for word in rsync._options({"bytes_per_second": None}) if word.startswith("--bwlimit")]
+
+
+def test_what_was_pulled_piece_by_piece_is_told_as_the_other_ways_are(world: World) -> None:
+    fetcher, record = Fetcher(world.node("b")), record_of(CONTENT)
+    fetcher.carrier.pulled(record, 1, ("a", "c"), False)
+    fetcher.carrier.pulled(record, 1, ("a", "c"), True)
+    assert fetcher.by(record) == [("p2p_http", False), ("p2p_http", True)]
+    assert fetcher.carrier.choices(bytes(32)) == []

@@ -1,0 +1,171 @@
+"""Adopting what the fleet lacks of a disk: delivered under its own stamp and origin, whoever bears that name now."""
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.replication.conflicts import set_apart
+from protocol.replication.retention import TOMBSTONE_MS
+from protocol.values import Record
+from tests.protocol.core.test_series import swept
+from tests.support.cores import NOW, Bench, fleet, holding, only, private, record, sent, store_of
+
+NAME = "npz/training/5.npz"  # of whose kind one version is kept
+
+
+def lost(**facts: object) -> Record:
+    return record(NAME, 5, origin="zeta", **facts)  # type: ignore[arg-type]
+
+
+def ready() -> Bench:
+    return Bench().boot().connect("beta", "gamma", "delta")
+
+
+def adopt(alpha: Bench, made: Record, request: int = 3) -> list[f.Effect]:
+    return alpha.done(e.Adopt(request, made, f.PrivateCopy(private(5))))
+
+
+def answer(effects: list[f.Effect]) -> f.Answer:
+    (found,) = only(effects, f.Answer)
+    return found
+
+
+def test_what_is_adopted_is_logged_told_and_offered_as_it_was_made() -> None:
+    alpha, made = ready(), lost()
+    out = adopt(alpha, made)
+    assert [effect.entry.record for effect in only(out, f.Log)] == [made]
+    assert answer(out).error == ""
+    assert made in [r for _, rows in sent(out, m.RowsMessage) for r in rows.rows.records]
+    assert made in [parcel.record for _, offer in sent(out, m.Offer) for parcel in offer.parcels]
+    assert alpha.replica.debts.own_open()[0].record == made
+
+
+def test_it_is_let_go_when_enough_others_have_it() -> None:
+    alpha, made = ready(), lost()
+    adopt(alpha, made)
+    alpha.receipt("beta", made)
+    out = alpha.receipt("gamma", made) + alpha.tick()
+    for publish in only(alpha.effects, f.Publish):
+        done = tuple((item.record, alpha.published_at(item)) for item in publish.items)
+        out += alpha.done(e.Published(publish.op, done))
+    assert f.Release((made,)) in out
+    assert alpha.replica.ctx.adopted == {}
+
+
+def test_the_next_sweep_retries_a_failed_publication_of_an_adopted_version() -> None:
+    alpha, made = ready(), lost()
+    (first,) = only(alpha.done(e.Adopt(3, made, f.Inline(b"bytes"))), f.Publish)
+    alpha.done(e.Published(first.op, (), ((made, "no space left on device"),)))
+    (again,) = only(swept(alpha), f.Publish)
+    assert again.items == first.items
+
+
+def test_after_a_crash_of_the_adopter_it_is_still_owed() -> None:
+    alpha, made = ready(), lost()
+    again = Bench(boot=2).boot((f.Entry(made, f.PrivateCopy(private(5))),)).connect("beta", "gamma")
+    assert [debt.record for debt in again.replica.debts.own_open()] == [made]
+    assert alpha.replica.debts.own_open() == []
+
+
+@pytest.mark.parametrize("origin", ["alpha", "zeta"])
+def test_a_new_node_of_the_same_name_is_no_obstacle(origin: str) -> None:
+    alpha, made = ready().connect("zeta"), record(NAME, 5, origin=origin)
+    out = adopt(alpha, made)
+    assert answer(out).error == ""
+    assert [effect.entry.record for effect in only(out, f.Log)] == [made]
+    assert made in [parcel.record for _, offer in sent(out, m.Offer) for parcel in offer.parcels]
+
+
+def standing(alpha: Bench, made: Record, left_ms: int = 0) -> str:
+    return alpha.replica.adoption.judge(made, left_ms).standing
+
+
+def test_missing_is_what_fewer_live_stores_hold_than_its_kind_asks_for() -> None:
+    made = lost()
+    held = {
+        "by nobody who is there": ("epsilon", "zeta"),
+        "by one": ("beta", "epsilon"),
+        "by enough": ("beta", "gamma"),
+        "here": ("alpha",),
+    }
+    stands = {how: standing(ready().has(made, *(holding(n, 5) for n in nodes)), made) for how, nodes in held.items()}
+    assert stands == {"by nobody who is there": "missing", "by one": "missing", "by enough": "there", "here": "there"}
+
+
+def test_what_was_adopted_is_a_copy_at_once_though_nobody_else_is_there() -> None:
+    out = adopt(Bench().boot(), lost())
+    assert [item.record for publish in only(out, f.Publish) for item in publish.items] == [lost()]
+
+
+def test_an_older_version_comes_back_unless_newer_ones_have_outlived_it() -> None:
+    older, newer = lost(), record(NAME, 6, origin="zeta", at_ms=NOW + 1)
+    assert standing(ready().has(newer, holding("beta", 6), holding("gamma", 6)), older) == "gone"
+    assert standing(ready().has(newer, holding("epsilon", 6)), older) == "missing"
+
+
+def test_a_version_whose_name_others_went_on_with_comes_back_under_its_own() -> None:
+    made, newer = lost(), record(NAME, 6, origin="beta", at_ms=NOW + 1)
+    alpha = ready().has(newer, holding("beta", 6), holding("gamma", 6))
+    out = adopt(alpha, made)
+    apart = set_apart(made, "zeta")
+    assert (apart.name, answer(out).record) == (f"{NAME}~zeta", apart)
+    assert [effect.entry.record for effect in only(out, f.Log)] == [apart]
+    assert alpha.replica.ctx.current(NAME) == newer
+    assert standing(alpha, made) == "there"
+
+
+def test_what_a_version_from_a_disk_outranks_gets_a_name_of_its_own_with_it() -> None:
+    made, older = lost(), record(NAME, 4, origin="beta", at_ms=NOW - 1)
+    out = adopt(ready().has(older, holding("beta", 4), holding("gamma", 4)), made)
+    assert only(out, f.Commit)[0].batch.rows.records == (set_apart(older, "beta"), made)
+
+
+def test_what_may_have_been_deleted_before_anybody_remembers_stays_away_unless_it_was_owed() -> None:
+    made, long_ago = lost(), NOW - TOMBSTONE_MS - 1
+    assert [standing(ready(), made, left_ms) for left_ms in (long_ago, NOW - 1_000, 0)] == [
+        "gone",
+        "missing",
+        "missing",
+    ]
+    assert standing(ready().has(made), made, long_ago) == "missing"
+
+
+def test_two_versions_of_one_moment_are_not_taken_for_one() -> None:
+    made, other = lost(), record(NAME, 6, origin="zeta")
+    out = adopt(ready().has(other), made)
+    assert "two machines called zeta" in answer(out).error
+    assert only(out, f.Log) == []
+
+
+def test_what_is_durable_already_is_answered_and_not_taken_again() -> None:
+    made = lost()
+    alpha = ready().has(made, holding("beta", 5), holding("gamma", 5))
+    out = adopt(alpha, made)
+    assert (answer(out).error, answer(out).durable, only(out, f.Log)) == ("", True, [])
+
+
+def test_what_was_deleted_since_stays_deleted() -> None:
+    from protocol.values import NO_DIGEST, State
+
+    made = lost()
+    grave = Record(NAME, made.hlc + 1, "beta", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
+    out = adopt(ready().has(grave), made)
+    assert "was deleted since" in answer(out).error
+
+
+@pytest.mark.parametrize("name", ["game/alpha/games/x.db", "fairy/x"])
+def test_names_that_do_not_belong_to_the_origin_are_refused(name: str) -> None:
+    out = adopt(ready(), record(name, 5, origin="zeta"))
+    assert answer(out).error
+    assert only(out, f.Log) == []
+
+
+def test_an_adoption_that_does_not_reach_the_disk_is_refused_and_forgotten() -> None:
+    alpha, made = ready(), lost()
+    alpha.handle(e.Adopt(3, made, f.PrivateCopy(private(5))))
+    out = alpha.fail()
+    assert "was not adopted" in answer(out).error
+    assert alpha.replica.ctx.adopted == {}
+    assert fleet().host("zeta").name == "zeta"
+    assert store_of("zeta") != alpha.store

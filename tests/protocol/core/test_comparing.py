@@ -1,0 +1,342 @@
+"""The replica compares: sketches find what two nodes do not both have, whatever it is, and rows close the gap."""
+
+from collections.abc import Sequence
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.gossip.anti_entropy import FED_MS, QUIET_MS, RETRY_MS_MAX, STREAM_MS_MIN
+from protocol.gossip.rumors import pages
+from protocol.sketch.cells import PREFIX_CELLS
+from protocol.values import Record, Rows
+from tests.support.cores import Bench, hello, holding, only, record, sent
+
+NAME = "checkpoint/checkpoints/a"
+
+
+def ready(*rows: Record, node: str = "alpha") -> Bench:
+    """A node that knows these records, with a session to everybody, long after the last news."""
+    bench = Bench(node).boot().connect("beta" if node == "alpha" else "alpha", "gamma")
+    bench.has(*rows)
+    bench.tick(60_000)
+    return bench
+
+
+def records(first: int, count: int) -> list[Record]:
+    return [record(f"checkpoint/{number}", number, origin="delta") for number in range(first, first + count)]
+
+
+def cells(bench: Bench, count: int = PREFIX_CELLS) -> m.CellsMessage:
+    return m.CellsMessage(bench.catalogue.sketch().cells(0, count))
+
+
+def performed(bench: Bench, effect: f.Effect) -> list[m.Message]:
+    """What a driver sends for this effect."""
+    match effect:
+        case f.Send():
+            return [effect.message]
+        case f.StreamRows(only=None):
+            return [m.RowsMessage(page, backlog=True) for page in bench.catalogue.rows_pages()]
+        case f.StreamRows():
+            return [m.RowsMessage(page, effect.backlog) for page in pages(bench.catalogue.rows_of(effect.only))]
+        case f.StreamPrints():
+            return list(bench.catalogue.prints_pages())
+        case f.ComparePrints():
+            rows, lacking = bench.catalogue.compare(effect.prints)
+            messages: list[m.Message] = [m.RowsMessage(page, backlog=True) for page in pages(rows)] if rows else []
+            return [*messages, m.Lacking(lacking, backlog=True)] if lacking else messages
+        case _:
+            return []
+
+
+def converse(alpha: Bench, beta: Bench, first: m.Message) -> list[m.Message]:
+    """What both send each other, from a first message of alpha's on, until neither has an answer; commits are done."""
+    said: list[m.Message] = []
+    waiting: list[tuple[Bench, Bench, m.Message]] = [(alpha, beta, first)]
+    while waiting:
+        sender, receiver, message = waiting.pop(0)
+        said.append(message)
+        assert len(said) < 2_000, "they never end"
+        out = receiver.done(e.Received(sender.node, message))
+        for effect in out:
+            if getattr(effect, "peer", None) == sender.node:
+                waiting += [(receiver, sender, answer) for answer in performed(receiver, effect)]
+    return said
+
+
+def same(alpha: Bench, beta: Bench) -> bool:
+    known = [{row for page in bench.catalogue.rows_pages() for row in page.records} for bench in (alpha, beta)]
+    return known[0] == known[1]
+
+
+# --- when ---
+
+
+def test_a_sketch_goes_to_one_peer_at_each_interval_when_nothing_happens() -> None:
+    alpha = ready()
+    sketches = [sent(alpha.tick(), m.CellsMessage) for _ in range(60)]
+    assert sum(map(len, sketches)) == 2  # a gossip interval is 30 s
+    assert {peer for some in sketches for peer, _ in some} <= {"beta", "gamma"}
+
+
+def test_a_sketch_follows_news_within_two_ticks() -> None:
+    alpha = ready()
+    alpha.accepted(NAME, 5)
+    sketches = sent(alpha.tick(QUIET_MS) + alpha.tick(QUIET_MS), m.CellsMessage)
+    assert [message for _, message in sketches][-1] == cells(alpha)
+
+
+def test_after_news_those_behind_the_neighbours_are_compared_with() -> None:
+    """They miss it when a neighbour has just died and nobody knows."""
+    alpha = ready().connect("delta", "epsilon", "zeta")
+    alpha.accepted(NAME, 5)
+    told = {peer for peer, _ in sent(alpha.effects, m.RowsMessage)}
+    sketches = {peer for peer, _ in sent(alpha.tick(QUIET_MS) + alpha.tick(QUIET_MS), m.CellsMessage)}
+    assert sketches == set(alpha.replica.members.beyond())
+    assert len(sketches) == 2
+    assert sketches - told
+
+
+def test_of_two_that_meet_and_differ_the_one_with_the_smaller_id_begins() -> None:
+    alpha, beta = (Bench(node).boot() for node in ("alpha", "beta"))
+    begun = [
+        sent(bench.done(e.SessionUp(peer.node, peer.replica.hello())), m.CellsMessage)
+        for bench, peer in ((alpha, beta), (beta, alpha))
+    ]
+    assert [len(messages) for messages in begun] == [1, 0]
+
+
+def test_equal_sketches_end_the_matter() -> None:
+    alpha = ready()
+    assert alpha.hears("beta", cells(alpha)) == []
+
+
+def test_a_difference_while_rows_are_under_way_is_none_yet() -> None:
+    alpha, beta = ready(), ready(*records(1, 3), node="beta")
+    alpha.accepted(NAME, 5)
+    alpha.now_ms += QUIET_MS - 1
+    assert alpha.hears("beta", cells(beta)) == []
+
+
+def test_under_a_load_that_never_rests_what_differs_for_long_is_exchanged_all_the_same() -> None:
+    alpha, beta = ready(), ready(*records(1, 3), node="beta")
+    answered = []
+    for number in range(200):
+        alpha.accepted(f"checkpoint/own/{number}", 1000 + number)
+        alpha.now_ms += 500
+        answered += sent(alpha.hears("beta", cells(beta)), m.CellsWanted)
+    assert answered
+
+
+# --- how ---
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs"), [(1, 0), (0, 1), (5, 5), (0, 20), (150, 150), (400, 10), (3_000, 3_000), (12_000, 0)]
+)
+def test_whatever_differs_both_end_with_the_same_rows(ours: int, theirs: int) -> None:
+    shared = records(0, 30)
+    alpha = ready(*shared, *records(100, ours))
+    beta = ready(*shared, *records(100_000, theirs), node="beta")
+    converse(alpha, beta, cells(alpha))
+    assert same(alpha, beta)
+
+
+def test_a_few_differences_take_one_round_and_only_the_rows_that_differ() -> None:
+    shared = records(0, 500)
+    alpha, beta = ready(*shared, *records(1_000, 4)), ready(*shared, *records(2_000, 3), node="beta")
+    said = converse(alpha, beta, cells(alpha))
+    assert [type(message) for message in said] == [m.CellsMessage, m.RowsMessage, m.Lacking, m.RowsMessage]
+    assert sum(len(message.rows.records) for message in said if isinstance(message, m.RowsMessage)) == 7
+
+
+def test_more_differences_take_a_second_round_of_as_many_cells_as_they_need() -> None:
+    shared = records(0, 500)
+    alpha, beta = ready(*shared, *records(1_000, 80)), ready(*shared, *records(2_000, 70), node="beta")
+    kinds = [type(message) for message in converse(alpha, beta, cells(alpha))]
+    assert kinds[:3] == [m.CellsMessage, m.CellsWanted, m.CellsMessage]
+    assert m.Prints not in kinds
+    assert same(alpha, beta)
+
+
+def test_too_many_for_cells_are_compared_page_by_page() -> None:
+    """The simulator's sketches hold 512 cells, an agent's 16,384."""
+    alpha, beta = ready(*records(1_000, 900)), ready(*records(5_000, 900), node="beta")
+    said = converse(alpha, beta, cells(alpha))
+    assert any(isinstance(message, m.Prints) for message in said)
+    assert same(alpha, beta)
+
+
+def test_a_node_with_next_to_nothing_is_sent_all_without_a_comparison() -> None:
+    for first in (True, False):
+        alpha, beta = ready(*records(1_000, 2_000)), ready(node="beta")
+        one, other = (alpha, beta) if first else (beta, alpha)
+        said = converse(one, other, cells(one))
+        assert not any(isinstance(message, m.Prints) for message in said)
+        assert same(alpha, beta)
+
+
+def test_a_newcomer_asks_the_first_that_it_meets_for_everything_at_once() -> None:
+    """It waited for a gossip interval before: the rows by which it had introduced itself were still under way."""
+    alpha, beta = ready(*records(0, 100)), Bench("beta").boot().connect("alpha", "gamma")
+    assert sent(beta.hears("alpha", cells(alpha)), m.Lacking) == [("alpha", m.Lacking(()))]
+    assert sent(beta.hears("gamma", cells(alpha)), m.Lacking) == []
+
+
+def test_a_newcomer_that_begins_is_shown_what_there_is() -> None:
+    beta, alpha = Bench("beta").boot().connect("alpha", "gamma").has(*records(0, 100)), Bench("alpha").boot()
+    assert sent(beta.hears("alpha", cells(alpha)), m.CellsMessage) == [("alpha", cells(beta))]
+
+
+def test_an_exchange_of_everything_with_one_peer_is_bounded_in_time() -> None:
+    alpha, beta = ready(*records(1_000, 900)), ready(*records(5_000, 900), node="beta")
+    large = cells(beta, 512)
+    assert only(alpha.hears("beta", large), f.StreamPrints)
+    alpha.now_ms += STREAM_MS_MIN - 1
+    assert alpha.hears("beta", large) == []
+    alpha.now_ms += 1
+    assert only(alpha.hears("beta", large), f.StreamPrints)
+
+
+def test_rows_are_given_to_whom_they_lack() -> None:
+    alpha = ready()
+    assert alpha.hears("beta", m.Lacking((5, 6))) == [f.StreamRows("beta", (5, 6))]
+    assert alpha.hears("beta", m.Lacking(())) == [f.StreamRows("beta", backlog=True)]
+
+
+def test_a_withdrawn_holding_that_a_peer_still_counts_is_withdrawn_there_too() -> None:
+    alpha, beta = ready(), ready(node="beta")
+    alpha.has(holding("gamma", 7, seq=9, present=False))
+    beta.has(holding("gamma", 7, seq=5))
+    converse(alpha, beta, cells(alpha))
+    assert beta.catalogue.holdings(holding("gamma", 7).digest) == ()
+    assert alpha.catalogue.sketch().fold() == beta.catalogue.sketch().fold()
+
+
+# --- a backlog ---
+
+
+def backlog(*rows: Record) -> m.RowsMessage:
+    return m.RowsMessage(Rows(rows), backlog=True)
+
+
+def newcomer(*elders: str) -> Bench:
+    """Beta, empty, has met gamma and delta, who began with it, and these, who know 2,000 rows."""
+    beta = Bench("beta").boot().connect("gamma", "delta")
+    for node in elders:
+        beta.done(e.SessionUp(node, hello(node, (2_000, 1))))
+    return beta
+
+
+def feed(beta: Bench, *, seconds: int) -> list[f.Effect]:
+    """Alpha sends it all there is, a page a second."""
+    out: list[f.Effect] = []
+    for second in range(seconds):
+        out += beta.done(e.Received("alpha", backlog(*records(second, 1)))) + beta.tick()
+    return out
+
+
+def test_a_newcomer_asks_one_of_those_that_it_meets_and_shows_nobody_that_it_has_nothing() -> None:
+    """Whoever saw its sketch sent it all."""
+    beta = newcomer("epsilon", "zeta")
+    assert sent(beta.effects, m.Lacking) == [("epsilon", m.Lacking(()))]
+    assert {peer for peer, _ in sent(beta.effects, m.CellsMessage)} <= {"gamma", "delta"}
+
+
+def test_a_newcomer_says_that_it_is_catching_up_until_it_has_what_a_peer_has() -> None:
+    beta = newcomer("alpha")
+    beta.tick(60_000)
+    assert beta.replica.anti_entropy.is_catching_up()
+    beta.hears("alpha", cells(beta))
+    assert not beta.replica.anti_entropy.is_catching_up()
+
+
+def test_while_a_backlog_comes_nobody_else_is_asked_for_it() -> None:
+    """Each peer that was compared with meanwhile sent all that was still to come."""
+    beta, knowing = newcomer("alpha"), cells(ready(*records(0, 2_000)))
+    assert sent(feed(beta, seconds=200), m.CellsMessage) == []
+    assert beta.hears("gamma", knowing) == []
+    beta.tick(FED_MS)  # alpha is gone, say
+    assert beta.hears("gamma", knowing) != []
+
+
+def test_a_backlog_that_brings_nothing_new_holds_up_nothing() -> None:
+    beta = ready(*records(0, 100), node="beta")
+    beta.done(e.Received("alpha", backlog(*records(0, 100))))
+    assert beta.hears("gamma", cells(ready(*records(0, 2_000)))) != []
+
+
+def test_pages_of_fingerprints_announce_a_backlog() -> None:
+    beta, knowing = ready(*records(0, 500), node="beta"), cells(ready(*records(0, 2_000)))
+    beta.hears("alpha", m.Prints(0, 1, ()))
+    assert beta.hears("gamma", knowing) == []
+    assert beta.hears("alpha", m.Lacking((5,), backlog=True)) == [f.StreamRows("alpha", (5,), backlog=True)]
+
+
+def test_what_a_newcomer_is_sent_it_tells_those_alone_who_began_with_it() -> None:
+    for elders, knowing in ((("alpha",), set()), (("alpha", "epsilon", "zeta"), {"epsilon", "zeta"})):
+        beta = newcomer(*elders)
+        told = {peer for peer, _ in sent(feed(beta, seconds=3), m.RowsMessage)}
+        assert told == {*beta.replica.members.neighbours()} - {"alpha"} - knowing
+
+
+def test_once_it_agrees_with_a_peer_it_is_no_newcomer() -> None:
+    """What it lacks after a partition those on its own side may lack as well."""
+    beta = newcomer("alpha", "epsilon", "zeta")
+    beta.tick(FED_MS)
+    beta.hears("alpha", cells(beta))
+    told = {peer for peer, _ in sent(beta.done(e.Received("alpha", backlog(*records(50, 5)))), m.RowsMessage)}
+    assert told & {"epsilon", "zeta"}
+
+
+def test_the_regular_sweep_waits_for_the_end_of_a_backlog_and_then_begins_at_once() -> None:
+    beta = newcomer("alpha")
+    assert only(feed(beta, seconds=60), f.Scan) == []
+    assert len(only(beta.tick(FED_MS), f.Scan)) == 1
+
+
+def test_a_sweep_during_a_backlog_is_followed_by_one_after_it() -> None:
+    beta = newcomer("alpha")
+    feed(beta, seconds=2)
+    beta.replica.sweep.hurry(beta.now_ms)  # a node died
+    (scan,) = only(feed(beta, seconds=1), f.Scan)
+    feed(beta, seconds=300)
+    beta.handle(e.Scanned(scan.op, (), last=True))  # it took five minutes: the next one would be due in an hour
+    assert len(only(beta.tick(FED_MS), f.Scan)) == 1
+
+
+def test_what_the_disk_is_slow_to_take_of_a_backlog_is_followed_by_a_sweep_all_the_same() -> None:
+    beta = newcomer("alpha")
+    beta.handle(e.Received("alpha", backlog(*records(5, 1))))
+    beta.now_ms += 3 * FED_MS
+    (scan,) = only(beta.handle(e.Timer("tick")), f.Scan)  # it sees nothing of what is on its way
+    beta.handle(e.Scanned(scan.op, (), last=True))
+    beta.settle()
+    assert only(beta.tick(), f.Scan) == []
+    assert len(only(beta.tick(FED_MS), f.Scan)) == 1
+
+
+# --- what will not be taken ---
+
+
+def test_a_row_that_a_peer_never_takes_is_tried_more_and_more_seldom_and_reported_once() -> None:
+    """A version that the rule has dropped there, while here, by another hosts file, it is kept."""
+    alpha, beta = ready(*records(1, 1), *records(2, 2)), ready(node="beta")
+    tries, reports = [], []
+    for second in range(1_300):
+        out = alpha.hears("beta", cells(beta)) + alpha.tick()
+        tries += [second] * len(only(out, f.StreamRows))
+        reports += [report for report in only(out, f.Report) if report.event == "row_not_taken"]
+    assert tries == [0, 2, 10, 42, 170, 682, 1282]
+    assert [report.message for report in reports] == [
+        "3 rows still differ at beta: does it go by our file?"
+    ]  # one is its own
+    assert RETRY_MS_MAX == 600_000
+
+
+def test_fingerprints_that_nobody_has_are_answered_with_nothing() -> None:
+    beta: Bench = ready(node="beta")
+    wanted: Sequence[f.Effect] = beta.hears("alpha", m.Lacking((12345,)))
+    assert [performed(beta, effect) for effect in wanted] == [[m.RowsMessage(Rows())]]

@@ -1,0 +1,348 @@
+"""The replica fetches what nobody pushes: broadcasts, pins, what was lost, and what a user asks for."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.fleet import Host, Kind
+from protocol.gossip.anti_entropy import FED_MS
+from protocol.replication.control_records import pin_name
+from protocol.transfers.inbound import ASK_COUNT, ASK_MS, RETRY_MS
+from protocol.transfers.inbound_state import PUSH_GRACE_MS
+from protocol.transfers.outbound import SMALL_BYTES
+from protocol.values import NO_DIGEST, Parcel, Record, Rows
+from tests.support.cores import (
+    NAMES,
+    Bench,
+    digest,
+    fleet,
+    holding,
+    large,
+    only,
+    place,
+    record,
+    refusal,
+    sent,
+    store_of,
+)
+
+NAME = "npz/training/a.npz"
+
+
+def ready(*peers: str, **facts: Any) -> Bench:
+    return Bench(**facts).boot().connect(*(peers or ("beta", "gamma")))
+
+
+# --- fetching what nobody pushes ---
+
+
+def test_a_broadcast_artifact_is_fetched_from_its_holder() -> None:
+    alpha = ready("beta", "gamma", "delta", "epsilon", "zeta")
+    made = untargeted("model/models/a.pth", alpha)
+    out = alpha.told("beta", made, holding("beta", number_of(made))) + alpha.tick()
+    assert [(peer, ask.digests) for peer, ask in sent(out, m.UploadRequest)] == [("beta", (made.digest,))]
+    assert sent(alpha.tick(), m.UploadRequest) == []
+
+
+def untargeted(name: str, alpha: Bench, **facts: Any) -> Record:
+    """An artifact of beta's that its origin would not push to alpha."""
+    for number in range(100, 200):
+        made = record(name, number, **facts)
+        if not alpha.replica.policy.is_target(made):
+            return made
+    raise AssertionError("alpha is a target of everything")
+
+
+def targeted(name: str, alpha: Bench, **facts: Any) -> Record:
+    return next(
+        made
+        for made in (record(name, number, **facts) for number in range(100, 200))
+        if alpha.replica.policy.is_target(made)
+    )
+
+
+def number_of(made: Record) -> int:
+    return made.size - 1_000 if made.size < SMALL_BYTES else int.from_bytes(made.digest[:4], "big")
+
+
+def test_a_target_waits_for_the_push_before_it_fetches_by_itself() -> None:
+    alpha, made = ready("beta"), record(NAME, 5)
+    alpha.told("beta", made, holding("beta", 5))
+    assert sent(alpha.tick(PUSH_GRACE_MS - 1), m.UploadRequest) == []
+    assert [peer for peer, _ in sent(alpha.tick(1), m.UploadRequest)] == ["beta"]
+
+
+def test_what_a_backlog_brings_is_looked_at_by_the_sweep_after_it() -> None:
+    """A newcomer kept the last 100,000 records of it in memory, and asked for each whether somebody would push it."""
+    alpha, made = ready("beta"), record(NAME, 5)
+    said = holding("beta", 5)
+    alpha.done(e.Received("beta", m.RowsMessage(Rows((made,), (said,)), backlog=True)))
+    assert sent(alpha.tick(PUSH_GRACE_MS) + alpha.tick(), m.UploadRequest) == []
+    (scan,) = only(alpha.tick(FED_MS), f.Scan)
+    out = alpha.done(e.Scanned(scan.op, ((made, (said,)),), last=True)) + alpha.tick(PUSH_GRACE_MS)
+    assert [peer for peer, _ in sent(out, m.UploadRequest)] == ["beta"]
+
+
+def test_what_the_push_brings_is_not_fetched_too() -> None:
+    alpha, made = ready("beta"), record(NAME, 5)
+    alpha.told("beta", made, holding("beta", 5))
+    alpha.holds_from("beta", made)
+    alpha.tick(PUSH_GRACE_MS * 2)
+    assert sent(alpha.effects, m.UploadRequest) == []
+
+
+def test_what_a_holder_was_asked_for_and_did_not_bring_is_asked_of_the_next_one() -> None:
+    alpha = ready("beta", "gamma", "delta", "epsilon", "zeta")
+    made = untargeted("model/models/a.pth", alpha)
+    said = [holding(node, number_of(made)) for node in ("beta", "gamma")]
+    ((first, ask),) = sent(alpha.told("beta", made, *said) + alpha.tick(), m.UploadRequest)
+    alpha.done(e.Received(first, m.Offer(7, (Parcel(made),), ask.transfer)))
+    alpha.done(e.Reserved(first, 7, ((),), ("",)))
+    out = alpha.done(e.Arrived(first, 7, (), ((made, "its bytes are no longer there"),))) + alpha.tick(RETRY_MS)
+    assert [(peer, again.digests) for peer, again in sent(out, m.UploadRequest)] == [
+        ("gamma" if first == "beta" else "beta", (made.digest,))
+    ]
+
+
+def test_who_is_no_target_of_a_hybrid_kind_without_roles_fetches_nothing() -> None:
+    alpha = ready("beta", "gamma", "delta", "epsilon", "zeta")
+    made = untargeted(NAME, alpha)
+    alpha.told("beta", made, holding("beta", number_of(made)))
+    alpha.tick(PUSH_GRACE_MS * 2)
+    assert sent(alpha.effects, m.UploadRequest) == []
+
+
+@pytest.mark.parametrize(("role", "fetched"), [("training", True), ("selfplay", False)])
+def test_a_kind_with_roles_is_fetched_by_these_roles(role: str, fetched: bool) -> None:
+    of = fleet(Host("alpha", address="alpha:7946", role=role), kinds=(Kind("npz", roles=("training",)),))
+    alpha = ready(*NAMES[1:], of=of)
+    made = record(NAME, 100) if fetched else untargeted(NAME, alpha)  # who wants it anyhow is a target of its push
+    out = alpha.told("beta", made, holding("beta", number_of(made))) + alpha.tick(PUSH_GRACE_MS)
+    assert bool(sent(out, m.UploadRequest)) is fetched
+
+
+def test_a_copy_that_is_there_stays_where_it_is_whoever_joins() -> None:
+    """Nothing moves without need: a target that comes to be one later fetches only while copies are too few."""
+    alpha = ready("beta", "gamma", "delta")
+    made = targeted(NAME, alpha)
+    alpha.told("beta", made, *(holding(node, number_of(made)) for node in ("beta", "gamma", "delta")))
+    alpha.tick(PUSH_GRACE_MS * 2)
+    assert sent(alpha.effects, m.UploadRequest) == []
+
+
+def test_a_kind_that_a_host_does_not_receive_is_refused_there() -> None:
+    of = fleet(Host("alpha", address="alpha:7946", receive={"npz": False}))
+    alpha, made = ready("beta", of=of), record(NAME, 5)
+    (_, take), *_ = sent(alpha.offer("beta", made), m.Take)
+    assert take.refused == ("alpha does not receive the kind npz",)
+    assert sent(alpha.told("beta", made, holding("beta", 5)) + alpha.tick(PUSH_GRACE_MS * 2), m.UploadRequest) == []
+
+
+def test_what_is_pinned_here_is_fetched_whatever_the_strategy_says() -> None:
+    alpha = ready(of=fleet(kinds=(Kind("npz", strategy="pull"),)))
+    alpha.told("beta", record(NAME, 5), holding("beta", 5))
+    assert sent(alpha.tick(), m.UploadRequest) == []
+    pin = replace(record(pin_name("alpha", NAME), 0, meta=(("pinned", 1),)), digest=NO_DIGEST)
+    assert sent(alpha.told("beta", pin) + alpha.tick(PUSH_GRACE_MS), m.UploadRequest) != []
+
+
+@pytest.mark.parametrize("remembered", [0, 10])
+def test_what_was_pinned_in_an_earlier_life_is_pinned_however_many_pins_there_are(
+    monkeypatch: pytest.MonkeyPatch, remembered: int
+) -> None:
+    monkeypatch.setattr("protocol.replication.control_records.REMEMBERED_MAX", remembered)
+    pin = replace(record(pin_name("alpha", NAME), 0, meta=(("pinned", 1),)), digest=NO_DIGEST)
+    alpha = Bench(of=fleet(kinds=(Kind("npz", strategy="pull"),))).has(pin).boot().connect("beta")
+    assert (
+        sent(alpha.told("beta", record(NAME, 5), holding("beta", 5)) + alpha.tick(PUSH_GRACE_MS), m.UploadRequest) != []
+    )
+
+
+def test_a_kind_to_be_pulled_is_not_fetched_unasked() -> None:
+    alpha = ready(of=fleet(kinds=(Kind("npz", strategy="pull"),)))
+    alpha.told("beta", record(NAME, 5), holding("beta", 5))
+    alpha.tick(PUSH_GRACE_MS)
+    assert sent(alpha.effects, m.UploadRequest) == []
+
+
+def test_small_artifacts_are_asked_for_many_at_once_and_not_again_until_that_is_lost() -> None:
+    alpha = ready("beta")
+    made = [record(f"model/{number}", number + 10) for number in range(ASK_COUNT + 7)]
+    alpha.told("beta", *made, *(holding("beta", number + 10) for number in range(ASK_COUNT + 7)))
+    assert [len(ask.digests) for _, ask in sent(alpha.tick(PUSH_GRACE_MS), m.UploadRequest)] == [ASK_COUNT]
+    assert [len(ask.digests) for _, ask in sent(alpha.tick(), m.UploadRequest)] == [7]
+    assert sent(alpha.tick(), m.UploadRequest) == []
+    assert [len(ask.digests) for _, ask in sent(alpha.tick(ASK_MS), m.UploadRequest)] == [ASK_COUNT]
+
+
+def test_a_large_artifact_is_pulled_piece_by_piece_from_every_live_holder() -> None:
+    alpha, made = ready("beta", "gamma", "delta"), large("model/a", 5)
+    alpha.told("beta", made, holding("beta", 5), holding("gamma", 5), holding("zeta", 5))
+    (reserve,) = only(alpha.tick(PUSH_GRACE_MS), f.Reserve)
+    assert (reserve.peer, reserve.parcels) == ("alpha", (Parcel(made),))
+    (first,) = only(alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("",))), f.Pull)
+    (second,) = only(alpha.handle(e.Pulled(first.number)), f.Pull)  # the chunk list is here: now from both
+    assert {first.source, second.source} == {"beta", "gamma"}
+    assert sorted(run.first for run in (first.run, second.run)) == [0, 1]
+    (publish,) = only(alpha.handle(e.Pulled(second.number)), f.Publish)
+    out = alpha.done(e.Published(publish.op, ((made, place("a", 5)),)))
+    assert sent(out, m.Receipt) == []  # nobody sent it: nobody waits
+    assert alpha.replica.ctx.holds(made.digest)
+
+
+def test_fetches_at_once_are_bounded_by_the_hosts_file() -> None:
+    alpha = ready("beta")
+    alpha.told(
+        "beta", *(large(f"model/{at}", at + 10) for at in range(9)), *(holding("beta", at + 10) for at in range(9))
+    )
+    assert len(only(alpha.tick(PUSH_GRACE_MS), f.Reserve)) == alpha.replica.ctx.routing.max_concurrent_syncs
+
+
+def test_a_fetch_that_fails_is_made_again_later() -> None:
+    alpha, made = ready("beta"), large("model/a", 5)
+    alpha.told("beta", made, holding("beta", 5))
+    (reserve,) = only(alpha.tick(PUSH_GRACE_MS), f.Reserve)
+    alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("",)))
+    out = alpha.handle(e.Arrived("alpha", reserve.transfer, (), ((made, "beta closed the connection"),)))
+    assert [report.event for report in only(out, f.Report)] == ["fetch_failed"]
+    assert f.Unreserve("alpha", reserve.transfer) in out
+    assert only(alpha.tick(RETRY_MS - 1), f.Reserve) == []
+    assert len(only(alpha.tick(1), f.Reserve)) == 1
+
+
+def test_a_fetch_for_which_there_is_no_room_is_made_again_later() -> None:
+    alpha, made = ready("beta"), large("model/a", 5)
+    alpha.told("beta", made, holding("beta", 5))
+    (reserve,) = only(alpha.tick(PUSH_GRACE_MS), f.Reserve)
+    out = alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("no room for it",)))
+    assert only(out, f.Fetch) == []
+    assert len(only(alpha.tick(RETRY_MS), f.Reserve)) == 1
+
+
+def test_a_fetch_of_our_own_may_take_as_long_as_its_driver_lets_it() -> None:
+    """A large artifact over a slow link takes hours; the driver sees whether bytes come, and ends what stalls."""
+    alpha, made = ready("beta"), large("model/a", 5)
+    alpha.told("beta", made, holding("beta", 5))
+    (reserve,) = only(alpha.tick(PUSH_GRACE_MS), f.Reserve)
+    alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("",)))
+    assert only(alpha.tick(24 * 3600 * 1000), f.Unreserve, f.Reserve) == []
+    out = alpha.handle(e.Arrived("alpha", reserve.transfer, (), ((made, "it stalled"),)))
+    assert f.Unreserve("alpha", reserve.transfer) in out
+
+
+def test_of_a_shared_store_the_first_in_name_order_fetches() -> None:
+    of = fleet(*(Host(name, address=f"{name}:7946", nfs_group="alpha") for name in ("alpha", "beta")))
+    shared, made = store_of("nfs"), record("model/models/a.pth", 5, origin="gamma")
+    for node, mate, fetches in (("alpha", "beta", True), ("beta", "alpha", False)):
+        bench = Bench(node, of, shared).boot().connect(mate, store=shared).connect("gamma")
+        bench.told("gamma", made, holding("gamma", 5))
+        assert bool(sent(bench.tick(PUSH_GRACE_MS), m.UploadRequest)) is fetches
+
+
+def test_a_node_that_nobody_can_dial_fetches_what_it_is_offered() -> None:
+    of = fleet(Host("alpha"))
+    alpha, made = ready("beta", of=of), record(NAME, 5)
+    assert refusal(alpha.offer("beta", made)) == m.BUSY
+    (reserve,) = only(alpha.tick(), f.Reserve)
+    (fetch,) = only(alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("",))), f.Fetch)
+    assert fetch.sources == ("beta",)
+
+
+def test_what_is_large_is_asked_of_a_holder_that_nobody_can_dial() -> None:
+    alpha = Bench(of=fleet(Host("beta"))).boot().connect("beta", address="")
+    alpha.told("beta", large("model/a", 5), holding("beta", 5))
+    out = alpha.tick(PUSH_GRACE_MS)
+    assert [(peer, ask.digests) for peer, ask in sent(out, m.UploadRequest)] == [("beta", (digest(5),))]
+    assert only(out, f.Reserve) == []
+
+
+def test_what_was_damaged_here_is_fetched_again_where_copies_are_too_few() -> None:
+    alpha, made = ready("beta"), record(NAME, 5)
+    alpha.holds_from("beta", made)
+    alpha.told("beta", holding("beta", 5))
+    (lost,) = alpha.catalogue.places(digest(5))
+    alpha.done(e.Withdrawn(lost, "its bytes are damaged"))
+    assert [ask.digests for _, ask in sent(alpha.tick(), m.UploadRequest)] == [(digest(5),)]
+
+
+def test_what_a_user_deleted_here_is_not_fetched_again_where_copies_are_enough() -> None:
+    alpha, made = ready("beta", "gamma", "delta"), record(NAME, 5)
+    alpha.holds_from("beta", made)
+    alpha.told("beta", holding("beta", 5), holding("gamma", 5), holding("delta", 5))
+    (lost,) = alpha.catalogue.places(digest(5))
+    alpha.done(e.Withdrawn(lost, "it was deleted"))
+    assert sent(alpha.tick(60_000), m.UploadRequest) == []
+
+
+# --- a user's get ---
+
+
+def test_bytes_for_a_user_are_fetched_into_staging_and_held_by_nobody() -> None:
+    alpha, made = ready("beta"), record(NAME, 5)
+    alpha.has(made, holding("beta", 5))
+    (reserve,) = alpha.handle(e.Want(3, made))
+    assert isinstance(reserve, f.Reserve)
+    (fetch,) = only(alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("",))), f.Fetch)
+    assert (fetch.record, fetch.sources) == (made, ("beta",))
+    assert alpha.done(e.Arrived("alpha", reserve.transfer, (made,))) == [
+        f.Answer(3, "", made),
+        f.Unreserve("alpha", reserve.transfer),
+    ]
+    assert not alpha.replica.ctx.holds(made.digest)
+
+
+def test_a_user_is_told_when_nobody_has_it() -> None:
+    alpha, made = ready("beta"), record(NAME, 5)
+    alpha.has(made, holding("zeta", 5))
+    (answer,) = only(alpha.handle(e.Want(3, made)), f.Answer)
+    assert "no reachable node holds" in answer.error
+
+
+@pytest.mark.parametrize("refused", ["no room for it", ""])
+def test_a_user_is_told_why_it_could_not_be_fetched(refused: str) -> None:
+    alpha, made = ready("beta"), record(NAME, 5)
+    alpha.has(made, holding("beta", 5))
+    (reserve,) = only(alpha.handle(e.Want(3, made)), f.Reserve)
+    out = alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), (refused,)))
+    if not refused:
+        out = alpha.handle(e.Arrived("alpha", reserve.transfer, (), ((made, "beta sent wrong bytes"),)))
+    (answer,) = only(out, f.Answer)
+    assert (refused or "beta sent wrong bytes") in answer.error
+    assert answer.request == 3
+    assert f.Unreserve("alpha", reserve.transfer) in out
+
+
+def test_a_user_is_told_when_a_fetch_ends_without_the_bytes_and_without_a_reason() -> None:
+    alpha, made = ready("beta"), record(NAME, 5)
+    alpha.has(made, holding("beta", 5))
+    (reserve,) = only(alpha.handle(e.Want(3, made)), f.Reserve)
+    alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("",)))
+    (answer,) = only(alpha.handle(e.Arrived("alpha", reserve.transfer, ())), f.Answer)
+    assert answer.request == 3
+    assert "ended without the bytes" in answer.error
+
+
+# --- senders that fail ---
+
+
+def test_an_excluded_node_gets_bytes_for_its_users() -> None:
+    of = fleet(Host("alpha", address="alpha:7946", excluded=True))
+    alpha, made = ready("beta", of=of), record(NAME, 5)
+    alpha.has(made, holding("beta", 5))
+    assert only(alpha.handle(e.Want(3, made)), f.Reserve)
+
+
+def test_a_full_disk_is_reported_once_and_not_at_every_try() -> None:
+    alpha = ready("beta")
+    alpha.told("beta", large("model/a", 5), holding("beta", 5))
+
+    def reports(why: str) -> int:
+        (reserve,) = only(alpha.tick(RETRY_MS), f.Reserve)
+        return len(only(alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), (why,))), f.Report))
+
+    assert [reports(f"the disk is {used}% used") for used in (80.0, 80.0, 81.5)] == [1, 0, 0]
+    assert reports("the free space of the disk cannot be measured") == 1

@@ -1,0 +1,183 @@
+"""A user's files are the user's: where what comes from others lies, and what makes room for it."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol.clock import scanned
+from protocol.fleet import Kind
+from protocol.values import LINK_MARK, Place, Record
+from tests.support.cores import NOW, Bench, fleet, holding, only, place, record
+
+NAME, PATH, BESIDE = "npz/training/a.npz", "training/a.npz", "peers/npz/training/a.npz"
+
+
+def ready(**facts: Any) -> Bench:
+    return Bench(of=fleet(kinds=(Kind("npz", versions=3),), **facts)).boot().connect("beta", "gamma")
+
+
+def asked(alpha: Bench, theirs: Record) -> f.Publication:
+    """How a version that arrives from beta is to be published."""
+    (publish,) = only(alpha.arrives("beta", theirs, transfer=theirs.size), f.Publish)
+    return publish.items[0]
+
+
+def copied(path: str, number: int) -> Place:
+    return Place(*[getattr(place(path, number), name) for name in Place.__slots__[:-1]], published=True)
+
+
+def test_a_free_path_is_taken_and_what_else_may_lie_there_is_for_the_disk_to_say() -> None:
+    item = asked(ready(), record(NAME, 6))
+    assert (item.path, item.over, item.beside) == (PATH, bytes(32), BESIDE)
+
+
+def test_a_file_that_this_nodes_user_wrote_stays_and_the_newer_version_lies_beside_it() -> None:
+    alpha = ready()
+    alpha.accepted(NAME, 5)
+    assert asked(alpha, record(NAME, 6, at_ms=NOW + 9)).path == BESIDE
+
+
+def test_a_copy_follows_the_newest_version() -> None:
+    alpha = ready()
+    older = record(NAME, 5)
+    alpha.has(older, holding("alpha", 5), places=[copied(PATH, 5)])
+    item = asked(alpha, record(NAME, 6, at_ms=NOW + 9))
+    assert (item.path, item.over) == (PATH, older.digest)
+
+
+@pytest.mark.parametrize(("origin", "path"), [("beta", PATH), ("alpha", BESIDE)])
+def test_a_file_whose_bytes_another_store_recorded_under_that_name_is_a_copy_whoever_put_it_there(
+    origin: str, path: str
+) -> None:
+    alpha = ready().has(record(NAME, 5, origin), holding("alpha", 5), places=[place(PATH, 5)])
+    assert asked(alpha, record(NAME, 6, at_ms=NOW + 9)).path == path
+
+
+@pytest.mark.parametrize(
+    ("theirs", "path"),
+    [
+        pytest.param(replace(record(NAME, 5, "gamma"), hlc=scanned(1_750_000_000)), BESIDE, id="found by a first scan"),
+        pytest.param(record(NAME, 5, "gamma", at_ms=NOW + 1), BESIDE, id="saved later"),
+        pytest.param(record(NAME, 5, "gamma", at_ms=NOW - 1), PATH, id="saved earlier"),
+    ],
+)
+def test_an_original_does_not_become_a_replica_when_another_node_records_its_bytes(theirs: Record, path: str) -> None:
+    """A node whose manifest was rebuilt records the replicas in its root as its own files."""
+    alpha = ready().has(record(NAME, 5, "alpha"), theirs, holding("alpha", 5), places=[place(PATH, 5)])
+    assert asked(alpha, record(NAME, 6, at_ms=NOW + 9)).path == path
+
+
+def test_a_newer_put_of_the_same_node_replaces_its_own_older_file() -> None:
+    alpha = ready()
+    older = alpha.accepted(NAME, 5)
+    newer = alpha.accepted(NAME, 6, watched=False)
+    out = [effect for peer in ("beta", "gamma", "delta") for effect in alpha.receipt(peer, newer)]
+    (publish,) = only(out, f.Publish)
+    assert (publish.items[0].path, publish.items[0].over) == (PATH, older.digest)
+
+
+def test_it_does_so_too_once_the_older_version_has_another_name() -> None:
+    holders = ("beta", "gamma", "delta")
+    alpha = Bench(of=fleet(kinds=(Kind("npz", versions=1),))).boot().connect(*holders)
+    older = alpha.accepted(NAME, 5)
+    for peer in holders:
+        alpha.receipt(peer, older)
+    alpha.told("beta", record(NAME, 7, at_ms=alpha.now_ms + 1), *(holding(node, 7) for node in holders))
+    for _ in range(3):
+        alpha.tick()
+    assert [version.name for version in alpha.catalogue.sharers(older.digest)] == [f"{NAME}~alpha"]
+    newer = alpha.accepted(NAME, 8, watched=False)
+    (publish,) = only([effect for peer in holders for effect in alpha.receipt(peer, newer)], f.Publish)
+    assert (publish.items[0].path, publish.items[0].over) == (PATH, older.digest)
+
+
+def test_a_kind_that_is_handed_over_shows_the_newest_everywhere() -> None:
+    alpha = Bench(of=fleet(kinds=(Kind("npz", versions=1, handover=True),))).boot().connect("beta", "gamma")
+    ours = alpha.accepted(NAME, 5)
+    item = asked(alpha, record(NAME, 6, at_ms=NOW + 9))
+    assert (item.path, item.over) == (PATH, ours.digest)
+
+
+@pytest.mark.parametrize("name", ["npz/.env", "npz/.ssh/config", "npz/a/.git/hooks/post-commit"])
+def test_what_programs_read_without_being_told_never_comes_from_others(name: str) -> None:
+    assert asked(ready(), record(name, 6)).path == f"peers/{name}"
+
+
+def test_the_index_of_a_checkpoint_lies_with_its_shards() -> None:
+    assert asked(ready(), record("npz/step-1/.metadata", 6)).path == "step-1/.metadata"
+
+
+def test_what_lies_beside_is_not_published_again() -> None:
+    alpha = ready()
+    alpha.accepted(NAME, 5)
+    newer = record(NAME, 6, at_ms=NOW + 9)
+    alpha.holds_from("beta", newer)
+    assert alpha.catalogue.place(BESIDE) is not None
+    out = alpha.offer("gamma", newer, transfer=99) + alpha.settle() + alpha.tick()
+    assert only(out, f.Publish) == []
+
+
+def test_what_lies_beside_takes_the_path_once_the_file_there_turns_out_to_be_a_copy() -> None:
+    alpha = ready()
+    older = alpha.accepted(NAME, 5)  # restored from a backup, say, while the manifest was lost
+    newer = record(NAME, 6, at_ms=NOW + 9)
+    alpha.holds_from("beta", newer)
+    assert alpha.catalogue.place(BESIDE) is not None
+    alpha.told("gamma", record(NAME, 5, "gamma", at_ms=NOW - 9))
+    (publish,) = only(alpha.offer("gamma", newer, transfer=99), f.Publish)
+    assert (publish.items[0].path, publish.items[0].over) == (PATH, older.digest)
+
+
+def test_a_user_may_say_that_a_path_follows_from_now_on() -> None:
+    alpha = ready()
+    own = alpha.accepted(NAME, 5)
+    newer = record(NAME, 6, at_ms=NOW + 9)
+    alpha.holds_from("beta", newer)
+    (publish,) = only(alpha.done(e.Follow(7, NAME)), f.Publish)
+    item = publish.items[0]
+    assert (item.path, item.over) == (PATH, own.digest)
+    out = alpha.done(e.Published(publish.op, ((newer, alpha.published_at(item)),)))
+    (answer,) = only(out, f.Answer)
+    assert (answer.request, answer.error) == (7, "")
+    assert [place.path for effect in only(out, f.Unlink) for place in effect.places] == [BESIDE]  # no second copy
+    assert alpha.catalogue.place(BESIDE) is None
+    assert asked(alpha, record(NAME, 7, at_ms=NOW + 10)).path == PATH
+
+
+def test_who_asks_for_a_path_hears_why_it_was_not_had() -> None:
+    alpha = ready()
+    alpha.accepted(NAME, 5)
+    newer = record(NAME, 6, at_ms=NOW + 9)
+    alpha.holds_from("beta", newer)
+    (publish,) = only(alpha.done(e.Follow(7, NAME)), f.Publish)
+    beside = Place(BESIDE, newer.digest, 1, 9, newer.size, 1)
+    (answer,) = only(alpha.done(e.Published(publish.op, ((newer, beside),))), f.Answer)
+    assert "written to training/a.npz just now" in answer.error
+    (refused,) = only(alpha.done(e.Follow(8, "npz/nothing")), f.Answer)
+    assert "has no path" in refused.error
+
+
+def test_a_link_to_a_file_stays_one_and_is_no_copy_of_its_bytes() -> None:
+    alpha = ready()
+    put = alpha.put(NAME, 5, source=f.Inline(b"bytes"), meta=(LINK_MARK,))
+    assert put.place is not None
+    (log,) = only(alpha.done(replace(put, place=put.place.left_alone())), f.Log)
+    linked = log.entry.record
+    assert not alpha.catalogue.holdings(linked.digest)
+    out = [effect for peer in ("beta", "gamma") for effect in alpha.receipt(peer, linked)]
+    assert [item.path for publish in only(out, f.Publish) for item in publish.items] == [None]
+
+
+def test_once_the_file_of_a_link_is_taken_in_nothing_else_is_kept_for_it() -> None:
+    alpha = ready()
+    file = alpha.accepted("npz/training/b.npz", 5)
+    put = alpha.put(NAME, 5, meta=(LINK_MARK,))
+    assert put.place is not None
+    (log,) = only(alpha.done(replace(put, place=put.place.left_alone())), f.Log)
+    pairs = [(peer, version) for version in (file, log.entry.record) for peer in ("beta", "gamma")]
+    out = [effect for peer, version in pairs for effect in alpha.receipt(peer, version)]
+    assert only(out, f.Publish) == []
+    assert [place.path for place in alpha.catalogue.places(file.digest)] == ["training/b.npz"]

@@ -1,0 +1,95 @@
+"""Where the replica puts what it receives: which version takes a name, and which lies beside it."""
+
+from typing import Any
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.fleet import Kind
+from tests.support.cores import NOW, Bench, digest, fleet, named, only, place, private, record, takes
+
+NAME = "npz/training/a.npz"
+
+
+def ready(*peers: str, **facts: Any) -> Bench:
+    return Bench(**facts).boot().connect(*(peers or ("beta", "gamma")))
+
+
+# --- which path ---
+
+
+def test_an_older_version_that_arrives_later_does_not_take_the_name() -> None:
+    alpha = ready()
+    older, newer = record("checkpoint/a", 5), record("checkpoint/a", 6, at_ms=NOW + 1)
+    alpha.holds_from("beta", newer)
+    (publish,) = only(alpha.arrives("beta", older, transfer=8), f.Publish)
+    assert publish.items == (f.Publication(older, None),)
+    alpha.done(e.Published(publish.op, ((older, private(5)),)))
+    assert alpha.replica.ctx.current("checkpoint/a") == newer
+    assert alpha.catalogue.place("a") is not None
+    assert alpha.replica.ctx.holds(older.digest)
+
+
+def test_a_newer_version_of_which_only_the_record_is_here_keeps_the_older_from_the_name() -> None:
+    alpha = ready()
+    older, newer = record("checkpoint/a", 5), record("checkpoint/a", 6, at_ms=NOW + 1)
+    alpha.told("beta", newer)
+    (publish,) = only(alpha.arrives("beta", older), f.Publish)
+    assert publish.items == (f.Publication(older, None),)
+
+
+def test_the_file_that_makes_room_is_still_held_at_its_new_place() -> None:
+    alpha = ready()
+    older, newer = record("checkpoint/a", 5), record("checkpoint/a", 6, at_ms=NOW + 1)
+    alpha.holds_from("beta", older)
+    alpha.arrives("beta", newer, transfer=8)
+    alpha.done(e.Published(2, ((newer, place("a", 6)),), moved=(("a", private(5)),)))
+    assert alpha.catalogue.places(digest(5)) == (private(5),)
+    assert alpha.catalogue.places(digest(6)) == (place("a", 6),)
+    assert alpha.replica.ctx.holds(digest(5))
+
+
+def test_the_files_of_another_node_are_published_below_peers() -> None:
+    alpha = ready()
+    theirs = record("game/beta/games/x.db", 5)
+    (publish,) = only(alpha.arrives("beta", theirs), f.Publish)
+    assert publish.items == (named(theirs, "peers/beta/games/x.db"),)
+
+
+def test_two_nodes_files_of_one_name_do_not_meet() -> None:
+    alpha = ready()
+    one, other = record("game/beta/games/x.db", 5), record("game/gamma/games/x.db", 6, origin="gamma")
+    alpha.holds_from("beta", one)
+    alpha.holds_from("gamma", other)
+    assert alpha.catalogue.places(digest(5))[0].path == "peers/beta/games/x.db"
+    assert alpha.catalogue.places(digest(6))[0].path == "peers/gamma/games/x.db"
+
+
+def test_two_kinds_with_one_path_do_not_push_each_other_out() -> None:
+    kinds = (Kind("one"), Kind("two"))
+    alpha = ready(of=fleet(kinds=kinds))
+    alpha.holds_from("beta", record("one/x", 5))
+    (publish,) = only(alpha.arrives("beta", record("two/x", 6), transfer=8), f.Publish)
+    assert publish.items[0].path == "peers/two/x"
+
+
+def test_held_bytes_take_a_second_name_from_our_own_copy() -> None:
+    alpha = ready()
+    alpha.holds_from("beta", record(NAME, 5))
+    other = record("npz/training/b.npz", 5)
+    out = alpha.offer("beta", other, transfer=8) + alpha.settle()
+    assert [publish.items for publish in only(out, f.Publish)] == [(named(other, "training/b.npz"),)]
+    assert [take.refused for take in takes(out)] == [(m.HAVE,)]
+
+
+# --- senders that fail ---
+
+
+def test_bytes_get_a_second_name_though_the_place_of_the_first_is_still_on_its_way_to_the_disk() -> None:
+    alpha = Bench().boot().connect("beta")
+    first, second = record("npz/training/step-1", 5), record("npz/training/latest", 5)
+    alpha.told("beta", first, second)
+    (publish,) = only(alpha.arrives("beta", first), f.Publish)
+    alpha.handle(e.Published(publish.op, ((first, alpha.published_at(publish.items[0])),)))
+    out = alpha.offer("beta", second, transfer=8) + alpha.settle()
+    assert [item.path for each in only(out, f.Publish) for item in each.items] == ["training/latest"]

@@ -1,0 +1,173 @@
+"""The replica finds what it owes: in its log after a restart, and in sweeps through its records."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.clock import COUNTER_BITS
+from protocol.gossip.members import REPAIR_GRACE_MS
+from protocol.maintenance.sweep import BURST_GAP_MS, BURST_MS_MAX, BURST_RECORDS, FIRST_MS, PAGE, PAGE_IN_DISORDER
+from protocol.values import Presence, Record, State
+from tests.support.cores import NOW, Bench, commits, holding, member, only, place, private, record, sent
+
+STAMP = NOW << COUNTER_BITS
+NAME = "checkpoint/checkpoints/a"
+
+
+def ready(*peers: str, **facts: Any) -> Bench:
+    return Bench(**facts).boot().connect(*(peers or ("beta", "gamma")))
+
+
+# --- the beginning ---
+
+
+def entry(made: Record, source: f.Source | None = None) -> f.Entry:
+    return f.Entry(made, source or f.Inline(b"x"))
+
+
+def test_what_the_log_kept_is_owed_again_after_a_restart() -> None:
+    made = record(NAME, 5, origin="alpha")
+    alpha = Bench().has(made).boot(pending=[entry(made)])
+    assert list(alpha.replica.debts.open) == [made.key]
+    alpha.connect("beta", "gamma")
+    assert [peer for peer, _ in sent(alpha.effects, m.Offer)] == ["beta", "gamma"]
+
+
+def test_what_the_log_kept_and_the_manifest_lost_is_committed_first() -> None:
+    """Power was lost after the log's sync and before the manifest's."""
+    made = record(NAME, 5, origin="alpha")
+    alpha = Bench()
+    out = alpha.handle(e.Boot((entry(made, f.PrivateCopy(private(5))),), 0))
+    (batch,) = commits(out)
+    assert batch.rows.records == (made,)
+    assert batch.places == (private(5),)
+    assert [h.present for h in batch.rows.holdings] == [True]
+    assert alpha.replica.debts.open == {}
+    alpha.settle()
+    assert list(alpha.replica.debts.open) == [made.key]
+
+
+def test_what_the_log_kept_and_was_deleted_meanwhile_is_released() -> None:
+    made = record(NAME, 5, origin="alpha")
+    gone = replace(record(NAME, 0, at_ms=NOW + 1), state=State.DELETED)
+    alpha = Bench().has(gone)
+    out = alpha.handle(e.Boot((entry(made),), 0))
+    assert f.Release((made,)) in out
+    assert alpha.replica.debts.open == {}
+
+
+def test_what_the_log_kept_and_two_others_have_by_now_is_released_once_they_say_so_again() -> None:
+    """They may have let it go with an older version while this node was away."""
+    made = record(NAME, 5, origin="alpha")
+    alpha = Bench().has(made, holding("beta", 5), holding("gamma", 5), places=[place("checkpoints/a", 5)])
+    alpha.boot(pending=[entry(made)])
+    assert list(alpha.replica.debts.open) == [made.key]
+    alpha.connect("beta", "gamma")
+    for peer, offer in sent(alpha.effects, m.Offer):
+        assert only(alpha.effects, f.Release) == []
+        alpha.done(e.Received(peer, m.Take(offer.transfer, (m.HAVE,), ((),))))
+    assert alpha.replica.debts.open == {}
+    assert only(alpha.effects, f.Release) == [f.Release((made,))]
+
+
+def test_stamps_of_this_life_are_above_those_of_the_last_one() -> None:
+    last = STAMP + (600_000 << COUNTER_BITS)  # then the wall clock was ten minutes ahead
+    alpha = Bench().boot(last_hlc=last)
+    assert alpha.accepted(NAME, 5).hlc > last
+
+
+# --- the sweep ---
+
+
+def sweep(alpha: Bench, *page: Record) -> list[f.Effect]:
+    """The first sweep finds these records."""
+    (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
+    assert (scan.after, scan.limit) == (("", 0, ""), PAGE)
+    return alpha.done(e.Scanned(scan.op, tuple((r, alpha.catalogue.holdings(r.digest)) for r in page), last=True))
+
+
+def test_what_made_room_before_its_record_was_known_is_stated_once_it_is_known() -> None:
+    """Nobody else says that this store has it: its mate saw the file change, and its origin is gone."""
+    alpha = ready()
+    alpha.has(old := record("npz/1", 5, origin="delta"), places=[private(5)])
+    sweep(alpha, old)
+    (told,) = [rows for _, rows in sent(alpha.effects, m.RowsMessage) if rows.rows.holdings][-1:]
+    assert [(h.node, h.digest, h.present) for h in told.rows.holdings] == [("alpha", old.digest, True)]
+
+
+def test_the_sweep_reads_page_after_page_and_rests_until_the_next_interval() -> None:
+    alpha = ready()
+    pages = [record(f"npz/{number}", number + 10) for number in range(2)]
+    (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
+    (following,) = only(alpha.handle(e.Scanned(scan.op, ((pages[0], ()),), last=False)), f.Scan)
+    assert following.after == pages[0].key
+    assert only(alpha.handle(e.Scanned(scan.op, ((pages[1], ()),), last=True)), f.Scan) == []
+    assert only(alpha.tick(), f.Scan) == []
+    assert len(only(alpha.tick(60_000), f.Scan)) == 1
+
+
+def test_where_most_lacks_copies_fewer_records_are_looked_at_in_one_event() -> None:
+    """Each costs ten times as much: a node that has lost all others would answer nobody while it reads a million."""
+    alpha = ready()
+    page = tuple((record(f"npz/{number}", number + 10), ()) for number in range(PAGE))
+    (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
+    (following,) = only(alpha.handle(e.Scanned(scan.op, page, last=False)), f.Scan)
+    assert following.limit == PAGE_IN_DISORDER
+    held = tuple((r, (holding("beta", 0), holding("gamma", 0), holding("delta", 0))) for r, _ in page)
+    (following,) = only(alpha.handle(e.Scanned(scan.op, held[:PAGE_IN_DISORDER], last=False)), f.Scan)
+    assert following.limit == PAGE
+
+
+def test_the_regular_sweep_waits_for_the_end_of_a_burst_but_not_for_ever() -> None:
+    alpha = ready()
+    for number in range(PAGE):
+        alpha.handle(alpha.put(f"npz/{number}", number + 10))
+    alpha.settle()
+    assert only(alpha.tick(FIRST_MS), f.Scan) == []
+    assert len(only(alpha.tick(BURST_MS_MAX), f.Scan)) == 1
+
+
+def test_so_it_does_where_the_records_of_another_node_pour_in() -> None:
+    alpha = ready()
+    alpha.told("beta", *(record(f"npz/{number}", number + 10, origin="beta") for number in range(BURST_RECORDS)))
+    assert only(alpha.tick(FIRST_MS), f.Scan) == []
+    assert len(only(alpha.tick(BURST_GAP_MS), f.Scan)) == 1
+
+
+def test_a_page_of_an_earlier_sweep_is_ignored() -> None:
+    alpha = ready()
+    assert alpha.handle(e.Scanned(99, ((record(NAME, 5), ()),), last=False)) == []
+
+
+def test_the_sweep_owes_what_has_too_few_copies_and_is_ours() -> None:
+    made = record(NAME, 5, origin="alpha")
+    alpha = ready().has(made, holding("alpha", 5), places=[place("checkpoints/a", 5)])
+    assert [peer for peer, _ in sent(sweep(alpha, made), m.Offer)] == ["beta", "gamma"]
+
+
+@pytest.mark.parametrize(("away_ms", "repairs"), [(REPAIR_GRACE_MS - FIRST_MS - 1, False), (REPAIR_GRACE_MS, True)])
+def test_the_first_live_holder_repairs_what_an_origin_left_that_is_long_gone(away_ms: int, repairs: bool) -> None:
+    made = record(NAME, 5, origin="zeta")
+    alpha = ready("beta", "gamma", "zeta").has(made, holding("alpha", 5), holding("zeta", 5), places=[place("a", 5)])
+    alpha.loses("zeta")
+    alpha.now_ms += away_ms
+    assert bool(sent(sweep(alpha, made), m.Offer)) is repairs
+
+
+def test_of_two_live_holders_the_second_in_name_order_leaves_the_repair_to_the_first() -> None:
+    made = record(NAME, 5, origin="zeta")
+    gamma = Bench("gamma").boot().connect("beta", "delta")
+    gamma.has(made, holding("beta", 5), holding("gamma", 5), places=[place("a", 5)])
+    gamma.now_ms += REPAIR_GRACE_MS
+    assert sent(sweep(gamma, made), m.Offer) == []
+
+
+def test_a_node_that_left_is_not_waited_for() -> None:
+    made = record(NAME, 5, origin="zeta")
+    left = replace(member("zeta"), presence=Presence.LEFT)
+    alpha = Bench().has(left, made, holding("alpha", 5), places=[place("a", 5)]).boot().connect("beta", "gamma")
+    assert [peer for peer, _ in sent(sweep(alpha, made), m.Offer)] != []

@@ -1,0 +1,444 @@
+"""The replica pushes: offers to two stores in batches, and only receipts for a digest count."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.fleet import Bandwidth, Host, Kind, Routing
+from protocol.transfers.outbound import ASKED_PER_PEER, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, TAKE_MS_MAX
+from protocol.values import ChunkRange, Holding, Parcel, Record
+from tests.support.cores import (
+    Bench,
+    debt_of,
+    digest,
+    fleet,
+    holding,
+    member,
+    named,
+    offered_to,
+    offers,
+    only,
+    place,
+    private,
+    record,
+    sent,
+    store_of,
+    take,
+    transfer_to,
+)
+
+NAME = "checkpoint/checkpoints/step-5"
+
+
+def ready(*peers: str, **facts: Any) -> Bench:
+    return Bench(**facts).boot().connect(*(peers or ("beta", "gamma", "delta")))
+
+
+# --- from the offer to the receipt ---
+
+
+def test_a_new_artifact_is_offered_to_two_stores_and_no_more() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5)
+    assert len(offered_to(alpha, made)) == 2
+    assert alpha.tick() is not None
+    assert len(offered_to(alpha, made)) == 2
+
+
+def test_a_take_starts_one_upload_of_what_is_missing() -> None:
+    alpha = ready("beta")
+    made = alpha.accepted(NAME, 5)
+    missing = (ChunkRange(3, 2),)
+    assert take(alpha, "beta", missing) == [f.Upload(transfer_to(alpha, "beta"), "beta", (Parcel(made, missing),))]
+    assert take(alpha, "beta", missing) == []  # said twice
+
+
+def test_the_receipts_of_two_stores_settle_it_and_release_its_log_entry() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5)
+    first, second = offered_to(alpha, made)
+    assert only(alpha.receipt(first, made), f.Release) == []
+    assert debt_of(alpha, made) is not None
+    out = alpha.receipt(second, made)
+    assert only(out, f.Release) == [f.Release((made,))]
+    assert debt_of(alpha, made) is None
+
+
+def test_a_receipt_counts_only_once_it_is_committed_here() -> None:
+    alpha = ready("beta")
+    made = alpha.accepted("npz/training/a", 5, wait_copies=1, request=3)
+    stated = Holding("beta", store_of("beta"), made.digest, 1)
+    assert only(alpha.hears("beta", m.Receipt(transfer_to(alpha, "beta"), (stated,))), f.Answer) == []
+    assert [answer.durable for answer in only(alpha.settle(), f.Answer)] == [True]
+
+
+def test_the_end_of_an_upload_promises_nothing() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5)
+    for peer in offered_to(alpha, made):
+        take(alpha, peer)
+        assert alpha.done(e.Uploaded(transfer_to(alpha, peer), "")) == []
+    assert debt_of(alpha, made) is not None
+    assert only(alpha.effects, f.Release) == []
+
+
+def test_a_receipt_for_an_older_digest_of_the_same_name_counts_for_nothing() -> None:
+    """Receipts counted by path: a database that had grown since its receipt counted as safe."""
+    alpha = ready()
+    older, newer = alpha.accepted(NAME, 5), alpha.accepted(NAME, 6)
+    for peer in ("beta", "gamma"):
+        alpha.receipt(peer, older)
+    debt = debt_of(alpha, newer)
+    assert debt is not None
+    assert debt.receipts == {}
+
+
+def test_the_same_bytes_under_two_names_are_sent_to_each_store_once_and_both_must_be_known_there() -> None:
+    """Who holds them for one name only lets them go when that one is deleted."""
+    alpha = ready("beta", "gamma")
+    one, other = alpha.accepted(NAME, 5), alpha.accepted("model/models/x", 5)
+    for peer in ("beta", "gamma"):
+        alpha.receipt(peer, one)
+    assert debt_of(alpha, one) is None
+    assert debt_of(alpha, other) is not None
+    for peer in ("beta", "gamma"):
+        alpha.has_already(peer, other)
+    assert debt_of(alpha, other) is None
+    assert only(alpha.effects, f.Upload) == []
+
+
+def test_who_says_that_it_has_the_bytes_counts_once_it_has_answered_an_offer_of_this_record() -> None:
+    alpha = ready("beta", "gamma").connect("delta")
+    made = alpha.accepted(NAME, 5)
+    (other,) = {"beta", "gamma", "delta"} - set(offered_to(alpha, made))
+    alpha.told(other, holding(other, 5, store=store_of(other)))
+    debt = debt_of(alpha, made)
+    assert debt is not None
+    assert debt.receipts == {}
+    assert offered_to(alpha, made)[-1] == other  # it is asked at once
+    alpha.has_already(other, made)
+    assert list(debt.receipts) == [store_of(other)]
+
+
+def test_a_holder_that_cannot_be_reached_is_asked_through_others() -> None:
+    """Between the two every port is closed, and a third tells each of the other."""
+    alpha = ready("beta", "delta")
+    alpha.done(e.SessionDown("delta", "the port was closed"))
+    made = alpha.accepted(NAME, 5)
+    alpha.receipt("beta", made)
+    alpha.told("beta", holding("delta", 5, store=store_of("delta")))
+    alpha.done(e.DialFailed("delta", "no answer"))
+    out = [effect for _ in range(3) for effect in alpha.tick()]
+    (question, *again) = sent(out, m.Inquiry)
+    assert question == ("beta", m.Inquiry("alpha", "delta", (made.key,), answer=False))
+    assert again == [question]  # it may not have come through
+    debt = debt_of(alpha, made)
+    assert debt is not None
+    assert list(debt.receipts) == [store_of("beta")]
+    alpha.done(e.Received("beta", replace(question[1], answer=True)))
+    assert debt_of(alpha, made) is None
+
+
+def test_a_question_is_answered_for_what_is_held_and_known_and_passed_on_once() -> None:
+    known, unknown = record(NAME, 5, origin="alpha"), record("checkpoint/checkpoints/other", 5, origin="alpha")
+    question = m.Inquiry("alpha", "beta", (known.key, unknown.key), answer=False)
+    beta = Bench("beta").boot().connect("gamma").has(known, holding("beta", 5), places=[place("a", 5)])
+    (answer,) = sent(beta.done(e.Received("gamma", question)), m.Inquiry)
+    assert answer == ("gamma", m.Inquiry("alpha", "beta", (known.key,), answer=True))
+    gamma = Bench("gamma").boot().connect("alpha", "beta", "delta")
+    assert sent(gamma.done(e.Received("alpha", question)), m.Inquiry) == [("beta", question)]
+    assert sent(gamma.done(e.Received("beta", answer[1])), m.Inquiry) == [("alpha", answer[1])]
+    assert sent(gamma.done(e.Received("delta", question)), m.Inquiry) == []  # it is not delta's question
+
+
+def test_who_sent_a_receipt_that_the_disk_did_not_take_is_asked_anew() -> None:
+    """It may have lost the bytes since, and would be waited for without end. Found by `swarm --seed 2120`."""
+    alpha = ready("beta", "gamma")
+    made = alpha.accepted(NAME, 5)
+    receipt = m.Receipt(transfer_to(alpha, "beta"), (holding("beta", 5, store=store_of("beta")),))
+    alpha.handle(e.Received("beta", receipt))
+    alpha.fail()
+    alpha.tick()
+    assert offered_to(alpha, made).count("beta") == 1
+    for _ in range(20):
+        alpha.tick()
+    assert offered_to(alpha, made).count("beta") == 2
+
+
+def test_a_receipt_counts_though_its_offer_was_given_up() -> None:
+    alpha = ready("beta", "gamma")
+    made = alpha.accepted(NAME, 5)
+    transfer = transfer_to(alpha, "beta")
+    alpha.done(e.Received("beta", m.Take(transfer, ("",), ((),))))
+    alpha.done(e.Uploaded(transfer, "the connection was reset"))
+    alpha.receipt("beta", made, transfer=transfer)
+    debt = debt_of(alpha, made)
+    assert debt is not None
+    assert list(debt.receipts) == [store_of("beta")]
+
+
+def test_a_holder_whose_session_ended_before_it_answered_is_asked_again() -> None:
+    alpha = ready("beta", "gamma").connect("delta")
+    made = alpha.accepted(NAME, 5)
+    (other,) = {"beta", "gamma", "delta"} - set(offered_to(alpha, made))
+    alpha.told(other, holding(other, 5, store=store_of(other)))
+    alpha.done(e.SessionDown(other, "the connection was reset"))
+    alpha.connect(other)
+    assert offered_to(alpha, made).count(other) == 2
+    alpha.has_already(other, made)
+    debt = debt_of(alpha, made)
+    assert debt is not None
+    assert list(debt.receipts) == [store_of(other)]
+
+
+def test_two_nodes_of_one_store_are_one_receipt() -> None:
+    alpha = ready("gamma").connect("beta", "delta", store=store_of("nfs"))
+    made = alpha.accepted(NAME, 5)
+    for node in ("beta", "delta"):
+        alpha.told(node, holding(node, 5, store=store_of("nfs")))
+        alpha.has_already(node, made)
+    debt = debt_of(alpha, made)
+    assert debt is not None
+    assert list(debt.receipts) == [store_of("nfs")]
+    alpha.receipt("gamma", made)
+    assert debt_of(alpha, made) is None
+
+
+def test_the_mate_that_shares_our_store_is_neither_asked_nor_counted() -> None:
+    of = fleet(*(Host(name, address=f"{name}:7946", nfs_group="alpha") for name in ("alpha", "beta")))
+    alpha = Bench(of=of, store=store_of("nfs")).boot().connect("beta", store=store_of("nfs")).connect("gamma")
+    made = alpha.accepted(NAME, 5)
+    assert offered_to(alpha, made) == ["gamma"]
+    alpha.told("beta", holding("beta", 5, store=store_of("nfs")))
+    debt = debt_of(alpha, made)
+    assert debt is not None
+    assert debt.receipts == {}
+
+
+def test_a_receipt_that_is_withdrawn_no_longer_counts_and_the_next_store_is_asked() -> None:
+    alpha = ready("beta", "gamma", "delta")
+    made = alpha.accepted(NAME, 5)
+    first, second = offered_to(alpha, made)
+    alpha.receipt(first, made)
+    out = alpha.told(first, holding(first, 5, seq=alpha.now_ms << 17, present=False))
+    debt = debt_of(alpha, made)
+    assert debt is not None
+    assert debt.receipts == {}
+    assert [peer for peer, _ in offers(out)] != [second]
+    assert len(offers(out)) == 1
+
+
+def test_when_one_of_a_shared_store_withdraws_and_the_other_does_not_the_copy_counts() -> None:
+    alpha = ready("gamma").connect("beta", "delta", store=store_of("nfs"))
+    made = alpha.accepted(NAME, 5)
+    for node in ("beta", "delta"):
+        alpha.told(node, holding(node, 5, store=store_of("nfs")))
+        alpha.has_already(node, made)
+    alpha.told("beta", holding("beta", 5, seq=alpha.now_ms << 17, present=False, store=store_of("nfs")))
+    debt = debt_of(alpha, made)
+    assert debt is not None
+    assert list(debt.receipts) == [store_of("nfs")]
+
+
+# --- who is asked ---
+
+
+def test_persistent_stores_are_asked_before_ephemeral_ones() -> None:
+    alpha = ready("delta", "epsilon").connect("beta", "gamma", ephemeral=True)
+    made = alpha.accepted(NAME, 5)
+    assert sorted(offered_to(alpha, made)) == ["delta", "epsilon"]
+
+
+def test_ephemeral_stores_serve_where_there_are_too_few_others() -> None:
+    alpha = ready("delta").connect("beta", ephemeral=True)
+    made = alpha.accepted(NAME, 5)
+    assert sorted(offered_to(alpha, made)) == ["beta", "delta"]
+    alpha.receipt("beta", made)
+    alpha.receipt("delta", made)
+    assert debt_of(alpha, made) is None
+
+
+def test_a_persistent_store_that_comes_later_is_asked_although_an_ephemeral_one_has_a_copy() -> None:
+    """The ephemeral receipt no longer counts then: it must not hold the seat of one that would."""
+    alpha = ready("delta").connect("beta", ephemeral=True)
+    made = alpha.accepted(NAME, 5)
+    alpha.receipt("beta", made)
+    alpha.connect("gamma")
+    alpha.receipt("delta", made)
+    assert offered_to(alpha, made)[-1] == "gamma"
+    alpha.receipt("gamma", made)
+    assert debt_of(alpha, made) is None
+
+
+@pytest.mark.parametrize("facts", [{"accepting": False}, {"excluded": True}, {"store": store_of("alpha")}])
+def test_who_cannot_hold_is_never_asked(facts: dict[str, Any]) -> None:
+    alpha = ready("gamma").connect("beta", **facts)
+    made = alpha.accepted(NAME, 5)
+    alpha.tick(10_000)
+    assert offered_to(alpha, made) == ["gamma"]
+
+
+def test_two_domains_are_used_when_there_are_two() -> None:
+    alpha = ready("beta", "gamma", "delta").connect("zeta", domain="elsewhere")
+    for number in range(10):
+        made = alpha.accepted(f"{NAME}{number}", number + 10)
+        chosen = offered_to(alpha, made)
+        assert len(chosen) == 2
+        assert "zeta" in chosen
+        for peer in chosen:
+            alpha.receipt(peer, made, transfer=transfer_to(alpha, peer))
+
+
+def test_a_node_that_begins_to_accept_is_asked_for_what_is_still_owed() -> None:
+    alpha = ready("beta").connect("gamma", accepting=False)
+    made = alpha.accepted(NAME, 5)
+    alpha.told("gamma", replace(member("gamma"), seq=alpha.now_ms << 17))
+    assert offered_to(alpha, made) == ["beta", "gamma"]
+
+
+def test_with_nobody_there_it_stays_at_risk_and_is_offered_to_who_comes() -> None:
+    alpha = Bench().boot()
+    made = alpha.accepted(NAME, 5)
+    alpha.tick()
+    assert offered_to(alpha, made) == []
+    alpha.connect("beta")
+    assert offered_to(alpha, made) == ["beta"]
+    alpha.connect("gamma")
+    assert offered_to(alpha, made) == ["beta", "gamma"]
+
+
+def test_the_kind_says_how_many_copies_are_owed() -> None:
+    kinds = (Kind("triple", min_copies=3), Kind("single", min_copies=1))
+    alpha = ready("beta", "gamma", "delta", "epsilon", of=fleet(kinds=kinds))
+    assert len(offered_to(alpha, alpha.accepted("triple/x", 5))) == 3
+    assert len(offered_to(alpha, alpha.accepted("single/x", 6))) == 1
+
+
+# --- batches ---
+
+
+def put_sized(alpha: Bench, name: str, number: int, size: int) -> Record:
+    out = alpha.done(replace(alpha.put(name, number), size=size))
+    return only(out, f.Log)[0].entry.record
+
+
+def test_many_small_artifacts_travel_in_one_offer() -> None:
+    alpha = ready("beta")
+    for number in range(BATCH_COUNT + 10):
+        alpha.handle(alpha.put(f"checkpoint/{number}", number + 10))
+    assert [len(records) for _, records in offers(alpha.settle())] == [BATCH_COUNT, 10]
+
+
+def test_offers_to_one_peer_are_bounded_and_go_on_when_one_ends() -> None:
+    alpha = ready("beta")
+    made = [alpha.accepted(f"checkpoint/{number}", number + 10) for number in range(OFFERS_PER_PEER + 3)]
+    assert len(offers(alpha.effects)) == OFFERS_PER_PEER
+    (first, _), *_ = [(offer.transfer, peer) for peer, offer in sent(alpha.effects, m.Offer)]
+    out = alpha.receipt("beta", made[0], transfer=first)
+    assert offers(out) == [("beta", tuple(made[OFFERS_PER_PEER:]))]
+
+
+def test_a_large_artifact_travels_alone_and_leaves_room_for_small_ones() -> None:
+    alpha = ready("beta")
+    big = [put_sized(alpha, f"checkpoint/big-{number}", number + 10, SMALL_BYTES + 1) for number in range(4)]
+    small = alpha.accepted("checkpoint/small", 5)
+    assert offers(alpha.effects) == [("beta", (big[0],)), ("beta", (big[1],)), ("beta", (small,))]
+
+
+def test_one_transfer_at_a_time_is_kept_where_the_hosts_file_says_so() -> None:
+    routing = Routing(max_concurrent_syncs=1, bandwidth_limit=Bandwidth(None))
+    alpha = ready("beta", of=fleet(routing=routing))
+    for number in range(3):
+        put_sized(alpha, f"checkpoint/big-{number}", number + 10, SMALL_BYTES + 1)
+    assert len(offers(alpha.effects)) == 1
+
+
+# --- asking ---
+
+
+def test_an_ask_is_answered_with_an_offer_of_what_is_held() -> None:
+    here, gone = record("npz/training/a", 5), record("npz/training/b", 6)
+    alpha = ready().has(here, gone, holding("alpha", 5), places=[place("training/a", 5)])
+    out = alpha.hears("beta", m.UploadRequest(44, (digest(5), digest(6), digest(7))))
+    assert [(peer, offer.parcels, offer.answers) for peer, offer in sent(out, m.Offer)] == [
+        ("beta", (Parcel(here),), 44)
+    ]
+    assert len(out) == 1
+    (upload,) = take(alpha, "beta")
+    assert isinstance(upload, f.Upload)
+
+
+def test_an_ask_for_nothing_that_is_here_is_not_answered() -> None:
+    assert ready().hears("beta", m.UploadRequest(44, (digest(5),))) == []
+
+
+def test_asks_are_answered_with_a_bounded_number_of_offers() -> None:
+    """A peer that asks for everything again and again must not fill our account of them."""
+    records = [
+        replace(record(f"npz/training/{number}", number), size=SMALL_BYTES + number % 2) for number in range(200)
+    ]
+    alpha = ready().has(*records, *(holding("alpha", number) for number in range(200)))
+    for again in range(20):
+        alpha.hears("beta", m.UploadRequest(again, tuple(r.digest for r in records)))
+    assert len(offers(alpha.effects)) == ASKED_PER_PEER
+    alpha.tick(TAKE_MS_MAX)
+    assert len(offers(alpha.hears("beta", m.UploadRequest(99, (digest(1), digest(2)))))) == 2
+
+
+# --- our own copy, once it is safe ---
+
+
+def test_bytes_from_the_command_line_take_their_final_path_once_they_are_durable() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5, watched=False)
+    out = [effect for peer in ("beta", "gamma", "delta") for effect in alpha.receipt(peer, made)]
+    (publish,) = only(out, f.Publish)
+    assert publish.items == (named(made, "checkpoints/step-5"),)
+    assert only(out, f.Release, f.Unlink) == []
+    ended = alpha.done(e.Published(publish.op, ((made, place("checkpoints/step-5", 5)),)))
+    assert only(ended, f.Release) == [f.Release((made,))]
+    assert only(ended, f.Unlink) == [f.Unlink((private(5),))]
+    assert alpha.catalogue.places(digest(5)) == (place("checkpoints/step-5", 5),)
+
+
+def test_a_private_copy_beside_a_watched_file_goes_once_it_is_durable() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5)
+    out = [effect for peer in ("beta", "gamma", "delta") for effect in alpha.receipt(peer, made)]
+    assert f.Release((made,)) in out
+    assert only(out, f.Unlink) == [f.Unlink((private(5),))]
+    assert only(out, f.Publish) == []
+
+
+def test_a_publication_that_fails_keeps_the_private_copy() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5, watched=False)
+    out = [effect for peer in ("beta", "gamma", "delta") for effect in alpha.receipt(peer, made)]
+    (publish,) = only(out, f.Publish)
+    ended = alpha.done(e.Published(publish.op, (), ((made, "the folder cannot be written"),)))
+    assert [report.event for report in only(ended, f.Report)] == ["not_published"]
+    assert only(ended, f.Unlink) == []
+    assert alpha.catalogue.places(digest(5)) == (private(5),)
+
+
+def test_the_private_copy_of_a_snapshot_is_the_artifact_and_stays() -> None:
+    alpha = ready()
+    made = alpha.accepted("game/alpha/games/x.db", 5, watched=False)
+    out = [effect for peer in ("beta", "gamma", "delta") for effect in alpha.receipt(peer, made)]
+    assert f.Release((made,)) in out
+    assert only(out, f.Unlink, f.Publish) == []
+    assert alpha.catalogue.places(digest(5)) == (private(5),)
+
+
+def test_of_many_files_with_the_same_bytes_the_holding_is_stated_once() -> None:
+    alpha = Bench().boot().connect("beta", "gamma")
+    stated = []
+    for number in range(3):
+        out = alpha.handle(replace(alpha.put(f"npz/alpha/{number}", 7), place=place(f"alpha/{number}", 7)))
+        stated += [holding for commit in only(out, f.Commit) for holding in commit.batch.rows.holdings]
+        alpha.settle()
+    assert [(holding.digest, holding.present) for holding in stated] == [(digest(7), True)]

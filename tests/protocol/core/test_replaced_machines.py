@@ -1,0 +1,124 @@
+"""A machine that takes over a node's name, or is restored from an image, does not supersede versions it never saw."""
+
+from dataclasses import replace
+
+import pytest
+
+from protocol import events as e
+from protocol.fleet import Kind
+from protocol.replication.conflicts import LABELS_MAX, WRITER_MS
+from protocol.replication.lineage import KNOWN_HEX, NOTE, UNSEEN_MAX
+from protocol.values import OPEN_MARK, SNAPSHOT_MARK, Holding, Record, State
+from tests.support.cores import Bench, fleet, holding, record, store_of
+
+FLEET = fleet(kinds=(Kind("one", versions=1),))
+NAME = "one/selfplay.db"
+APART = f"{NAME}~beta"
+DATABASE = (SNAPSHOT_MARK,)
+
+
+def machine(store: str, later_ms: int = 0, known: tuple[Record, ...] = ()) -> Bench:
+    """Start a machine under the name beta."""
+    bench = Bench("beta", FLEET, store_of(store)).has(*known)
+    bench.now_ms += later_ms
+    return bench.boot()
+
+
+def kept_by_a_holder(*versions: Record) -> dict[str, list[Record]]:
+    """Tell a third node of these fully replicated versions, and return the live ones that it keeps, by name."""
+    alpha = Bench(of=FLEET).boot().connect("beta", "gamma", "delta")
+    for version in versions:
+        copies = [Holding(node, store_of(node), version.digest, version.hlc) for node in ("alpha", "gamma")]
+        alpha.has(*copies * (version.state is State.LIVE))
+        alpha.told("gamma", version)
+    for _ in range(3):
+        alpha.tick(WRITER_MS)
+    kept: dict[str, list[Record]] = {}
+    for version in alpha.catalogue.below("one", 100):
+        if version.state is State.LIVE:
+            kept.setdefault(version.name, []).append(replace(version, name=NAME, meta=()))
+    return kept
+
+
+def bare(*versions: Record) -> list[Record]:
+    return [replace(version, meta=()) for version in versions]
+
+
+@pytest.mark.parametrize("meta", [DATABASE, (OPEN_MARK,), ()], ids=["database", "log", "file"])
+def test_the_last_version_of_a_replaced_machine_gets_its_own_name(meta: tuple[tuple[str, str], ...]) -> None:
+    old, new = machine("old"), machine("new", 5_000)
+    before = [old.accepted(NAME, number, meta=meta) for number in (1, 2)]
+    after = [new.accepted(NAME, number, meta=meta) for number in (3, 4, 5)]
+    assert kept_by_a_holder(*before, *after) == {NAME: bare(after[-1]), APART: bare(before[-1])}
+
+
+def test_a_version_written_by_an_older_release_survives_the_replacement_too() -> None:
+    old, new = record(NAME, 1, meta=DATABASE), machine("new", 5_000).accepted(NAME, 2, meta=DATABASE)
+    assert kept_by_a_holder(old, new) == {NAME: bare(new), APART: bare(old)}
+
+
+def test_an_upgraded_node_supersedes_the_versions_of_its_older_release() -> None:
+    old = record(NAME, 1)
+    beta = machine("beta", 5_000).has(old, holding("beta", 1))
+    new = beta.accepted(NAME, 2)
+    assert kept_by_a_holder(old, new) == {NAME: bare(new)}
+
+
+def test_a_new_machine_that_knows_the_old_file_but_never_had_it_names_it_at_once() -> None:
+    old = machine("old").accepted(NAME, 1)
+    new = machine("new", 5_000, (old,))
+    new.accepted(NAME, 2)
+    assert [version.digest for version in new.catalogue.versions(APART)] == [old.digest]
+
+
+def test_a_new_machine_that_had_the_old_bytes_continues_them() -> None:
+    old = machine("old").accepted(NAME, 1)
+    beta = machine("new", 5_000, (old,))
+    beta.done(beta.put(NAME, 1))
+    new = [beta.accepted(NAME, number) for number in (2, 3)]
+    assert beta.catalogue.versions(APART) == ()
+    assert kept_by_a_holder(old, new[-1]) == {NAME: bare(new[-1])}
+
+
+def test_a_new_machine_that_compared_its_database_with_the_old_one_continues_it() -> None:
+    old = machine("old").accepted(NAME, 1, meta=DATABASE)
+    beta = machine("new", 5_000, (old,))
+    beta.accepted(NAME, 2, meta=(*DATABASE, (NOTE, f"/{old.digest.hex()[:KNOWN_HEX]}")))
+    last = beta.accepted(NAME, 3, meta=DATABASE)
+    assert kept_by_a_holder(old, last) == {NAME: bare(last)}
+
+
+def test_a_machine_restored_from_an_image_does_not_supersede_the_games_played_since() -> None:
+    beta = machine("old")
+    imaged = beta.accepted(NAME, 1, meta=DATABASE)
+    beta.now_ms += 1_000
+    lost = beta.accepted(NAME, 2, meta=DATABASE)
+    restored = machine("old", 5_000, (imaged,))
+    after = [restored.accepted(NAME, number, meta=DATABASE) for number in (3, 4)]
+    assert kept_by_a_holder(imaged, lost, *after) == {NAME: bare(after[-1]), APART: bare(lost)}
+
+
+def test_ordinary_restarts_set_nothing_apart_even_for_a_node_that_missed_the_versions_between() -> None:
+    made: list[Record] = []
+    for number in range(1, UNSEEN_MAX + 4):
+        made.append(machine("old", number * 1_000, tuple(made[-1:])).accepted(NAME, number, meta=DATABASE))
+    assert kept_by_a_holder(made[0], made[-2], made[-1]) == {NAME: bare(made[-1])}
+
+
+def test_a_delete_on_the_new_machine_does_not_cover_a_version_that_it_never_saw() -> None:
+    old, beta = machine("old").accepted(NAME, 1), machine("new", 5_000)
+    beta.accepted(NAME, 2)
+    beta.done(e.Remove(1, NAME))
+    assert kept_by_a_holder(old, beta.catalogue.versions(NAME)[0]) == {APART: bare(old)}
+
+
+def test_a_name_outlives_more_replacements_than_there_are_numbered_labels() -> None:
+    made: list[Record] = []
+    rows: tuple[Record, ...] = ()
+    for number in range(1, LABELS_MAX + 5):
+        beta = machine(f"store-{number}", number * 1_000, rows)
+        made.append(beta.accepted(NAME, number))
+        rows = beta.catalogue.below("one", 1_000)
+    siblings = [row for row in rows if row.sibling_of]
+    assert sorted(row.digest for row in siblings) == [version.digest for version in made[:-1]]
+    assert len({row.name for row in siblings}) == len(siblings)

@@ -1,0 +1,281 @@
+"""The replica gives up copies of what newer ones of a series have taken the place of: all but one, and only if the
+newer ones are durable, everybody agrees, and nobody has asked for more."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol import messages as m
+from protocol.clock import SCANNED_MAX
+from protocol.fleet import Kind, Routing
+from protocol.maintenance.sweep import FIRST_MS
+from protocol.names import folder_name
+from protocol.replication.control_records import broadcast_name, pin_name, version_meta
+from protocol.replication.series import series_of
+from protocol.values import COPIES_ASKED, NO_DIGEST, OPEN_MARK, ROTATED_MARK, SAVED, Digest, Record
+from tests.support.cores import NOW, Bench, digest, fleet, holding, member, offered_to, only, place, record, sent
+
+KINDS = (Kind("run", versions=1, keep=2), Kind("all", versions=1), Kind("wide", versions=1, keep=2, roles=("worker",)))
+INTERVAL_MS = int(Routing().auto_sync_interval_seconds * 1000)
+HOUR_MS = 3_600_000
+
+
+def step(number: int, **facts: Any) -> Record:
+    """What beta saved an hour ago, one step after the other."""
+    kind, size = facts.pop("kind", "run"), facts.pop("size", 5_000)
+    made = record(f"{kind}/a/step-{number}", number, at_ms=NOW - HOUR_MS + number, **facts)
+    return replace(made, size=size)
+
+
+def holder(*steps: Record, holders: tuple[str, ...] = ("alpha", "gamma"), **facts: Any) -> Bench:
+    """Alpha and gamma hold for beta what it has saved, each with a file that was made for others."""
+    numbers = [int.from_bytes(made.digest[:4], "big") for made in steps]
+    rows = [holding(node, number) for node in ("beta", *holders) for number in numbers]
+    places = [replace(place(f"a/step-{number}", number), published=True) for number in numbers]
+    alpha = Bench(of=fleet(kinds=KINDS, **facts)).has(*steps, *rows, places=places).boot()
+    return alpha.connect("beta", "gamma", "delta")
+
+
+def swept(alpha: Bench, after_ms: int = FIRST_MS) -> list[f.Effect]:
+    """All that follows from the next sweep, and from those that follow at once: the first one only learns."""
+    out = alpha.tick(after_ms)
+    for _ in range(10):
+        scans = only(out, f.Scan)
+        for scan in scans:
+            out = [effect for effect in out if effect is not scan]
+            page, last = alpha.catalogue.scan(scan.after, scan.limit)
+            out += alpha.done(e.Scanned(scan.op, page, last))
+        out += alpha.tick()
+    return out
+
+
+def asked(effects: list[f.Effect]) -> dict[str, tuple[Digest, ...]]:
+    return {peer: question.digests for peer, question in sent(effects, m.Confirm)}
+
+
+def confirms(alpha: Bench, number: int, **spared: bool) -> list[str]:
+    """These nodes answer; the files that go then. Gamma alone holds it."""
+    out: list[f.Effect] = []
+    for node, says_so in spared.items():
+        held = (digest(number),) if node == "gamma" else ()
+        answer = m.Confirmed((digest(number),), held, (digest(number),) if says_so else ())
+        out += alpha.done(e.Received(node, answer))
+    return [gone.path for unlink in only(out, f.Unlink) for gone in unlink.places]
+
+
+@pytest.mark.parametrize(
+    ("name", "series", "number"),
+    [
+        ("model/models/model_v3.pth", "model/models/model_v\0.pth", 3),
+        ("checkpoint/run/iter_0001000", "checkpoint/run/iter_\0", 1000),
+        ("checkpoint/run-7/checkpoint-500", "checkpoint/run-7/checkpoint-\0", 500),
+        ("checkpoint/run/epoch=3-step=100.ckpt", "checkpoint/run/epoch=-step=\0.ckpt", 100),
+        ("checkpoint/run/weights.10.h5", "checkpoint/run/weights.\0.h5", 10),
+        (folder_name("checkpoint/run/step-5"), "spore-folder/checkpoint/run/step-\0", 5),
+    ],
+)
+def test_the_last_number_of_a_name_tells_its_place_in_a_series(name: str, series: str, number: int) -> None:
+    assert series_of(name) == (series, number)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "checkpoint/run-7/last.ckpt",
+        "checkpoint/run/step-5~beta",
+        "spore/pin/beta/checkpoint/step-5",
+        "checkpoint/exp1",
+        "checkpoint/run-2",
+        "spore-folder/checkpoint/checkpoints/trial_3",
+        "checkpoint/last/mp_rank_03_model_states.pt",
+        "checkpoint/last/rng_state_3.pth",
+        "checkpoint/last/__0_3.distcp",
+        "checkpoint/last/model-00001-of-00004.safetensors",
+    ],
+)
+def test_what_counts_no_steps_is_in_no_series(name: str) -> None:
+    assert series_of(name) is None
+
+
+def test_a_copy_goes_once_two_newer_ones_are_durable_and_everybody_agrees() -> None:
+    alpha = holder(step(1), step(2), step(3))
+    assert asked(swept(alpha)) == {"beta": (digest(1),), "gamma": (digest(1),)}
+    assert confirms(alpha, 1, gamma=True) == []
+    assert confirms(alpha, 1, beta=True) == ["a/step-1"]
+    assert alpha.catalogue.record(step(1).key) is not None  # the record stays
+
+
+def test_the_last_copy_elsewhere_stays_though_the_origin_has_its_file() -> None:
+    alpha = holder(step(1), step(2), step(3), holders=("alpha",))
+    alpha.has(*(holding("gamma", number) for number in (2, 3)))
+    assert asked(swept(alpha)) == {}
+
+
+@pytest.mark.parametrize(("rotated", "published"), [(True, True), (False, True), (True, False)])
+def test_the_origin_s_copy_goes_only_if_its_put_asked_for_that_and_it_is_no_user_s_file(
+    rotated: bool, published: bool
+) -> None:
+    steps = [replace(step(number), origin="alpha", meta=(ROTATED_MARK,) * rotated) for number in (1, 2, 3)]
+    rows = [holding(node, number) for node in ("alpha", "gamma") for number in (1, 2, 3)]
+    places = [replace(place(f"a/step-{number}", number), published=published) for number in (1, 2, 3)]
+    alpha = Bench(of=fleet(kinds=KINDS)).has(*steps, *rows, holding("beta", 2), holding("beta", 3), places=places)
+    questions = asked(swept(alpha.boot().connect("beta", "gamma", "delta")))
+    assert questions == ({"gamma": (digest(1),)} if rotated and published else {})
+    assert confirms(alpha, 1, gamma=True) == ["a/step-1"] * (rotated and published)
+
+
+@pytest.mark.parametrize("own_file", [False, True])
+def test_a_user_s_file_that_is_found_while_a_rotated_put_gets_its_path_stays_the_user_s(own_file: bool) -> None:
+    alpha = Bench(of=fleet(kinds=KINDS)).boot().connect("beta", "gamma", "delta")
+    made, there = alpha.accepted("run/a/step-1", 1, watched=False, meta=(ROTATED_MARK,)), place("a/step-1", 1)
+    (publish,) = only([each for peer in offered_to(alpha, made) for each in alpha.receipt(peer, made)], f.Publish)
+    if own_file:
+        alpha.done(alpha.put("run/a/step-1", 1))
+    alpha.done(e.Published(publish.op, ((made, there),)))
+    assert [each.published for each in alpha.catalogue.places(made.digest) if each == there] == [not own_file]
+
+
+def test_it_stays_if_the_other_holder_has_lost_its_file() -> None:
+    alpha = holder(step(1), step(2), step(3))
+    swept(alpha)
+    for node in ("beta", "gamma"):
+        alpha.done(e.Received(node, m.Confirmed((digest(1),), (), (digest(1),))))
+    assert alpha.replica.ctx.holds(digest(1))
+
+
+@pytest.mark.parametrize("who", ["beta", "gamma"])
+def test_who_would_copy_it_again_keeps_it_here(who: str) -> None:
+    """An older release, or the origin, where it is at risk."""
+    alpha = holder(step(1), step(2), step(3))
+    swept(alpha)
+    assert confirms(alpha, 1, **{"beta": True, "gamma": True, who: False}) == []
+    assert alpha.replica.ctx.holds(digest(1))
+
+
+@pytest.mark.parametrize(
+    "newest",
+    [
+        step(3, origin="gamma"),  # of another run
+        step(3, size=2_000),  # cut off
+        step(3, meta=(OPEN_MARK,)),  # still being written
+        replace(step(3), hlc=SCANNED_MAX - 1),  # found by a scan: it may be older
+    ],
+)
+def test_what_is_no_whole_successor_takes_no_place(newest: Record) -> None:
+    assert digest(1) not in asked(swept(holder(step(1), step(2), newest))).get("gamma", ())
+
+
+def test_a_newer_one_that_is_not_durable_takes_no_place() -> None:
+    alpha = holder(step(1), step(2), step(3))
+    alpha.told("gamma", holding("gamma", 3, seq=NOW << 17, present=False))
+    assert asked(swept(alpha)) == {}
+
+
+def test_a_run_that_was_begun_anew_is_newer_than_an_old_one() -> None:
+    old = [replace(step(number), hlc=step(1).hlc - number) for number in (9_000, 10_000)]
+    alpha = holder(*old, step(1), step(2))
+    assert sorted(asked(swept(alpha))["gamma"]) == [made.digest for made in old]
+
+
+def test_among_what_a_first_scan_found_the_number_decides() -> None:
+    found = [replace(step(number), hlc=1_000 - number) for number in (9, 10, 11)]
+    assert asked(swept(holder(*found)))["gamma"] == (digest(9),)
+
+
+@pytest.mark.parametrize(
+    "declared",
+    [
+        record(pin_name("delta", "run/a/step-1"), 0, meta=(("pinned", 1),)),
+        record(broadcast_name("run/a/step-1"), 0, meta=version_meta(step(1))),
+    ],
+)
+def test_what_is_pinned_anywhere_or_was_sent_to_all_keeps_its_copies(declared: Record) -> None:
+    alpha = holder(step(1), step(2), step(3))
+    alpha.told("beta", replace(declared, digest=NO_DIGEST))
+    assert asked(swept(alpha)) == {}
+
+
+def test_what_somebody_waited_for_keeps_its_copies() -> None:
+    alpha = holder(step(1, meta=((COPIES_ASKED, 2),)), step(2), step(3))
+    assert asked(swept(alpha)) == {}
+    made = alpha.accepted("run/by/hand-1", 7, watched=False, request=1, wait_copies=1)
+    assert made.copies_asked == 1
+
+
+def test_the_same_bytes_under_a_name_that_is_needed_stay() -> None:
+    alpha = holder(step(1), step(2), step(3)).has(record("all/x", 1))
+    assert asked(swept(alpha)) == {}
+
+
+def test_while_a_hosts_file_is_rolled_out_nothing_goes() -> None:
+    alpha = holder(step(1), step(2), step(3))
+    alpha.told("delta", replace(member("delta", policy_hash="another"), seq=NOW << 17))
+    assert asked(swept(alpha)) == {}
+
+
+def test_one_copy_is_not_made_two_again_by_the_next_sweep_nor_by_the_first_after_a_start() -> None:
+    alpha = holder(step(1), step(2), step(3), holders=("gamma",))
+    alpha.has(*(holding("alpha", number) for number in (1, 2, 3)), holding("gamma", 1, seq=NOW << 17, present=False))
+    alpha.loses("beta")
+    for _ in range(3):
+        assert sent(swept(alpha, INTERVAL_MS), m.Offer) == []
+
+
+def test_what_has_no_copy_elsewhere_any_more_gets_one() -> None:
+    steps = [step(number, origin="alpha") for number in (1, 2, 3)]
+    rows = [holding(node, number) for node in ("alpha", "gamma", "delta") for number in (1, 2, 3)]
+    rows = [row for row in rows if row.node == "alpha" or row.digest != digest(1)]
+    alpha = Bench(of=fleet(kinds=KINDS)).has(*steps, *rows, places=[place("a/step-1", 1)]).boot()
+    alpha.connect("beta", "gamma", "delta")
+    swept(alpha)
+    (peer,) = offered_to(alpha, steps[0])
+    alpha.receipt(peer, steps[0])
+    for _ in range(3):
+        swept(alpha, INTERVAL_MS)
+    assert offered_to(alpha, steps[0]) == [peer]
+
+
+def test_a_role_does_not_fetch_what_newer_ones_have_taken_the_place_of() -> None:
+    steps = [step(number, kind="wide") for number in (1, 2, 3)]
+    rows = [holding(node, number) for node in ("beta", "gamma", "delta") for number in (1, 2, 3)]
+    alpha = Bench(of=fleet(kinds=KINDS)).has(*steps, *rows).boot().connect("beta", "gamma", "delta")
+    wanted = {each for _, question in sent(swept(alpha), m.UploadRequest) for each in question.digests}
+    assert wanted == {digest(2), digest(3)}
+
+
+def answer(alpha: Bench, number: int) -> m.Confirmed:
+    alpha.done(e.Received("gamma", m.Confirm((digest(number),))))
+    ((_, confirmed),) = sent(alpha.done(e.HeldChecked("gamma", (digest(number),), (digest(number),))), m.Confirmed)
+    assert isinstance(confirmed, m.Confirmed)
+    return confirmed
+
+
+def test_a_holder_spares_what_it_would_not_copy_again_once_it_knows() -> None:
+    alpha = holder(step(1), step(2), step(3), holders=("alpha", "gamma", "delta"))
+    assert answer(alpha, 1).spared == ()
+    swept(alpha)
+    assert answer(alpha, 1).spared == (digest(1),)
+    assert answer(alpha, 2).spared == ()
+
+
+def test_an_origin_does_not_spare_what_is_at_risk() -> None:
+    alpha = Bench(of=fleet(kinds=KINDS)).boot().connect("beta", "gamma")
+    old, *newer = [alpha.accepted(f"run/a/step-{number}", number) for number in (1, 2, 3)]
+    for made in newer:
+        alpha.receipt("beta", made)
+        alpha.receipt("gamma", made)
+    alpha.receipt("gamma", old)
+    swept(alpha)
+    assert answer(alpha, 1).spared == ()
+    alpha.receipt("beta", old)
+    assert answer(alpha, 1).spared == (digest(1),)
+
+
+def test_old_steps_to_which_results_were_added_do_not_outgrow_the_newest() -> None:
+    evaluated = [replace(old, hlc=step(9).hlc, meta=((SAVED, old.hlc),)) for old in (step(1), step(2))]
+    alpha = holder(*evaluated, step(3))
+    swept(alpha)
+    assert [alpha.replica.policy.series.is_outgrown(each) for each in (*evaluated, step(3))] == [True, False, False]

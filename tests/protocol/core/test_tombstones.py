@@ -1,0 +1,116 @@
+"""A folder joins with files under names that were deleted in the fleet: a delete removes what it meant, and no more."""
+
+from dataclasses import replace
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol.clock import SCANNED_MAX
+from protocol.fleet import Kind
+from protocol.values import DELETED_BYTES, Record, State
+from tests.support.cores import NOW, Bench, digest, fleet, holding, only, place, record
+
+NAME, PATH = "one/x", "x"
+DELETED = replace(record(NAME, 0), state=State.DELETED, size=0)
+BEFORE_S, AFTER_S = NOW // 1000 - 3_600, NOW // 1000 + 30
+
+
+LEFT_ALONE = place(PATH, 5, mtime_s=BEFORE_S).left_alone()
+
+
+def ready() -> Bench:
+    return Bench(of=fleet(kinds=(Kind("one", versions=1),))).boot().connect("beta", "gamma")
+
+
+def removed(effects: list[f.Effect]) -> list[str]:
+    return [p.path for unlink in only(effects, f.Unlink) for p in unlink.places if not p.private]
+
+
+def a_minute_later(alpha: Bench) -> Bench:
+    alpha.now_ms += 60_000
+    return alpha
+
+
+def found(alpha: Bench, mtime_s: int) -> list[f.Effect]:
+    """The first scan of a folder that has a file nobody knows."""
+    return alpha.done(alpha.put(NAME, 5, request=9, known=False, mtime_s=mtime_s)) + alpha.tick() + alpha.tick()
+
+
+def test_a_file_from_before_the_delete_is_neither_removed_nor_sent() -> None:
+    alpha = ready()
+    alpha.told("beta", DELETED)
+    out = found(a_minute_later(alpha), BEFORE_S)
+    assert removed(out) == []
+    assert only(out, f.Log) == []
+    (answer,) = only(out, f.Answer)
+    assert "stays where it is" in answer.error
+    assert "`spore put`" in answer.error
+    assert alpha.catalogue.versions(NAME) == (DELETED,)
+    assert alpha.catalogue.place(PATH) == LEFT_ALONE  # known: no scan looks at it again
+    later = record(NAME, 6, at_ms=alpha.now_ms)
+    (publish,) = only(alpha.arrives("beta", later), f.Publish)
+    assert publish.items[0].path == f"peers/{NAME}"  # what comes under this name does not take its place
+
+
+def test_a_file_that_was_changed_after_the_delete_is_a_new_version() -> None:
+    alpha = ready()
+    alpha.told("beta", DELETED)
+    out = found(a_minute_later(alpha), AFTER_S)
+    assert removed(out) == []
+    assert current(alpha).digest == digest(5)
+    assert current(alpha).hlc > DELETED.hlc
+
+
+def current(alpha: Bench) -> Record:
+    return alpha.catalogue.versions(NAME)[0]
+
+
+@pytest.mark.parametrize(("mtime_s", "again"), [(BEFORE_S, False), (AFTER_S, True)])
+def test_a_delete_heard_of_after_the_scan_removes_no_file_that_it_cannot_have_meant(mtime_s: int, again: bool) -> None:
+    """A node that joins reads its folder before it has heard everything. What is news is found by the next scan."""
+    alpha = a_minute_later(ready())
+    found(alpha, mtime_s)
+    assert current(alpha).hlc < SCANNED_MAX
+    out = alpha.told("beta", DELETED) + alpha.tick() + alpha.tick()
+    assert removed(out) == []
+    assert current(alpha) == DELETED
+    assert alpha.catalogue.place(PATH) == (None if again else LEFT_ALONE)
+    alpha.replica.retention.committed(DELETED)
+    assert removed(alpha.tick()) == []
+
+
+def test_a_file_that_was_an_older_version_when_its_name_was_deleted_stays() -> None:
+    """It was changed here while this node was away, and newer versions came first. Found by `swarm --seed 200427`."""
+    alpha = ready()
+    newer = record(NAME, 6, at_ms=NOW - 1)
+    alpha.told("beta", newer, *(holding(node, 6) for node in ("beta", "gamma", "delta")))
+    found(alpha, BEFORE_S)
+    alpha.tick()
+    assert alpha.catalogue.versions(NAME) == (newer,)  # one version is kept, and ours has a name of its own
+    grave = replace(DELETED, meta=((DELETED_BYTES, digest(6).hex()),))
+    out = alpha.told("beta", grave) + alpha.tick() + alpha.tick()
+    assert alpha.catalogue.versions(NAME) == (grave,)
+    alpha.replica.retention.committed(grave)  # as each sweep does
+    assert removed(out + alpha.tick()) == []
+
+
+def test_a_delete_that_knew_of_the_file_removes_it() -> None:
+    alpha = ready()
+    found(alpha, BEFORE_S)
+    alpha.now_ms += 60_000
+    assert removed(alpha.done(e.Remove(4, NAME)) + alpha.tick()) == [PATH]
+
+
+def test_a_copy_of_what_was_deleted_is_no_news_however_late_it_was_written() -> None:
+    """Published here while the delete was on its way, and forgotten. Found by `deletes --seed 3015`."""
+    grave = replace(DELETED, meta=((DELETED_BYTES, digest(5).hex()),))
+    for heard_first in (True, False):
+        alpha = a_minute_later(ready())
+        if heard_first:
+            alpha.told("beta", grave)
+        found(alpha, AFTER_S)
+        alpha.told("beta", grave)
+        alpha.tick()
+        assert current(alpha) == grave
+        assert alpha.catalogue.place(PATH) == place(PATH, 5, mtime_s=AFTER_S).left_alone()

@@ -1,0 +1,178 @@
+"""Seeds through the simulator: nothing promised is broken while faults strike, and all settles once they are healed."""
+
+from __future__ import annotations
+
+from math import log2
+
+import pytest
+
+from node.config import load_fleet
+from simulations import SCENARIOS, Report, run
+from simulations.scenarios import UnknownScenario
+from tests.support.paths import ROOT
+
+SEEDS_MAX = 60  # of a scenario, until each of its faults has struck
+FAULTS = {  # by the scenario that is quick to show them
+    "crash": (
+        "accepted_inline",
+        "accepted_privatecopy",
+        "accepted_referenced",
+        "booted_with_pending",
+        "clock_jumped",
+        "crash_between_effects",
+        "crash_in_commit",
+        "crash_in_publish",
+        "dial_failed",
+        "found_without_history",
+        "killed",
+        "place_lost",
+        "power_lost",
+        "put_again",
+        "stream_broken",
+        "user_changed",
+        "user_removed",
+        "wal_tail_lost",
+    ),
+    "first-light": ("left", "partition_cut", "session_lost", "stream_stalled", "vanished", "wrong_bytes"),
+    "disk-full": ("cap_reached", "commit_failed", "disk_full", "publish_failed", "reserve_refused"),
+}
+
+
+def assert_kept(report: Report) -> None:
+    assert report.violations == (), f"{report.reproduce}: {report.violations}"
+    assert report.lost == 0
+    assert report.coverage == 1.0
+    assert report.accepted >= 5, f"{report.reproduce} accepted next to nothing and proves nothing"
+
+
+@pytest.mark.parametrize(("scenario", "seeds"), [("first-light", 5), ("crash", 8), ("disk-full", 4)])
+def test_nothing_promised_is_broken_and_every_fault_really_strikes(scenario: str, seeds: int) -> None:
+    """Runs in which a fault does not strike prove less than they say."""
+    missing = set(FAULTS[scenario])
+    for seed in range(1, SEEDS_MAX + 1):
+        if seed > seeds and not missing:
+            break
+        report = run(scenario, seed=seed)
+        assert_kept(report)
+        missing -= set(dict(report.bites))
+    assert sorted(missing) == []
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(7_200)
+@pytest.mark.parametrize(
+    ("scenario", "first", "last"),
+    [("first-light", 101, 400), ("crash", 101, 200), ("disk-full", 101, 200), ("convergence", 101, 200)],
+)
+def test_many_more_seeds_break_no_promise(scenario: str, first: int, last: int) -> None:
+    for seed in range(first, last + 1):
+        assert_kept(run(scenario, seed=seed))
+
+
+def test_without_faults_everybody_knows_at_once() -> None:
+    report = run("convergence", seed=1)
+    assert_kept(report)
+    assert report.seconds_to_full <= 60
+    assert report.hops <= 2 * log2(report.nodes)  # most records take about log2 n; none may take twice as many
+    assert report.copies_per_node > 1
+
+
+# A seed finds its bug only as long as the code around it stays: what each of these found is its name.
+@pytest.mark.parametrize(
+    ("scenario", "nodes", "seed"),
+    [
+        pytest.param("convergence", 6, 3, id="all nodes judge alike whether the newest version is durable"),
+        pytest.param("first-light", None, 5, id="a superseded file left at its path is not taken for a new version"),
+        pytest.param("convergence", 6, 2, id="names of two kinds that share a path do not push each other out"),
+        pytest.param("crash", None, 7, id="an offer whose sender died does not keep its digests busy"),
+        pytest.param("convergence", 6, 9, id="the same bytes from another node are kept by that node too"),
+        pytest.param("crash", None, 2, id="holders repair what a living origin has lost"),
+        pytest.param("disk-full", None, 8, id="own artifacts published while the manifest failed leave the WAL"),
+        pytest.param("disk-full", None, 10, id="what a scan found and could not take in is no news to the next scan"),
+        pytest.param("crash", None, 4, id="a published file whose record was not written is no new version"),
+        pytest.param("crash", None, 58, id="what a member of a group has recorded is not taken over as new"),
+        pytest.param("crash", None, 9, id="members of a group make room for each other's files"),
+        pytest.param("first-light", None, 107, id="who waits for a version that is superseded meanwhile is answered"),
+        pytest.param("swarm", None, 1315, id="a file whose commit failed is nobody's copy"),
+        pytest.param("swarm", None, 1376, id="an upload that failed does not keep its digest busy for an hour"),
+        pytest.param("swarm", None, 49, id="a stamp that was logged and not committed is not given again"),
+        pytest.param("swarm", None, 54, id="a stamp above a version that is ahead is not given again"),
+        pytest.param("swarm", None, 12, id="a fetch whose sources have all lied once goes on"),
+        pytest.param("swarm", None, 100716, id="who had the bytes before they were put may have let them go"),
+        pytest.param("swarm", None, 101118, id="a store that only dials out keeps nothing waiting"),
+        pytest.param("swarm", None, 101751, id="what made room before its record was known is answered for"),
+        pytest.param("swarm", None, 101881, id="the copy of an origin that was just heard of is no receipt"),
+        pytest.param("swarm", None, 101913, id="a machine set back to an old image gives no number again"),
+        pytest.param("swarm", None, 200493, id="a file at risk that a mate moved aside is not lost"),
+        pytest.param("spot-storm", 61, 104, id="what its user removed is lost with the machines that had its copies"),
+        pytest.param(
+            "deletes", None, 2044, id="what was deleted and put again, and forgotten by its machine, is excused"
+        ),
+        pytest.param("deletes", None, 3258, id="a log entry of another name does not answer for the same bytes"),
+        pytest.param("deletes", None, 2465, id="what only a node knew that joined anew is known to nobody"),
+        pytest.param("deletes", None, 5434, id="a file that its machine forgot is news once its delete is forgotten"),
+        pytest.param("deletes", None, 7450, id="a delete has long taken its versions when it is forgotten"),
+        pytest.param("deletes", None, 8126, id="an old image does not answer for the same bytes put again later"),
+        pytest.param("deletes", None, 2, id="who has the bytes for another name is no holder of this one"),
+        pytest.param("deletes", None, 159, id="who says that it has the bytes has written down for which name"),
+        pytest.param("deletes", None, 991, id="a file whose machine died before it was recorded is news months later"),
+        pytest.param("deletes", None, 10917, id="a file that lost power took back is news months later"),
+        pytest.param("deletes", None, 1260, id="who dies over the end of a session keeps no other"),
+        pytest.param("swarm", None, 1301, id="what the log promises is named though the disk does not take its record"),
+        pytest.param("swarm", None, 1336, id="who was away has not heard of what was put meanwhile"),
+        pytest.param(
+            "swarm", None, 336, id="who has the bytes for another name does not count for a debt that repair found"
+        ),
+        pytest.param("swarm", None, 358, id="a machine set back twice gives no number again while its clock is behind"),
+        pytest.param("swarm", None, 301421, id="what fits under nobody's cap stays at risk and says so"),
+        pytest.param("disk-full", None, 100004, id="where persistent stores are full an ephemeral one counts for none"),
+        pytest.param("swarm", None, 101442, id="a store has not what only a mate says who is gone"),
+        pytest.param("swarm", None, 100632, id="an excluded node gives no names to what others made"),
+        pytest.param("flaky-wan", None, 500014, id="who is alive and not connected need not have heard of it"),
+        pytest.param("swarm", None, 2058, id="a version that made room just before a crash is found again"),
+        pytest.param("swarm", None, 2103, id="a loss written down just before a crash is reported by the next start"),
+        pytest.param("swarm", None, 2120, id="who sent a receipt that the disk did not take is asked anew"),
+        pytest.param("deletes", None, 42007, id="copies that all machines forgot before one could say so are excused"),
+        pytest.param("deletes", None, 30070, id="a version that only its machine knew, and forgot, is none any more"),
+        pytest.param("deletes", None, 20297, id="the newest takes its path once a file in its way is safe"),
+        pytest.param("deletes", None, 2744, id="where all was deleted nobody lacks anything"),
+        pytest.param("deletes", None, 3939, id="copies that all machines forgot at once are nobody's fault"),
+        pytest.param("deletes", None, 2094, id="others may remember more of a machine than its old image does"),
+        pytest.param("partition", None, 14, id="a fetcher that never spoke does not hold another up for minutes"),
+        pytest.param("swarm", None, 911861, id="a cloned disk does not hide the holder that cannot be dialled"),
+        pytest.param("swarm", None, 1200554, id="an image taken just before a put was accepted does not answer for it"),
+        pytest.param("swarm", None, 1301485, id="a sibling that is being dropped is owed to nobody"),
+    ],
+)
+def test_a_seed_that_found_a_bug_stays_clean(scenario: str, nodes: int | None, seed: int) -> None:
+    assert_kept(run(scenario, nodes, seed))
+
+
+def test_a_fleet_from_a_hosts_file_can_be_rehearsed() -> None:
+    hosts_file = ROOT / "distributed_hosts.yaml"
+    report = run("first-light", seed=1, fleet=load_fleet(hosts_file), hosts="distributed_hosts.yaml")
+    assert_kept(report)
+    assert report.nodes == 9
+    assert report.reproduce == "spore simulate first-light --hosts distributed_hosts.yaml --seed 1"
+
+
+def test_a_report_names_the_command_that_reproduces_it() -> None:
+    report = run("convergence", 3, 7)
+    assert report.reproduce == "spore simulate convergence --nodes 3 --seed 7"
+    assert (report.scenario, report.nodes, report.seed) == ("convergence", 3, 7)
+
+
+def test_an_unknown_scenario_is_refused_with_the_known_ones() -> None:
+    with pytest.raises(UnknownScenario, match="use one of first-light, convergence, crash, disk-full, "):
+        run("no-such")
+    assert list(SCENARIOS) == [
+        *("first-light", "convergence", "crash", "disk-full", "partition", "spot-storm", "nfs-fleet"),
+        *("deletes", "rolling-restart", "flaky-wan", "swarm", "checkpoints", "weights"),
+        *("half-upgraded", "safety", "broadcast", "rehearsal"),
+    ]
+
+
+@pytest.mark.parametrize("nodes", [0, 2, 10_001])
+def test_a_count_of_nodes_that_cannot_be_simulated_is_refused(nodes: int) -> None:
+    with pytest.raises(ValueError, match="use 3 to 10,000"):
+        run("convergence", nodes)

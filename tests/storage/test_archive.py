@@ -1,0 +1,142 @@
+"""The archive of a folder: what tar programs read of it, and that every release makes the same bytes."""
+
+import io
+import os
+import tarfile
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from blake3 import blake3
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from protocol.chunks import CHUNK_BYTES
+from storage.archive import headers
+from storage.archive.headers import BLOCK, Entry, header
+from storage.archive.layout import ALIGNED_BYTES, Layout, Listing, ListingRefused, read_listing
+from storage.archive.tree import read_tree
+from tests.support.folders import write_folder
+
+NAMES = st.text(st.characters(blacklist_categories=("Cs",), blacklist_characters="/\0"), min_size=1, max_size=60)
+PATHS = st.lists(NAMES.filter(lambda name: name not in (".", "..")), min_size=1, max_size=4).map("/".join)
+
+
+def archive_of(listing: Listing, contents: dict[str, bytes]) -> bytes:
+    layout = Layout(listing)
+    made = bytearray()
+    for index, entry in enumerate(listing.entries):
+        assert layout.begins[index] == len(made)
+        made += layout.before(index)
+        assert layout.contents[index] == len(made)
+        made += contents.get(entry.path, b"")
+        made += bytes(-len(made) % BLOCK)
+    made += layout.end
+    assert layout.size == len(made)
+    return bytes(made)
+
+
+def listed(contents: dict[str, bytes], mode: int = 0o644) -> Listing:
+    """Of the files that can lie in one folder together."""
+    below = {path for path in contents if not any(path.startswith(f"{other}/") for other in contents)}
+    entries = (Entry(path, mode, len(contents[path])) for path in below if len(path.encode()) < 3000)
+    return Listing(tuple(sorted(entries, key=lambda entry: os.fsencode(entry.path))))
+
+
+@settings(max_examples=60, deadline=None, derandomize=True)
+@given(st.dictionaries(PATHS, st.binary(max_size=1500), max_size=8))
+def test_tar_reads_what_was_in_the_folder(contents: dict[str, bytes]) -> None:
+    listing = listed(contents)
+    archive = archive_of(listing, contents)
+    assert read_listing(len(archive), lambda size, offset: archive[offset : offset + size]) == listing
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        read = {member.name: tar.extractfile(member).read() for member in tar if member.isfile()}  # type: ignore[union-attr]
+    assert read == {entry.path: contents[entry.path] for entry in listing.entries}
+
+
+@settings(max_examples=200, deadline=None, derandomize=True)
+@given(st.binary(max_size=4000), st.integers(0, 4000))
+def test_garbage_is_refused_and_nothing_else_happens(garbage: bytes, at: int) -> None:
+    archive = bytearray(archive_of(listed({"a": b"1"}), {"a": b"1"}))
+    archive[at : at + len(garbage)] = garbage
+    with suppress(ListingRefused):
+        assert read_listing(len(archive), lambda size, offset: bytes(archive[offset : offset + size])).entries
+
+
+@pytest.mark.parametrize(
+    ("entry", "why"),
+    [
+        (Entry("../a", 0), "does not stay in the folder"),
+        (Entry("/a", 0), "does not stay in the folder"),
+        (Entry("a/./b", 0), "does not stay in the folder"),
+        (Entry("x" * 256, 0), "is too long a name"),
+        (Entry("a", 0, 0, "link", "../b"), "is a link out of the folder"),
+        (Entry("a", 0, 0, "link", "/b"), "is a link out of the folder"),
+        (Entry("a", 0, 0, "link", "b/../.."), "is a link out of the folder"),
+        (Entry("a", 0, 5, "folder"), "has a size that it cannot have"),
+    ],
+)
+def test_a_listing_that_lies_is_refused(entry: Entry, why: str) -> None:
+    with pytest.raises(ListingRefused, match=why):
+        Listing.decode(Listing((entry,)).encode())
+
+
+LINKS = ("l", "m", "a/n", "a/b/o")
+TARGETS = st.lists(st.sampled_from(["..", ".", "a", "b", "l", "m", "n", "o"]), min_size=1, max_size=5).map("/".join)
+
+
+@settings(max_examples=300, deadline=None, derandomize=True)
+@given(st.fixed_dictionaries(dict.fromkeys(LINKS, TARGETS)))
+@example({"l": "a/n/../..", "m": ".", "a/n": "..", "a/b/o": "."})
+def test_links_lead_out_of_a_folder_neither_alone_nor_together(
+    tmp_path_factory: pytest.TempPathFactory, targets: dict[str, str]
+) -> None:
+    """Where the links of a listing lead, the kernel says."""
+    folder = tmp_path_factory.mktemp("links") / "folder"
+    (folder / "a/b").mkdir(parents=True)
+    for path, target in targets.items():
+        (folder / path).symlink_to(target)
+    tree = read_tree(folder)
+    for path in tree.left_out:
+        (folder / path).unlink()
+    for entry in tree.listing.entries:
+        with suppress(OSError):  # it leads nowhere, or in a circle
+            fd = os.open(folder / entry.path, os.O_PATH)
+            reached = Path(os.readlink(f"/proc/self/fd/{fd}"))
+            os.close(fd)
+            assert reached.is_relative_to(folder)
+    for path, target in targets.items():  # and what is left out leads out by itself, or could
+        assert path not in tree.left_out or ".." in target
+
+
+def test_a_file_is_not_also_a_folder_and_no_name_comes_twice() -> None:
+    for paths in (("a", "a/b"), ("a", "a"), ("b", "a")):
+        with pytest.raises(ListingRefused):
+            Listing.decode(Listing(tuple(Entry(path, 0o644) for path in paths)).encode())
+
+
+def test_a_large_file_begins_at_the_border_of_a_chunk() -> None:
+    for before in (0, 1, 511, 700, CHUNK_BYTES - 1024, CHUNK_BYTES - 1536):
+        layout = Layout(Listing((Entry("a", 0o644, before), Entry("b", 0o644, ALIGNED_BYTES))))
+        assert layout.contents[1] % CHUNK_BYTES == 0
+        assert len(layout.before(1)) == layout.contents[1] - layout.begins[1]
+
+
+def test_the_short_way_to_a_header_makes_the_same_bytes() -> None:
+    for entry in (Entry("a", 0o644, 5), Entry("d/" + "x" * 97, 0o777, headers.SIZE_MAX - 1), Entry("ab" * 49, 0, 0)):
+        assert header(entry) == headers._block(entry.path.encode(), entry.mode, entry.size, b"0")
+
+
+def test_the_bytes_of_a_folder_never_change(tmp_path: Path) -> None:
+    """They are part of its digest, and other releases compute them, too: another value here needs another format."""
+    folder = write_folder(tmp_path / "step", {"a.json": b"{}", "ü": b"1", "n" * 120: b"", "x/y/z": b"deep"})
+    (folder / "empty").mkdir(mode=0o755)
+    (folder / "latest").symlink_to("x/y")
+    for path in (folder, folder / "a.json", folder / "empty"):
+        path.chmod(0o750 if path.name != "empty" else 0o755)
+    for path in ("ü", "n" * 120, "x/y/z"):
+        (folder / path).chmod(0o644)
+    contents = {path: (folder / path).read_bytes() for path in ("a.json", "ü", "n" * 120, "x/y/z")}
+    assert blake3(archive_of(read_tree(folder).listing, contents)).hexdigest() == (
+        "383a6af28525a9de393dd2fe4592700c6076befe8be1d7c411e1d7f7b86053da"
+    )

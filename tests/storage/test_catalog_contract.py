@@ -1,0 +1,404 @@
+"""One contract for both catalogues: the agent's manifest over SQLite and the simulator's over dictionaries.
+
+Every test speaks to an `Actor`, which turns both into the same few calls.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+
+from protocol.catalog import HOLDERS_MAX, SHARERS_MAX, VERSIONS_MAX
+from protocol.catalog_cache import Recent
+from protocol.sketch.fingerprints import PREFIXES
+from protocol.values import (
+    NO_DIGEST,
+    Batch,
+    Holding,
+    HoldingKey,
+    Member,
+    Place,
+    Presence,
+    Record,
+    RecordKey,
+    Rows,
+    State,
+)
+from simulations.fakes.manifest import MemoryCatalogue
+from storage.manifest.manifest import START
+from tests.support.catalogs import (
+    CLUSTER,
+    D1,
+    D2,
+    D3,
+    NODE,
+    NUMBERED,
+    S1,
+    S2,
+    Actor,
+    answers,
+    cells_of,
+    holding,
+    in_memory,
+    over_sqlite,
+    place,
+    prints_of,
+    put,
+    record,
+    recount,
+)
+
+
+class Remembering(Actor):
+    """A catalogue behind the core's memory of it, which hears of every batch after it is durable."""
+
+    def __init__(self, catalogue: MemoryCatalogue) -> None:
+        super().__init__(catalogue)
+        self.catalogue = self._recent = Recent(catalogue)
+
+    async def apply(self, *batches: Batch) -> None:
+        answers(self._recent)
+        for batch in batches:
+            self._recent.begin(batch)
+        await super().apply(*batches)
+        for batch in batches:
+            self._recent.committed(batch)
+
+
+@asynccontextmanager
+async def remembered() -> AsyncIterator[Actor]:
+    yield Remembering(MemoryCatalogue(CLUSTER, NODE))
+
+
+Story = Callable[[Actor], Awaitable[None]]
+Tell = Callable[[Story], None]
+
+
+@pytest.fixture(params=[over_sqlite, in_memory, remembered], ids=["sqlite", "memory", "remembered"])
+def tell(request: pytest.FixtureRequest) -> Tell:
+    """Runs a story with a fresh catalogue of either kind."""
+
+    async def run(story: Story) -> None:
+        async with request.param() as actor:
+            await story(actor)
+
+    return lambda story: asyncio.run(run(story))
+
+
+def test_an_empty_catalogue_answers_every_question_with_nothing(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        catalogue = actor.catalogue
+        assert catalogue.record(RecordKey("model/a", 1, "alpha")) is None
+        assert catalogue.holding(HoldingKey(D1, "alpha", S1)) is None
+        assert catalogue.member("alpha") is None
+        assert catalogue.place("a") is None
+        assert catalogue.versions("model/a") == catalogue.sharers(D1) == catalogue.holdings(D1) == ()
+        assert catalogue.members() == catalogue.places(D1) == ()
+        assert catalogue.sketch().fold() == (0, 0)
+        assert await actor.scan(START, 10) == ((), True)
+        assert await actor.pages(10) == []
+        assert actor.last_hlc() == 0
+
+    tell(story)
+
+
+def test_every_field_comes_back_as_it_was_put(tell: Tell) -> None:
+    full = Record(
+        "game/beta/tic tac — ü/1.db",
+        (1 << 63) - 1,
+        "beta",
+        D1,
+        D2,
+        1 << 50,
+        0o600,
+        State.EXPIRED,
+        "peers",
+        (("note", "später"), ("count", -3), ("large", 1 << 62)),
+    )
+    withdrawn = Holding("beta", S2, D1, 1 << 62, False)
+    member = Member(
+        "beta",
+        7,
+        "10.0.0.5:7946",
+        "training",
+        "nebius",
+        "eu",
+        S2,
+        True,
+        True,
+        True,
+        Presence.LEFT,
+        1 << 45,
+        1 << 44,
+        3,
+        9,
+        "ab",
+    )
+    everywhere = Place("peers/beta/ü.db", D1, (1 << 64) - 1, (1 << 64) - 2, 1 << 50, -5, True)
+
+    async def story(actor: Actor) -> None:
+        await actor.apply(put(full, withdrawn, member, everywhere))
+        assert actor.catalogue.record(full.key) == full
+        assert actor.catalogue.versions(full.name) == (full,)
+        assert actor.catalogue.holding(withdrawn.key) == withdrawn
+        assert actor.catalogue.member("beta") == member
+        assert actor.catalogue.members() == (member,)
+        assert actor.catalogue.place(everywhere.path) == everywhere
+        assert actor.catalogue.places(D1) == (everywhere,)
+        assert await actor.pages(10) == [Rows((), (), (member,)), Rows((), (withdrawn,)), Rows((full,))]  # records last
+
+    tell(story)
+
+
+def test_a_record_keeps_its_first_value_and_only_its_state_rises(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        first, other = record(), record(digest=D3, size=99)
+        deleted = record(state=State.DELETED, digest=NO_DIGEST, size=0)
+        await actor.apply(put(first), put(other))
+        assert actor.catalogue.record(first.key) == first
+        await actor.apply(put(deleted))
+        assert actor.catalogue.record(first.key) == deleted
+        assert actor.catalogue.sharers(D1) == ()
+        await actor.apply(put(first))
+        assert actor.catalogue.record(first.key) == deleted
+
+    tell(story)
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0), (2, 0, 1)])
+def test_states_end_alike_in_whatever_order_they_arrive(tell: Tell, order: tuple[int, ...]) -> None:
+    async def story(actor: Actor) -> None:
+        for number in order:
+            await actor.apply(put(record(state=State(number))))
+        assert actor.catalogue.record(record().key) == record(state=State.EXPIRED)
+
+    tell(story)
+
+
+def test_versions_come_newest_first_with_tombstones_and_bounded(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        many = [record(hlc=number, origin=origin) for number in range(200) for origin in ("alpha", "beta")]
+        tomb = record(hlc=1000, state=State.DELETED)
+        await actor.apply(put(*many, tomb, record("model/a.pth2", 5000), record("model/a.pt", 5000)))
+        newest = sorted(many, key=lambda version: version.order, reverse=True)
+        assert actor.catalogue.versions("model/a.pth") == (tomb, *newest[: VERSIONS_MAX - 1])
+
+    tell(story)
+
+
+def test_sharers_are_live_in_key_order_and_bounded(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        many = [record(f"model/{number:04d}", 5) for number in range(SHARERS_MAX + 10)]
+        await actor.apply(put(*reversed(many), record("model/", 1, state=State.DELETED), record("model/z", digest=D2)))
+        found = actor.catalogue.sharers(D1)
+        assert len(found) == SHARERS_MAX
+        assert found == tuple(version for version in many if version in found)
+
+    tell(story)
+
+
+def test_a_holding_is_replaced_only_by_a_later_word_of_its_node(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        said, withdrawn = holding(seq=5), holding(seq=6, present=False)
+        await actor.apply(put(said), put(holding(seq=4, present=False)), put(holding(seq=5, present=False)))
+        assert actor.catalogue.holdings(D1) == (said,)
+        await actor.apply(put(withdrawn), put(said))
+        assert actor.catalogue.holdings(D1) == ()
+        assert actor.catalogue.holding(said.key) == withdrawn
+
+    tell(story)
+
+
+def test_only_a_withdrawn_holding_is_forgotten(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        held, withdrawn = holding(node="alpha"), holding(node="beta", present=False)
+        await actor.apply(put(held, withdrawn))
+        fold = actor.catalogue.sketch().fold()
+        await actor.apply(Batch(forget_holdings=(held.key, withdrawn.key, holding(D2).key)))
+        assert actor.catalogue.statements(D1) == (held,)
+        assert actor.catalogue.holding(withdrawn.key) is None
+        assert actor.catalogue.sketch().fold() == fold
+
+    tell(story)
+
+
+def test_holdings_are_ordered_by_node_and_store_and_only_the_present_ones_are_told(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        told = [holding(node=node, store=store) for node in ("alpha", "beta", "beta-2") for store in (S1, S2)]
+        others = [holding(D2), holding(node="gamma", present=False)]
+        await actor.apply(put(*reversed(told), *others))
+        assert actor.catalogue.holdings(D1) == tuple(told)
+
+    tell(story)
+
+
+def test_holdings_of_one_digest_are_bounded(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        many = [holding(node=f"n{number:05d}") for number in range(HOLDERS_MAX + 3)]
+        await actor.apply(put(*many))
+        assert actor.catalogue.holdings(D1) == tuple(many[:HOLDERS_MAX])
+
+    tell(story)
+
+
+def test_a_member_is_replaced_only_by_a_later_word_of_its_own(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        now, earlier = Member("beta", 5, role="training"), Member("beta", 4, role="selfplay")
+        other = Member("alpha", 1)
+        await actor.apply(put(now, other), put(earlier), put(replace(now, role="other")))
+        assert actor.catalogue.members() == (other, now)
+
+    tell(story)
+
+
+def test_a_place_is_replaced_by_path_and_leaves_its_old_digest(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        await actor.apply(put(place("b"), place("a"), place("c", D2)))
+        assert actor.catalogue.places(D1) == (place("a"), place("b"))
+        await actor.apply(put(place("a", D2, size=11)))
+        assert actor.catalogue.places(D1) == (place("b"),)
+        assert actor.catalogue.places(D2) == (place("a", D2, size=11), place("c", D2))
+
+    tell(story)
+
+
+def test_within_a_batch_what_is_dropped_is_dropped_first(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        await actor.apply(put(record(), place("a")))
+        again = record(digest=D3)
+        await actor.apply(
+            replace(put(again, place("a", D3)), forget_records=(record().key,), forget_places=("a", "never there"))
+        )
+        assert actor.catalogue.record(again.key) == again
+        assert actor.catalogue.place("a") == place("a", D3)
+
+    tell(story)
+
+
+def test_batches_of_one_group_count_in_order(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        drop = Batch(forget_records=(record().key,), forget_places=("a",))
+        await actor.apply(put(record(), place("a")), drop)
+        assert actor.catalogue.record(record().key) is None
+        assert actor.catalogue.place("a") is None
+        await actor.apply(put(record(), place("a")), drop, put(record(digest=D2), place("a", D2)), put(record()))
+        assert actor.catalogue.record(record().key) == record(digest=D2)
+        assert actor.catalogue.place("a") == place("a", D2)
+        assert cells_of(actor) == recount(record(digest=D2))
+
+    tell(story)
+
+
+def test_the_sketch_is_that_of_records_present_holdings_and_members(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        tomb, beta = record("model/b", state=State.DELETED), Member("beta", 1)
+        await actor.apply(put(record(), tomb, holding(), holding(D2, present=False), beta, place("a")))
+        assert cells_of(actor) == recount(record(), tomb, holding(), beta)
+        await actor.apply(put(holding(seq=9), Member("beta", 2)))
+        assert cells_of(actor) == recount(record(), tomb, holding(), Member("beta", 2))
+        await actor.apply(put(holding(seq=10, present=False)))
+        assert cells_of(actor) == recount(record(), tomb, Member("beta", 2))
+        await actor.apply(put(record(state=State.EXPIRED)))
+        assert cells_of(actor) == recount(record(state=State.EXPIRED), tomb, Member("beta", 2))
+        await actor.apply(Batch(forget_records=(tomb.key, record().key)))
+        assert cells_of(actor) == recount(Member("beta", 2))
+
+    tell(story)
+
+
+MANY = [
+    *(record(f"model/{digest[0]}", digest=digest) for digest in NUMBERED),
+    *(holding(digest, node="alpha") for digest in NUMBERED),
+    *(holding(digest, node="beta", present=digest[0] % 4 == 0) for digest in NUMBERED),
+    record("model/gone", state=State.DELETED, digest=NO_DIGEST),
+    record("spore/revoked/x", digest=NO_DIGEST),
+    Member("alpha", 4),
+    Member("beta", 5),
+]
+
+
+def test_rows_are_found_by_their_fingerprints(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        await actor.apply(put(*MANY))
+        wanted = [row for row in MANY if prints_of(row)][::3]
+        found = await actor.rows_of([*(prints_of(row)[0] for row in wanted), 12345])
+        assert sorted(map(repr, found)) == sorted(map(repr, wanted))
+        assert await actor.rows_of([]) == []
+
+    tell(story)
+
+
+def test_pages_of_fingerprints_leave_no_gap_and_show_what_differs(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        await actor.apply(put(*MANY))
+        pages = await actor.prints_pages()
+        assert [page.first for page in pages[1:]] == [page.end for page in pages[:-1]]
+        assert (pages[0].first, pages[-1].end) == (0, PREFIXES + 1)
+        assert sorted(print_ for page in pages for print_ in page.fingerprints) == sorted(prints_of(*MANY))
+        missing = prints_of(*MANY)[::4]
+        ours: list[object] = []
+        for page in pages:
+            theirs = tuple(print_ for print_ in page.fingerprints if print_ not in missing)
+            alien = page.first << 40 if page.first < PREFIXES else 7
+            rows, lacking = await actor.compare(replace(page, fingerprints=(alien, *theirs)))
+            assert lacking == (alien,)
+            ours += [*rows.records, *rows.holdings, *rows.members]
+        assert sorted(prints_of(*ours)) == sorted(missing)
+
+    tell(story)
+
+
+def test_the_highest_stamp_of_our_own_is_remembered_after_its_row_is_gone(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        await actor.apply(put(record(hlc=60)), Batch(forget_records=(record(hlc=60).key,)))
+        assert actor.last_hlc() == 60
+        await actor.apply(put(record(hlc=70), record(hlc=900, origin="beta"), holding(node="beta", seq=901)))
+        assert actor.last_hlc() == 70
+        await actor.apply(put(holding(seq=80)), put(holding(seq=75)), put(Member("alpha", 3)))
+        assert actor.last_hlc() == 80
+        await actor.apply(put(holding(seq=85)), Batch(forget_records=(record(hlc=70).key,)))
+        assert actor.last_hlc() == 85
+
+    tell(story)
+
+
+def test_a_scan_goes_through_all_records_once_in_key_order_with_their_holdings(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        records = [record(f"model/{name}", hlc, origin) for name in "abc" for hlc in (5, 6) for origin in ("x", "y")]
+        records.append(record("model/d", state=State.DELETED, digest=NO_DIGEST))
+        held = (holding(), holding(node="beta", store=S2))
+        await actor.apply(put(*reversed(records), *held, holding(node="gamma", present=False)))
+        seen: list[tuple[Record, tuple[Holding, ...]]] = []
+        after, last = START, False
+        while not last:
+            page, last = await actor.scan(after, 5)
+            assert 0 < len(page) <= 5
+            seen += page
+            after = page[-1][0].key
+        assert seen == [(row, held if row.digest == D1 else ()) for row in records]
+
+    tell(story)
+
+
+def test_a_scan_that_ends_with_a_full_page_says_so(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        await actor.apply(put(*(record(hlc=number) for number in range(4))))
+        page, last = await actor.scan(START, 4)
+        assert (len(page), last) == (4, True)
+
+    tell(story)
+
+
+def test_pages_hold_every_row_once_and_no_more_than_asked(tell: Tell) -> None:
+    async def story(actor: Actor) -> None:
+        records = [record(hlc=number) for number in range(7)]
+        holdings = [holding(digest, present=present) for digest, present in ((D1, True), (D2, False), (D3, True))]
+        members = [Member("alpha", 1), Member("beta", 1)]
+        await actor.apply(put(*records, *holdings, *members, place("a")))
+        pages = await actor.pages(3)
+        assert max(len(page.records) + len(page.holdings) + len(page.members) for page in pages) == 3
+        assert sum(pages, Rows()) == Rows(tuple(records), tuple(holdings), tuple(members))
+
+    tell(story)

@@ -1,0 +1,55 @@
+"""Random histories: both catalogues give the same answers after any of them."""
+
+import asyncio
+
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from protocol.values import Batch, Rows
+from simulations.fakes.manifest import MemoryCatalogue
+from storage.manifest.manifest import START
+from tests.support.catalogs import (
+    CLUSTER,
+    NODE,
+    answers,
+    batches_strategy,
+    cells_of,
+    groups,
+    in_memory,
+    over_sqlite,
+    recount,
+)
+
+
+@given(groups)
+@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+def test_both_catalogues_give_the_same_answers_after_any_history(history: list[list[Batch]]) -> None:
+    async def story() -> None:
+        async with over_sqlite() as sqlite, in_memory() as memory:
+            for group in history:
+                for actor in (sqlite, memory):
+                    await actor.apply(*group)
+                assert answers(sqlite.catalogue) == answers(memory.catalogue)
+                assert sqlite.last_hlc() == memory.last_hlc()
+            assert await sqlite.pages(4) == await memory.pages(4)
+            assert await sqlite.scan(START, 3) == await memory.scan(START, 3)
+            everything = sum(await sqlite.pages(100), Rows())
+            assert cells_of(sqlite) == recount(*everything.records, *everything.holdings, *everything.members)
+
+    asyncio.run(story())
+
+
+@given(st.lists(batches_strategy, max_size=5))
+@settings(max_examples=60, deadline=None)
+def test_a_restored_snapshot_is_what_was_committed_then(history: list[Batch]) -> None:
+    memory, again = MemoryCatalogue(CLUSTER, NODE), MemoryCatalogue(CLUSTER, NODE)
+    memory.apply(history[:2])
+    before, snapshot = answers(memory), memory.snapshot()
+    memory.apply(history[2:])
+    after = answers(memory)
+    for _ in range(2):
+        again.restore(snapshot)
+        assert answers(again) == before
+        assert again.scan(START, 100) == (tuple(page for page in again.scan(START, 100)[0]), True)
+        again.apply(history[2:])
+        assert answers(again) == after

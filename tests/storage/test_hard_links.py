@@ -1,0 +1,265 @@
+"""Files too large to copy are held by a second name until they are sent: their users may remove and replace them."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from protocol import effects as f
+from protocol import events as e
+from protocol.chunks import CHUNK_BYTES
+from protocol.effects import Entry, Referenced
+from protocol.names import check_path, held_facts, held_path, is_held
+from protocol.values import Record
+from storage.blobstore.file_io import Hashed, hash_file
+from storage.blobstore.ingest import Accepted
+from storage.errors import FileChanging
+from storage.files import FileLayer
+from storage.wal.entries import decode_entry, encode_entry
+from tests.storage.test_acceptance import PlainFiles
+from tests.support.agents import (
+    GENEROUS_SECONDS,
+    HOSTS,
+    durable,
+    holds,
+    lines,
+    logged,
+    plain,
+    running,
+    started,
+    written,
+)
+from tests.support.blobstores import Bench, record_of, some_bytes
+from tests.support.cores import Bench as Core
+from tests.support.cores import digest, only, place, private
+from tests.support.recording import FailingFiles
+
+PATH = "checkpoints/step-1/optimizer.pt"
+LARGE = some_bytes(5 * CHUNK_BYTES + 1)
+NEWER = some_bytes(5 * CHUNK_BYTES + 1, seed=2)
+NAME = "checkpoint/checkpoints/step-5"
+KNOWN = "checkpoints/step-5"
+
+
+class Story:
+    """A checkpoint that was accepted and not sent yet."""
+
+    def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
+        self.bench = Bench(folder, files or PlainFiles(), copy_max_bytes=CHUNK_BYTES)
+        self.file = self.bench.write(PATH, LARGE)
+        self.digest = record_of(LARGE).digest
+        self.accept()
+
+    def accept(self) -> Accepted:
+        accepted = self.bench.depot.accept_file(PATH)
+        assert isinstance(accepted.source, Referenced)
+        assert accepted.place is not None
+        for known in (accepted.place, accepted.source.place):
+            self.bench.manifest.places[known.path] = known
+        self.source = accepted.source
+        return accepted
+
+
+def test_the_path_of_a_second_name_tells_whose_it_is_and_is_no_other() -> None:
+    path = held_path(b"d" * 32, "node-1.example", 1_797_800_586_771_765_516)
+    assert check_path(path) == path
+    assert is_held(path)
+    assert held_facts(path) == (b"d" * 32, "node-1.example", 1_797_800_586_771_765_516)
+    assert not is_held(f".spore/versions/{'ab' * 32}.node-1.example")
+    assert not is_held("checkpoints/a+b+c")
+
+
+def removed(file: Path) -> None:
+    file.unlink()
+
+
+def replaced(file: Path) -> None:
+    file.with_name("new").write_bytes(NEWER)
+    file.with_name("new").rename(file)
+
+
+@pytest.mark.parametrize("rotate", [removed, replaced])
+def test_a_checkpoint_outlives_its_rotation(tmp_path: Path, rotate: Callable[[Path], None]) -> None:
+    story = Story(tmp_path)
+    assert is_held(story.source.place.path)
+    rotate(story.file)
+    assert story.bench.read(story.digest) == LARGE
+    after = Bench(tmp_path, manifest=story.bench.manifest)  # a restart
+    entry = decode_entry(encode_entry(Entry(record_of(LARGE), story.source)))
+    assert after.depot.followed([entry]) == (entry,)
+    assert after.read(story.digest) == LARGE
+    assert after.depot.held() == (story.source.place.path,)
+    assert after.depot.unlink([story.source.place]) == ()  # it was sent
+    assert after.depot.held() == ()
+    assert story.file.exists() == (rotate is replaced)
+
+
+@pytest.mark.parametrize("rotate", [removed, replaced])
+def test_a_checkpoint_that_is_rotated_away_while_it_is_hashed_is_accepted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rotate: Callable[[Path], None]
+) -> None:
+    def meanwhile(files: FileLayer, fd: int) -> Hashed:
+        rotate(tmp_path / "files" / PATH)
+        return hash_file(files, fd)
+
+    monkeypatch.setattr("storage.blobstore.ingest.hash_file", meanwhile)
+    story = Story(tmp_path)
+    assert story.bench.read(story.digest) == LARGE
+    assert story.bench.staged() == []
+
+
+def test_a_checkpoint_that_is_written_to_while_it_is_hashed_is_not_accepted_yet(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def meanwhile(files: FileLayer, fd: int) -> Hashed:
+        with open(tmp_path / "files" / PATH, "ab") as file:
+            file.write(b"more")
+        return hash_file(files, fd)
+
+    monkeypatch.setattr("storage.blobstore.ingest.hash_file", meanwhile)
+    with pytest.raises(FileChanging):
+        Story(tmp_path)
+    assert list((tmp_path / "files/.spore/versions").iterdir()) == []
+    assert list((tmp_path / "files/.spore/staging/here").iterdir()) == []
+
+
+@pytest.mark.parametrize("content", [NEWER, LARGE + b"more"], ids=["as long", "longer"])
+def test_a_write_in_place_ends_what_the_second_name_kept(tmp_path: Path, content: bytes) -> None:
+    story = Story(tmp_path)
+    held = story.source.place
+    with story.file.open("r+b") as file:
+        file.write(content)
+    newer = story.accept()
+    assert [gone for gone, _ in story.bench.withdrawn] == [held]
+    assert story.bench.depot.held() == (story.source.place.path,)
+    assert story.bench.read(newer.digest) == content
+    assert story.file.read_bytes() == content
+
+
+@pytest.mark.parametrize("code", [errno.EPERM, errno.EXDEV, errno.EMLINK], ids=["of another user", "elsewhere", "many"])
+def test_where_there_can_be_no_second_name_the_users_own_is_referenced(tmp_path: Path, code: int) -> None:
+    story = Story(tmp_path, FailingFiles(PlainFiles(), verbs={"link"}, at=1, code=code, times=9))
+    assert (story.source.place.path, story.source.place.private) == (PATH, False)
+    assert story.bench.staged() == []
+    story.file.unlink()
+    assert story.bench.read(story.digest) is None
+    assert [gone.path for gone, _ in story.bench.withdrawn] == [PATH]
+
+
+# --- the core ---
+
+HELD = replace(place(held_path(digest(5), "alpha", 7), 5), private=True)
+
+
+def ready() -> Core:
+    return Core().boot().connect("beta", "gamma")
+
+
+def delivered(alpha: Core, made: Record) -> list[f.Effect]:
+    """Everything that follows once two others have it."""
+    return [*alpha.receipt("beta", made), *alpha.receipt("gamma", made), *alpha.settle()]
+
+
+def test_what_was_sent_loses_its_second_name_and_its_user_keeps_the_file() -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5, source=Referenced(HELD))
+    out = delivered(alpha, made)
+    assert [unlink.places for unlink in only(out, f.Unlink)] == [(HELD,)]
+    assert alpha.catalogue.places(digest(5)) == (place(KNOWN, 5),)
+    assert alpha.replica.ctx.holds(digest(5))
+
+
+@pytest.mark.parametrize("source", [Referenced(HELD), f.PrivateCopy(private(5))], ids=["by a second name", "by a copy"])
+def test_a_file_that_its_user_removed_is_sent_and_does_not_come_back(source: f.Source) -> None:
+    alpha = ready()
+    made = alpha.accepted(NAME, 5, source=source)
+    out = alpha.done(e.Withdrawn(place(KNOWN, 5), "the trainer rotates its checkpoints"))
+    assert only(out, f.Report) == []
+    assert alpha.replica.ctx.holds(digest(5))
+    out = delivered(alpha, made)
+    assert only(out, f.Publish) == []
+    assert [release.records for release in only(out, f.Release)] == [(made,)]
+    assert [unlink.places for unlink in only(out, f.Unlink)] == [(source.place,)]  # type: ignore[union-attr]
+    assert alpha.catalogue.places(digest(5)) == ()
+    assert not alpha.replica.ctx.holds(digest(5))
+
+
+def test_what_the_disk_has_no_room_for_is_a_loss_by_name() -> None:
+    alpha = ready()
+    alpha.accepted(NAME, 5, source=Referenced(HELD))
+    alpha.done(e.Withdrawn(place(KNOWN, 5), "the trainer rotates its checkpoints"))
+    out = alpha.done(e.Withdrawn(HELD, "the disk is full"))
+    (report,) = only(out, f.Report)
+    assert (report.level, report.event) == ("error", "lost")
+    assert NAME in report.message
+
+
+# --- agents ---
+
+
+def test_every_checkpoint_of_a_trainer_that_rotates_them_becomes_durable_over_a_slow_line() -> None:
+    hosts = {**HOSTS, "a": {"provider": "one", "bandwidth_limit": "2 MB/s"}}
+    with running(hosts, copy_max="1 MiB") as fleet:
+        contents = [some_bytes(6 * CHUNK_BYTES, seed) for seed in range(3)]
+        names = [f"checkpoint/checkpoints/step-{step}" for step in range(3)]
+        top = fleet.nodes["a"].root / "checkpoints"
+        for step, content in enumerate(contents):
+            written(fleet, "a", f"checkpoints/step-{step}", content)
+            fleet.until(lambda step=step: fleet.where("a", names[step]), "it is accepted", GENEROUS_SECONDS)  # type: ignore[misc]
+            (top / f"step-{step - 1}").unlink(missing_ok=True)
+        risks = {row["name"]: row["kept"] for row in fleet.ask("a", "risk")}
+        assert risks[names[-1]] == "link"
+        assert "held by a second name" in fleet.spore("a", "risk").stdout
+        for name, content in zip(names, contents, strict=True):
+            durable(fleet, "b", name, plain(content))
+        holds(fleet, "c", "checkpoints/step-0", contents[0])
+        versions = fleet.nodes["a"].root / ".spore/versions"
+        fleet.until(lambda: not any(versions.iterdir()), "nothing is held any more", GENEROUS_SECONDS)
+        assert sorted(path.name for path in top.iterdir()) == ["step-2"]
+        assert [line for line in lines(fleet, "a") if " lost: " in line or "not_removed" in line] == []
+
+
+def test_second_names_that_a_crash_has_left_go_once_what_they_keep_is_durable() -> None:
+    with running() as fleet:
+        path = written(fleet, "a", "checkpoints/step-0", LARGE)
+        durable(fleet, "a", "checkpoint/checkpoints/step-0")
+        fleet.kill("a")
+        known = fleet.nodes["a"].root / held_path(record_of(LARGE).digest, "a", 1)
+        unknown = fleet.nodes["a"].root / held_path(record_of(NEWER).digest, "a", 1)
+        os.link(path, known)
+        unknown.write_bytes(NEWER)
+        started(fleet, "a")
+        fleet.until(lambda: not known.exists(), "nothing needs it", GENEROUS_SECONDS)
+        assert path.read_bytes() == LARGE
+        assert unknown.read_bytes() == NEWER  # no record speaks of it: it may be the last copy
+
+
+def test_a_disk_that_runs_full_lets_the_oldest_removed_checkpoint_go_and_says_which() -> None:
+    steps = range(4)
+    with running(only=("a",), copy_max="1 MiB") as fleet:  # nobody is there to send it to
+        names = [f"checkpoint/checkpoints/step-{step}" for step in steps]
+        paths = [written(fleet, "a", f"checkpoints/step-{step}", some_bytes(2 * CHUNK_BYTES, step)) for step in steps]
+        for name in names:
+            fleet.until(lambda name=name: fleet.where("a", name), "it is accepted", GENEROUS_SECONDS)  # type: ignore[misc]
+        paths[0].rename(fleet.folder / "moved out of sight")
+        paths[1].unlink()
+        paths[2].unlink()
+        versions = fleet.nodes["a"].root / ".spore/versions"
+        assert len(list(versions.iterdir())) == len(steps)
+        fleet.terminate("a")
+        (fleet.nodes["a"].folder / "distributed_hosts.yaml").write_text(fleet.hosts_file(min_free_bytes="900 TiB"))
+        started(fleet, "a")
+        first = logged(fleet, "a", "step-1", "was lost before it was sent", "min_free_bytes")
+        second = logged(fleet, "a", "step-2", "was lost before it was sent", "min_free_bytes")
+        assert lines(fleet, "a").index(first) < lines(fleet, "a").index(second)
+        assert {row["name"]: row["kept"] for row in fleet.ask("a", "risk")} == {names[0]: "link", names[3]: "link"}
+        # Of these two the disk has no room to win.
+        assert {held.stat().st_ino for held in versions.iterdir()} == {
+            (fleet.folder / "moved out of sight").stat().st_ino,
+            paths[3].stat().st_ino,
+        }

@@ -1,0 +1,44 @@
+"""What lies on a disk that a node left, as somebody else reads it."""
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from protocol.effects import Entry, Inline
+from storage.files import FileLayer
+from storage.offline_disk import LeftDisk
+from storage.wal.entries import encode_entry
+from storage.wal.log import Wal
+from tests.support.cores import record
+
+OWED = record("npz/owed.npz", 5)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """With one artifact that was not delivered."""
+    left = tmp_path / "left"
+    left.mkdir()
+    with closing(Wal.open(left / "wal", FileLayer())) as wal:
+        wal.append([encode_entry(Entry(OWED, Inline(b"its bytes")))])
+    (tmp_path / "scratch").mkdir()
+    return left
+
+
+@pytest.mark.parametrize("content", [b"no database at all", b"SQLite format 3\0" + bytes(5_000)])
+def test_what_a_node_owed_is_read_though_its_manifest_is_damaged(folder: Path, content: bytes) -> None:
+    (folder / "manifest.db").write_bytes(content)
+    with closing(LeftDisk(folder, folder / "files", folder.parent / "scratch")) as disk:
+        assert [(owed, list(disk.contents(owed))) for owed in disk.owed()] == [(OWED, [b"its bytes"])]
+        assert (list(disk.held()), disk.heard_ms()) == ([], 0)
+        assert "its manifest is damaged" in disk.troubles[0]
+
+
+def test_a_disk_is_read_and_never_mended(folder: Path) -> None:
+    with next((folder / "wal").glob("*.wal")).open("ab") as segment:
+        segment.write(b"cut short by a cras")
+    before = {path: path.stat().st_mtime_ns for path in folder.rglob("*")}
+    with closing(LeftDisk(folder, folder / "files", folder.parent / "scratch")) as disk:
+        assert (disk.owed(), list(disk.held()), disk.troubles) == ([OWED], [], [])
+    assert {path: path.stat().st_mtime_ns for path in folder.rglob("*")} == before

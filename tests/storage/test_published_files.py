@@ -1,0 +1,228 @@
+"""What becomes of published files: they are read, checked, set aside when damaged, and found again after a crash."""
+
+from __future__ import annotations
+
+import errno
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from protocol.chunks import CHUNK_BYTES
+from protocol.effects import Entry, PrivateCopy, Publication, Referenced
+from protocol.values import Place
+from storage.blobstore.file_io import hash_from_disk
+from storage.errors import BlobChanged
+from tests.support.blobstores import NEW, OLD, Bench, record_of
+from tests.support.recording import FailingFiles
+
+PATH, BESIDE = "models/best.pth", "peers/model/best.pth"
+
+
+def _rot(bench: Bench, place: Place) -> None:
+    """Change a byte of NEW as a disk does: the file looks as it did."""
+    (bench.root / place.path).write_bytes(b"!" + NEW[1:])
+    os.utime(bench.root / place.path, ns=(place.mtime_ns, place.mtime_ns))
+
+
+def test_a_blob_is_refused_once_its_file_changed(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    record = bench.arrive(NEW)
+    [(_, place)] = bench.publish(record).done
+    blob = bench.depot.open_blob(record.digest)
+    assert blob is not None
+    blob.check()
+    with open(bench.root / PATH, "r+b") as user:
+        user.write(b"!")
+        user.truncate(CHUNK_BYTES)
+    with pytest.raises(BlobChanged, match="changed after it was accepted"):
+        blob.check()
+    with pytest.raises(BlobChanged, match="shorter"):
+        blob.read_into(memoryview(bytearray(CHUNK_BYTES)), CHUNK_BYTES)
+    blob.close()
+    assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place, place]
+    assert bench.depot.open_blob(record.digest) is None
+
+
+def test_a_blob_reads_any_range(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    record = bench.arrive(NEW)
+    bench.publish(record)
+    bench.manifest.inline[record_of(b"inline").digest] = b"inline"
+    for digest, content in ((record.digest, NEW), (record_of(b"inline").digest, b"inline")):
+        blob = bench.depot.open_blob(digest)
+        assert blob is not None
+        for offset, length in ((0, 3), (len(content) - 2, 10), (len(content), 5), (len(content) + 9, 5)):
+            view = bytearray(length)
+            count = blob.read_into(memoryview(view), offset)
+            assert bytes(view[:count]) == content[offset : offset + length]
+        blob.close()
+
+
+def test_a_place_that_is_not_true_is_withdrawn_and_the_next_one_serves(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    record = bench.arrive(NEW)
+    bench.publish(record, "models/a")
+    bench.publish(record, "models/b")
+    (bench.root / "models/a").unlink()
+    assert bench.read(record.digest) == NEW
+    assert [place.path for place, _ in bench.withdrawn] == ["models/a"]
+
+
+def test_verify_finds_bit_rot_and_leaves_are_found_again(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    record = bench.arrive(NEW)
+    [(_, place)] = bench.publish(record).done
+    leaves = bench.manifest.leaves.pop(record.digest)
+    assert bench.depot.leaves(record.digest) == leaves
+    assert bench.depot.verify(place) == ""
+    _rot(bench, place)
+    assert "damaged" in bench.depot.verify(place)
+    assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place]
+    bench.manifest.leaves.clear()
+    assert bench.depot.leaves(record.digest) is None
+
+
+def test_a_file_that_is_replaced_while_its_damage_is_found_stays(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A trainer writes its checkpoint under another name and renames it: what is being read is then another file."""
+    bench = Bench(tmp_path)
+    [(_, place)] = bench.publish(bench.arrive(NEW)).done
+    _rot(bench, place)
+
+    def meanwhile(*arguments: Any) -> bytes:
+        found = hash_from_disk(*arguments)
+        bench.write("models/.draft", OLD)
+        os.rename(bench.root / "models/.draft", bench.root / PATH)
+        return found
+
+    monkeypatch.setattr("storage.blobstore.revalidation.hash_from_disk", meanwhile)
+    assert "changed" in bench.depot.verify(place)
+    assert (bench.root / PATH).read_bytes() == OLD
+
+
+def test_a_damaged_file_that_cannot_be_set_aside_is_no_copy_either(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench = Bench(tmp_path)
+    [(_, place)] = bench.publish(bench.arrive(NEW)).done
+    _rot(bench, place)
+
+    def fails(*arguments: Any) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr("storage.blobstore.quarantine.entry_status", fails)
+    assert "stays there" in bench.depot.verify(place)
+    assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place]
+
+
+def test_only_files_that_are_still_ours_are_unlinked(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    [(_, mine)] = bench.publish(bench.arrive(OLD), "models/mine").done
+    [(_, theirs)] = bench.publish(bench.arrive(NEW), "models/theirs").done
+    bench.write("models/theirs", b"a user's work")
+    gone = replace(mine, path="models/never")
+    outside = replace(mine, path="../files/models/mine")
+    stayed = bench.depot.unlink([theirs, gone, outside, mine])
+    assert "stays" in stayed[0]
+    assert len(stayed) == 2
+    assert sorted(os.listdir(bench.root / "models")) == ["theirs"]
+    assert bench.depot.unlink([mine]) == ()
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
+def test_a_failed_unlink_says_so_and_can_be_repeated(tmp_path: Path, code: int) -> None:
+    for verb in ("unlink", "fsync_dir", "lstat"):
+        failing = FailingFiles(verbs={verb}, at=10**9, code=code)
+        bench = Bench(tmp_path / verb, failing)
+        [(_, place)] = bench.publish(bench.arrive(OLD)).done
+        failing.at = failing.calls + 1
+        assert len(bench.depot.unlink([place])) == 1
+        assert bench.depot.unlink([place]) == ()
+        assert not (bench.root / PATH).exists()
+
+
+def test_what_a_crash_left_where_nobody_but_us_writes_makes_room_and_is_kept(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    path = "peers/b/games/live.db"
+    older = bench.arrive(OLD)
+    bench.depot.publish([Publication(older, path)])
+    after = Bench(tmp_path, manifest=bench.manifest)
+    after.manifest.versions[older.name] = (older.digest,)
+    outcome = after.publish(after.arrive(NEW), path)
+    assert (after.root / path).read_bytes() == NEW
+    [(moved_from, kept)] = outcome.moved
+    assert (moved_from, kept.digest) == (path, older.digest)
+    assert after.read(older.digest) == OLD
+
+
+def test_a_copy_that_its_user_changed_stays_also_below_peers(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    path = "peers/b/notes.txt"
+    older = bench.arrive(OLD)
+    bench.manifest.versions[older.name] = (older.digest,)
+    bench.publish(older, path)
+    (bench.root / path).write_bytes(OLD + b"and my own remarks")
+    bench.publish(bench.arrive(NEW), path, over=older.digest)
+    assert (bench.root / path).read_bytes() == OLD + b"and my own remarks"
+
+
+def test_a_copy_that_a_program_writes_to_makes_no_room(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    older = bench.arrive(OLD)
+    bench.publish(older)
+    with (bench.root / PATH).open("ab") as program:
+        bench.publish(bench.arrive(NEW), over=older.digest)
+        program.write(b"buffered")
+    assert (bench.root / PATH).read_bytes() == OLD + b"buffered"
+
+
+def test_a_referenced_file_that_a_mate_moved_aside_is_found_again_and_kept_whatever_the_mate_does(
+    tmp_path: Path,
+) -> None:
+    bench, mate = Bench(tmp_path, node="alpha", shared=True), Bench(tmp_path, node="beta", shared=True)
+    bench.write(PATH, OLD)
+    accepted = bench.depot.accept_file(PATH, copy_max_bytes=0)
+    assert accepted.place is not None
+    bench.depot.recorded(accepted.place)
+    entry = Entry(record_of(OLD), Referenced(accepted.place))
+    mate.manifest.places[PATH] = accepted.place
+    ((_, aside),) = mate.publish(mate.arrive(NEW), PATH, over=accepted.digest).moved
+    (followed,) = Bench(tmp_path, node="alpha", shared=True).depot.followed([entry])
+    assert isinstance(followed.source, PrivateCopy)
+    assert followed.source.place.path != aside.path
+    assert mate.depot.unlink([aside]) == ()
+    assert (bench.root / followed.source.place.path).read_bytes() == OLD
+
+
+def test_a_referenced_file_that_made_room_just_before_a_crash_is_found_again(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    bench.write(PATH, OLD)
+    accepted = bench.depot.accept_file(PATH, copy_max_bytes=0)
+    assert accepted.place is not None
+    entry = Entry(record_of(OLD), Referenced(accepted.place))  # as where there can be no second name
+    assert bench.depot.followed([entry]) == (entry,)
+    bench.manifest.places[PATH] = accepted.place
+    bench.depot.publish([Publication(bench.arrive(NEW), PATH, over=accepted.digest)])  # nothing of it is committed
+    (followed,) = Bench(tmp_path).depot.followed([entry])
+    assert isinstance(followed.source, PrivateCopy)
+    assert (bench.root / followed.source.place.path).read_bytes() == OLD
+
+
+def test_an_older_version_that_made_room_just_before_a_crash_is_found_by_the_next_start(tmp_path: Path) -> None:
+    """The manifest still looks for it at the path that it lost. Found by `swarm --seed 2058`."""
+    bench = Bench(tmp_path)
+    old = bench.arrive(OLD)
+    bench.publish(old, PATH)
+    assert bench.depot.unrecorded() == ()
+    bench.depot.publish([Publication(bench.arrive(NEW), PATH)])  # and nothing of it is committed
+    after = Bench(tmp_path, manifest=bench.manifest)
+    (found,) = after.depot.unrecorded()
+    assert (found.digest, found.private) == (old.digest, True)
+    assert (after.root / found.path).read_bytes() == OLD
+    assert after.depot.sweep(True, ()) == 0
+    after.manifest.places[found.path] = found
+    assert Bench(tmp_path, manifest=after.manifest).depot.unrecorded() == ()

@@ -1,0 +1,269 @@
+"""Bytes decide, not the stat: what is the same file after a reboot, a restored backup or a `touch`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from protocol.chunks import CHUNK_BYTES
+from protocol.values import Place
+from storage.blobstore.blobstore import Depot
+from storage.blobstore.revalidation import CHUNKS_COMPARED
+from storage.blobstore.safe_paths import Stamp, looks_like, place_of, same_file, stamp_of
+from tests.support.agents import GENEROUS_SECONDS, durable, holders, holds, plain, running, started, written
+from tests.support.blobstores import Bench, record_of, some_bytes
+
+PATH = "peers/alpha/games/play.db"
+SMALL = some_bytes(CHUNKS_COMPARED * CHUNK_BYTES, seed=1)
+LARGE = some_bytes(8 * CHUNK_BYTES + 5, seed=2)
+NEW_YEAR_NS = 1_767_225_600_000_000_123
+
+
+class Story:
+    """One published file, and what became of it."""
+
+    def __init__(self, folder: Path, content: bytes, path: str | None = PATH) -> None:
+        self.recognised: list[tuple[Place, Place]] = []
+        self.bench = Bench(folder, on_recognised=self._recognise)
+        self.record = self.bench.arrive(content, record_of(content))
+        [(_, self.place)] = self.bench.publish(self.record, path).done
+        self.file = self.bench.root / self.place.path
+        os.utime(self.file, ns=(NEW_YEAR_NS, NEW_YEAR_NS))
+        self.place = self.bench.manifest.places[self.place.path] = replace(self.now(), published=True)
+        self.bench = Bench(folder, manifest=self.bench.manifest, on_recognised=self._recognise)  # the agent restarts
+
+    @property
+    def depot(self) -> Depot:
+        return self.bench.depot
+
+    def _recognise(self, place: Place, now: Place) -> None:
+        self.recognised.append((place, now))
+        self.bench.manifest.places[place.path] = now
+
+    def now(self) -> Place:
+        return place_of(self.place.path, self.place.digest, stamp_of(self.file.stat()))
+
+    def replaced(self, content: bytes, mtime_ns: int = NEW_YEAR_NS) -> None:
+        """Another file takes the name, as `cp -p`, `rsync -t` and `tar x` leave it."""
+        draft = self.file.with_name("restored")
+        draft.write_bytes(content)
+        os.utime(draft, ns=(mtime_ns, mtime_ns))
+        assert draft.stat().st_ino != self.place.inode
+        draft.rename(self.file)
+
+    def held(self) -> bool:
+        return bool(self.depot.held_among([self.place.digest]))
+
+    def known(self) -> bool:
+        return self.depot.knows(self.place.path, stamp_of(self.file.stat()))
+
+    def scrubbed(self) -> list[Place]:
+        """Read whole what was compared in part, as the scrubber does; what that was."""
+        read = []
+        while (place := self.depot.recognition.next_in_part()) is not None:
+            self.depot.verify(place)
+            read.append(place)
+            assert len(read) < 10, "the same files are read for ever"
+        return read
+
+
+def changed_in_the_middle(content: bytes) -> bytes:
+    """Bytes that none of the compared chunks shows to be others."""
+    at = 2 * CHUNK_BYTES
+    return content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
+
+
+@pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
+def test_a_disk_that_is_attached_elsewhere_has_other_device_numbers_and_the_same_files(
+    tmp_path: Path, content: bytes
+) -> None:
+    story = Story(tmp_path, content)
+    story.place = story.bench.manifest.places[PATH] = replace(story.place, device=story.place.device + 1)
+    assert story.held()
+    assert story.known()
+    assert story.depot.verify(story.place) == ""
+    assert story.bench.read(story.record.digest) == content
+    newer = story.bench.arrive(b"a newer version", record_of(b"a newer version", hlc=2))
+    outcome = story.bench.publish(newer, PATH)  # it makes room like any other
+    assert [path for path, _ in outcome.moved] == [PATH]
+    assert (story.bench.withdrawn, story.recognised) == ([], [])
+
+
+@pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
+def test_a_restored_file_makes_room_for_a_newer_version_and_a_users_stays(tmp_path: Path, content: bytes) -> None:
+    newest = b"a newer version"
+    for mine, path in ((False, "models/best.pth"), (True, "models/mine.pth")):
+        story = Story(tmp_path, content, path)
+        story.replaced(changed_in_the_middle(content) if mine else content)
+        newer = story.bench.arrive(newest, record_of(newest, hlc=2))
+        outcome = story.bench.publish(newer, path)
+        assert [moved for moved, _ in outcome.moved] == ([] if mine else [path])
+        assert (story.file.read_bytes() == newest) == (not mine)
+
+
+def test_a_disk_with_other_device_numbers_lets_go_of_what_is_to_be_removed(tmp_path: Path) -> None:
+    story = Story(tmp_path, SMALL)
+    assert story.depot.unlink([replace(story.place, device=story.place.device + 1)]) == ()
+    assert not story.file.exists()
+
+
+@pytest.mark.parametrize(
+    "mtime_ns", [NEW_YEAR_NS, NEW_YEAR_NS + 100, NEW_YEAR_NS // 10**9 * 10**9, NEW_YEAR_NS + 10**12]
+)
+def test_a_small_file_that_was_restored_is_read_once_and_then_known(tmp_path: Path, mtime_ns: int) -> None:
+    story = Story(tmp_path, SMALL)
+    story.replaced(SMALL, mtime_ns)
+    assert story.held()
+    assert story.bench.withdrawn == []
+    assert story.recognised == [(story.place, story.now())]
+    assert story.known()
+    assert story.bench.read(story.record.digest) == SMALL
+    assert len(story.recognised) == 1
+
+
+def test_a_large_file_that_was_restored_serves_at_once_and_confirms_nothing_before_it_was_read(tmp_path: Path) -> None:
+    story = Story(tmp_path, LARGE)
+    story.replaced(LARGE)
+    assert story.bench.read(story.record.digest) == LARGE
+    assert not story.held()
+    assert story.recognised == story.bench.withdrawn == []
+    assert story.scrubbed() == [story.place]
+    assert story.recognised == [(story.place, story.now())]
+    assert story.held()
+    assert story.scrubbed() == []
+
+
+def test_a_large_file_that_was_touched_is_served_again_once_it_was_read(tmp_path: Path) -> None:
+    story = Story(tmp_path, LARGE)
+    story.replaced(LARGE, NEW_YEAR_NS + 10**12)
+    assert story.bench.read(story.record.digest) is None
+    assert not story.known()  # a watched file is taken in anew, which reads it too
+    assert story.bench.withdrawn == []
+    story.scrubbed()
+    assert story.bench.read(story.record.digest) == LARGE
+
+
+@pytest.mark.parametrize("least", [0, 10**12], ids=["with its time", "with another time"])
+@pytest.mark.parametrize("content", [SMALL, LARGE], ids=["small", "large"])
+def test_other_bytes_of_the_same_size_withdraw_the_copy_and_the_file_stays(
+    tmp_path: Path, content: bytes, least: int
+) -> None:
+    story = Story(tmp_path, content)
+    story.depot.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
+    other = changed_in_the_middle(content)
+    story.replaced(other, NEW_YEAR_NS + least)
+    assert not story.held()
+    story.scrubbed()
+    assert [place for place, _ in story.bench.withdrawn] == [story.place]
+    assert story.recognised == []
+    assert story.file.read_bytes() == other  # no damage of ours, and nothing to set aside: a user's file
+
+
+def test_a_users_file_with_the_size_and_time_of_ours_is_found_out_though_nobody_asks_for_it(tmp_path: Path) -> None:
+    story = Story(tmp_path, LARGE)
+    story.replaced(some_bytes(len(LARGE), seed=3))
+    assert story.known()  # as far as a scan can see
+    assert story.depot.recognition.look_at_unseen(10) == 1
+    assert [place for place, _ in story.bench.withdrawn] == [story.place]
+    del story.bench.manifest.places[PATH]  # the core forgets the place
+    assert not story.known()  # and the next scan takes the file in
+
+
+def test_what_a_scan_finds_restored_is_read_by_itself(tmp_path: Path) -> None:
+    story = Story(tmp_path, LARGE)
+    story.replaced(LARGE)
+    assert story.known()
+    assert story.depot.recognition.look_at_unseen(10) == 1
+    story.scrubbed()
+    assert story.recognised == [(story.place, story.now())]
+    assert story.known()
+    assert story.depot.recognition.look_at_unseen(10) == 0
+
+
+def test_a_file_that_is_left_alone_stays_so_when_it_was_restored(tmp_path: Path) -> None:
+    """Of what was deleted by name nobody has a digest: taken for a new file, it would rise from its grave."""
+    story = Story(tmp_path, SMALL)
+    story.bench.manifest.places[PATH] = story.place.left_alone()
+    story.replaced(SMALL)
+    assert story.known()
+    assert story.depot.recognition.look_at_unseen(10) == 0
+
+
+@pytest.mark.parametrize("path", [PATH, None], ids=["a named file", "a private version"])
+@pytest.mark.parametrize(
+    ("becomes", "stays"),
+    [(lambda old: old, False), (changed_in_the_middle, True), (lambda old: some_bytes(len(old), seed=4), True)],
+    ids=["the same bytes", "a byte in the middle", "other bytes"],
+)
+def test_only_the_very_bytes_are_removed(
+    tmp_path: Path, path: str | None, becomes: Callable[[bytes], bytes], stays: bool
+) -> None:
+    story = Story(tmp_path, LARGE, path)
+    story.replaced(becomes(LARGE))
+    sentences = story.depot.unlink([story.place])
+    assert story.file.exists() == stays
+    assert bool(sentences) == stays
+
+
+def test_a_disk_that_fails_while_bytes_are_compared_withdraws_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    story = Story(tmp_path, LARGE)
+    story.replaced(LARGE)
+
+    def fails(*_: object) -> bytes:
+        raise OSError(5, "Input/output error")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(story.bench.files, "pread", fails)
+        assert story.bench.read(story.record.digest) is None
+    assert story.bench.withdrawn == []
+    assert story.bench.read(story.record.digest) == LARGE
+
+
+@given(st.integers(0, 1 << 62), st.integers(1, 1 << 40), st.integers(0, 1 << 63))
+def test_the_times_that_archives_keep_are_alike_and_a_later_write_is_not(mtime_ns: int, size: int, inode: int) -> None:
+    place = place_of(PATH, b"d" * 32, Stamp(1, inode, size, mtime_ns))
+    as_float = round(mtime_ns / 1e9 * 1e9) if mtime_ns < 1 << 61 else mtime_ns
+    for restored in (mtime_ns, mtime_ns // 10**9 * 10**9, as_float):
+        assert looks_like(place, Stamp(2, inode + 1, size, restored))
+    later = mtime_ns + Random(mtime_ns).randrange(1_000, 1 << 60)
+    assert not looks_like(place, Stamp(1, inode, size, later))
+    assert not looks_like(place, Stamp(1, inode, size + 1, mtime_ns))
+    assert same_file(place, Stamp(2, inode, size, mtime_ns))
+    assert not same_file(place, Stamp(1, inode + 1, size, mtime_ns))
+
+
+def test_a_copied_disk_keeps_its_copies_and_a_users_new_file_on_it_is_taken_in() -> None:
+    kinds = {"npz": {"paths": ["training/*.npz"], "namespace": "node"}}
+    games, step = "npz/a/training/x.npz", "checkpoint/checkpoints/step-1"
+    with running(sections={"kinds": kinds}) as fleet:
+        written(fleet, "a", "training/x.npz", LARGE)  # elsewhere it lies where no scan looks
+        written(fleet, "a", "checkpoints/step-1", SMALL)
+        durable(fleet, "a", games)
+        durable(fleet, "a", step)
+        fleet.until(lambda: holders(fleet, "c", step) == {"a", "b", "c"}, "all hold the checkpoint", GENEROUS_SECONDS)
+        for node in fleet.nodes:
+            fleet.terminate(node)
+        root = fleet.nodes["b"].root
+        shutil.copytree(root, root.with_name("copied"))  # with times, and without inodes
+        shutil.rmtree(root)
+        root.with_name("copied").rename(root)
+        status = (root / "checkpoints/step-1").stat()
+        trained = some_bytes(len(SMALL), seed=5)
+        (root / "checkpoints/step-1").write_bytes(trained)
+        os.utime(root / "checkpoints/step-1", ns=(status.st_atime_ns, status.st_mtime_ns))
+        started(fleet, "b", "c")
+        fleet.until(lambda: (fleet.where("c", step) or {})["blake3"] == plain(trained), "it is new", GENEROUS_SECONDS)
+        holds(fleet, "c", "checkpoints/step-1", trained)
+        assert holders(fleet, "c", games) == {"a", "b", "c"}
+        fleet.spore("b", "get", games, "-o", str(fleet.folder / "got"))
+        assert (fleet.folder / "got").read_bytes() == LARGE

@@ -1,0 +1,111 @@
+"""The files of a folder that are made while its bytes are still coming."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from protocol.chunks import CHUNK_BYTES
+from protocol.values import Parcel, Record
+from storage.archive import tree
+from storage.blobstore.partials import ChunkedPartial
+from tests.support.blobstores import Bench, chunks_of, hashed, record_of, some_bytes
+from tests.support.folders import NAME, PATH, read_folder, write_folder
+from tests.support.folders import record_of as folder_record_of
+
+FILES = {f"{number % 7}/{number}.npz": some_bytes(number * 1_777 % 150_000, number) for number in range(60)}
+FILES["empty"] = b""
+LARGE = {"model.bin": some_bytes(2 * CHUNK_BYTES, 9)}
+
+
+@pytest.fixture
+def receiver(tmp_path: Path) -> Bench:
+    return Bench(tmp_path / "receiver")
+
+
+def sent(tmp_path: Path, contents: dict[str, bytes]) -> tuple[Record, bytes]:
+    """A folder somewhere else: its record and its archive."""
+    origin = Bench(tmp_path / "origin", node="origin")
+    write_folder(origin.root / PATH, contents)
+    accepted = origin.depot.accept_folder(PATH)
+    assert accepted.place is not None
+    origin.manifest.places[PATH] = accepted.place
+    return folder_record_of(accepted), origin.read(accepted.digest) or b""
+
+
+def begun(receiver: Bench, record: Record, archive: bytes) -> ChunkedPartial:
+    """A partial whose listing has come, as it was asked for."""
+    assert receiver.depot.reserve(1, [Parcel(record)]).refused == ("",)
+    partial = receiver.depot.partial(record)
+    assert isinstance(partial, ChunkedPartial)
+    receiver.depot.unpack(partial)
+    partial.set_leaves(hashed(archive)[2])
+    chunks = chunks_of(archive)
+    asked = []
+    while first := partial.ask_first():
+        asked += range(first[0].first, first[0].first + first[0].count)
+        partial.write_chunk(asked[-1], chunks[asked[-1]])
+    assert asked == [len(chunks) - 1]
+    return partial
+
+
+def drafts(bench: Bench) -> list[Path]:
+    return sorted(path for path in (bench.store.own / "folders").glob("draft-*") if path.is_dir())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_chunks_in_any_order_from_several_threads_make_the_folder(tmp_path: Path, receiver: Bench, seed: int) -> None:
+    record, archive = sent(tmp_path, FILES | LARGE)
+    partial, chunks = begun(receiver, record, archive), chunks_of(archive)
+    order = Random(seed).sample(range(len(chunks)), len(chunks))
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(lambda index: partial.write_chunk(index, chunks[index]), order))
+    (draft,) = drafts(receiver)
+    made = read_folder(draft)
+    assert made.items() <= FILES.items()
+    assert len(made) >= len(FILES) - len(chunks)  # at most one crosses each border
+    partial.close()
+    assert receiver.publish(record, PATH).failed == ()
+    assert read_folder(receiver.root / PATH) == FILES | LARGE
+    assert receiver.read(record.digest) == archive
+    assert (drafts(receiver), receiver.staged()) == ([], [])
+
+
+def test_a_transfer_that_is_given_up_leaves_nothing_of_it(tmp_path: Path, receiver: Bench) -> None:
+    record, archive = sent(tmp_path, FILES)
+    partial = begun(receiver, record, archive)
+    partial.write_chunk(0, chunks_of(archive)[0])
+    assert drafts(receiver) != []
+    partial.close()
+    for thread in [thread for thread in threading.enumerate() if thread.name == "discard"]:
+        thread.join()
+    assert drafts(receiver) == []
+
+
+def test_a_disk_that_fails_meanwhile_costs_the_head_start_and_nothing_else(
+    tmp_path: Path, receiver: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record, archive = sent(tmp_path, FILES)
+    partial, chunks = begun(receiver, record, archive), chunks_of(archive)
+    with monkeypatch.context() as patch:
+        patch.setattr(tree, "_write", lambda fd, content: (_ for _ in ()).throw(OSError(5, "Input/output error")))
+        partial.write_chunk(0, chunks[0])
+    for index, chunk in enumerate(chunks):
+        partial.write_chunk(index, chunk)
+    partial.close()
+    assert receiver.publish(record, PATH).failed == ()
+    assert read_folder(receiver.root / PATH) == FILES
+
+
+def test_what_is_no_folder_is_refused_at_publication_as_ever(receiver: Bench) -> None:
+    content = some_bytes(3 * CHUNK_BYTES)
+    record = record_of(content, NAME)
+    partial = begun(receiver, record, content)
+    for index, chunk in enumerate(chunks_of(content)):
+        partial.write_chunk(index, chunk)
+    partial.close()
+    ((_, why),) = receiver.publish(record, PATH).failed
+    assert "these are not the bytes of a folder" in why
+    assert drafts(receiver) == []

@@ -1,0 +1,230 @@
+"""A trainer that keeps one checkpoint, its agent and two receivers, each killed with SIGKILL again and again.
+
+    python tests/support/checkpoint_kills.py --kills 1000 --seed 1
+
+No complete checkpoint that was taken in may be lost, and half a one, or a mixture of two, may have the name of a
+checkpoint nowhere. Now and then a checkpoint is large enough to be guessed, and the next one travels as its difference
+from it; some kills are aimed at these. Process death only: what the kernel was given survives. Exit 0 when that holds,
+else 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import multiprocessing
+import os
+import shutil
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from multiprocessing.context import ForkProcess
+from pathlib import Path
+from random import Random
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+from node.demo.local_fleet import FleetTrouble
+from node.ingest.open_files import SIZE_BYTES_MIN
+from node.ipc.errors import CommandFailed
+from tests.support.checkpoints import safetensors
+from tests.support.folders import read_folder
+from tests.support.kills import left_behind
+from tests.support.tallies import AIMED_CHUNKS_MAX, AIMS, SLOW_ENOUGH, TalliedFleet
+from tests.support.weights import trained, weights
+
+HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}}
+ROUTING = {
+    "auto_sync_interval_seconds": 2,
+    "gossip_interval_seconds": 2,
+    "settle_seconds": 0.3,
+    "bandwidth_limit": SLOW_ENOUGH,
+}
+FORKED = multiprocessing.get_context("fork")  # begins at once, however busy the machine is
+FOLDER, NAMES = "checkpoints/run", "checkpoint/checkpoints/run"
+LAST = "trainer_state.json"
+ROUND = 30  # steps, of which the first two have large weights: all checkpoints stay, and the disk is to hold them
+LARGE, LARGE_BYTES = "ema.pt", SIZE_BYTES_MIN + (1 << 20)
+PIECE_BYTES, PIECE_SECONDS = 1 << 15, 0.04  # of their end, which takes long enough for a guess
+AIMED_SHARE = 0.5  # of the kills come at once where a guess or a difference is seen under way
+SETTLE_SECONDS = 120.0  # only a fault reaches it
+
+
+def files_of(step: int, life: int) -> dict[str, bytes]:
+    """What one life of the trainer saves at one step, in the order in which it does; no two lives save the same."""
+    random = Random(f"{step} {life}")
+    large = {LARGE: weights(LARGE_BYTES, step // ROUND)} if step % ROUND in (1, 2) else {}
+    return {
+        **{name: trained(content, 2 * life + step % 2) for name, content in large.items()},
+        "model.safetensors": safetensors({"w": 100_000})[:-9] + random.randbytes(9),
+        "optimizer.pt": random.randbytes(random.randrange(1000, 300_000)),
+        "scheduler.pt": f"{step} {life}".encode(),
+        "rng_state.pth": random.randbytes(500),
+        LAST: json.dumps({"global_step": step, "life": life}).encode(),
+    }
+
+
+def train(folder: Path, life: int) -> None:
+    """Save, delete the checkpoint before, and so on, as Hugging Face's Trainer does with `save_total_limit=1`. It goes
+    on after the last complete one, and writes into what its last life left half. The first large one stays a
+    step longer, as the best one does: a difference needs the version before."""
+    random = Random(life)
+    complete = [int(path.parent.name.rpartition("-")[2]) for path in folder.glob(f"checkpoint-*/{LAST}")]
+    step, parent = max(complete, default=0), os.getppid()
+    while os.getppid() == parent:
+        step += 1
+        here = folder / f"checkpoint-{step}"
+        here.mkdir(parents=True, exist_ok=True)
+        for name, content in files_of(step, life).items():
+            _write(here / name, content)
+            time.sleep(random.random() * 0.02)
+        for older in folder.iterdir():
+            if older != here and int(older.name.rpartition("-")[2]) < step - (step % ROUND == 2):
+                shutil.rmtree(older, ignore_errors=True)
+        time.sleep(random.random() + 2 * (step % ROUND in (1, 2)))
+
+
+def _write(path: Path, content: bytes) -> None:
+    with path.open("wb", buffering=0) as file:
+        file.write(content[:SIZE_BYTES_MIN])
+        for at in range(SIZE_BYTES_MIN, len(content), PIECE_BYTES):
+            time.sleep(PIECE_SECONDS)
+            file.write(content[at : at + PIECE_BYTES])
+
+
+class Ordeal:
+    def __init__(self, fleet: TalliedFleet, random: Random, pause_seconds: float) -> None:
+        """`pause_seconds`: at most, between two kills."""
+        self.fleet, self.random, self.pause_seconds = fleet, random, pause_seconds
+        self.life = 0
+        self.counts: Counter[str] = Counter()
+        self.trainer = self._train()
+
+    def _train(self) -> ForkProcess:
+        self.life += 1
+        trainer = FORKED.Process(target=train, args=(self.fleet.nodes["a"].root / FOLDER, self.life), daemon=True)
+        trainer.start()
+        return trainer
+
+    def run(self, kills: int) -> None:
+        for done in range(kills):
+            if done and not done % 100:
+                print(f"{done} of {kills} kills", flush=True)
+            self._pause(self.random.random() * self.pause_seconds)
+            victim = self.random.choice(["trainer", *HOSTS])
+            if victim == "trainer":
+                self.trainer.kill()
+                self.trainer.join()
+                self.trainer = self._train()
+            else:
+                self.fleet.kill(victim)
+                self.fleet._launch(self.fleet.nodes[victim])
+        self.trainer.kill()
+        self.trainer.join()
+
+    def _pause(self, seconds: float) -> None:
+        letter, count = self.random.choice(list(AIMS)), self.random.randint(1, AIMED_CHUNKS_MAX)
+        if self.random.random() < AIMED_SHARE:
+            self.counts[AIMS[letter]] += bool(self.fleet.next_to_get(letter, count, seconds))
+        else:
+            time.sleep(seconds)
+
+    def settle(self) -> None:
+        """All agents run, and nothing that was taken in is at risk."""
+        self.fleet.until(self._is_settled, "all that was taken in is durable", SETTLE_SECONDS)
+
+    def _is_settled(self) -> bool:
+        for name, node in self.fleet.nodes.items():
+            if not node.running:
+                self.fleet.start(name)
+        with suppress(CommandFailed):  # one is starting
+            return self.fleet.meshed() and not any(self.fleet.ask(name, "risk") for name in self.fleet.nodes)
+        return False
+
+    def broken(self) -> Iterator[str]:
+        """One sentence for each checkpoint that is lost, or that is not one."""
+        there = set()
+        for node in ("b", "c"):
+            for folder in sorted((self.fleet.nodes[node].root / FOLDER).glob("checkpoint-*")):
+                with suppress(FileNotFoundError):  # `keep` gives up second copies of older ones meanwhile
+                    if "~" in folder.name or is_whole(folder):
+                        there.add(folder.name)
+                    else:
+                        yield f"{node} has {folder.name}, which is no whole checkpoint: {sorted(os.listdir(folder))}"
+        listed = [row["name"] for row in self.fleet.rows("b", "ls", glob=f"{NAMES}/*") if "~" not in row["name"]]
+        if not listed:
+            yield "no checkpoint was taken in at all"
+        for name in listed:
+            copy = self.fleet.folder / "copy"
+            shutil.rmtree(copy, ignore_errors=True)
+            called = name.rpartition("/")[2]
+            if not called.startswith("checkpoint-"):
+                yield f"{name} is a file by itself, of a checkpoint that went in pieces"
+                continue
+            if called in there:
+                continue
+            done = self.fleet.spore("b", "get", name, "-o", str(copy), check=False)
+            if done.returncode or not is_whole(copy, called):
+                yield f"{name} is lost: {done.stderr.strip() or sorted(read_folder(copy))}"
+        last = max((self.fleet.nodes["a"].root / FOLDER).glob(f"checkpoint-*/{LAST}"), key=_step, default=None)
+        if last is not None and is_whole(last.parent) and f"{NAMES}/{last.parent.name}" not in listed:
+            yield f"{last.parent.name} is complete and was not taken in"
+
+
+def _step(path: Path) -> int:
+    return int(path.parent.name.rpartition("-")[2])
+
+
+def is_whole(folder: Path, name: str = "") -> bool:
+    """Whether all its files are of one life of the trainer, and of the step in its name."""
+    files = read_folder(folder)
+    try:
+        life = json.loads(files[LAST])["life"]
+    except (KeyError, ValueError):
+        return False
+    return files == files_of(int((name or folder.name).rpartition("-")[2]), life)
+
+
+def ordeal(folder: Path, kills: int, seed: int) -> tuple[list[str], dict[str, int]]:
+    """What did not hold, and how often guesses and differences were met."""
+    fleet = TalliedFleet(folder, HOSTS, ROUTING)
+    with fleet:
+        began = time.monotonic()
+        fleet.start()
+        fleet.until(fleet.meshed, "the agents are connected")
+        start_seconds = time.monotonic() - began  # of three at once: on a busy machine nobody would live to work
+        trial = Ordeal(fleet, Random(seed), max(1.5, start_seconds))
+        try:
+            trial.run(kills)
+            trial.settle()
+        except FleetTrouble as trouble:
+            return [str(trouble)], {}
+        finally:
+            trial.trainer.kill()
+        return [*trial.broken(), *left_behind(fleet)], {**trial.counts, **fleet.counts()}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--kills", type=int, default=1000)
+    parser.add_argument("--seed", type=int, default=1)
+    asked = parser.parse_args()
+    folder = Path(tempfile.mkdtemp(prefix="spore-checkpoints-"))
+    broken, counts = ordeal(folder, asked.kills, asked.seed)
+    for what, count in counts.items():
+        print(f"{what:36}{count:>10,}")
+    for sentence in broken:
+        print(f"BROKEN: {sentence}")
+    print(
+        f"{asked.kills} kills, seed {asked.seed}: {'see ' + str(folder) if broken else 'no checkpoint lost, none half'}"
+    )
+    if not broken:
+        shutil.rmtree(folder)
+    return bool(broken)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,168 @@
+"""Real agents that must go: debts under a limited uplink, SIGTERM, and what the others have then, seen from outside."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from blake3 import blake3
+
+from node.demo.local_fleet import LocalFleet
+from node.ipc.client import Client, request_line
+from tests.support.agents import process_id, signalled, started, stopped
+
+GOING = "a"  # who must go; the others stay
+UPLINK_MBPS = 2.0
+SIZES = (300, 4_000, 30_000, 120_000, 400_000)
+SLOW_SECONDS = (0.45, 0.05)  # a slow neighbour stands still for so long, then goes on for so long
+
+
+def hosts(uplink_mbps: float) -> Mapping[str, Mapping[str, Any]]:
+    """Three that stay, in two domains, and the one that must go."""
+    return {
+        "b": {"provider": "two"},
+        "c": {"provider": "three"},
+        "d": {"provider": "two"},
+        GOING: {"provider": "one", "ephemeral": True, "bandwidth_limit_mbps": uplink_mbps},
+    }
+
+
+HOSTS = hosts(UPLINK_MBPS)
+
+
+@dataclass(slots=True)
+class Farewell:
+    """What became of one last flush."""
+
+    seconds: float
+    code: int
+    debt_bytes: int
+    debts: dict[str, str]  # name → plain hash, of what was at risk when the signal was sent
+    lost: list[str]  # names whose bytes nobody else has, by looking at their disks
+    named: list[str]  # names that the log calls safe nowhere else
+    log: list[str] = field(repr=False)
+
+    @property
+    def report(self) -> str:
+        return "\n".join(self.log)
+
+    @property
+    def told_truly(self) -> bool:
+        """Everything that is lost is named. What is named and is there had arrived, and its receipt had not: then the
+        log says to whom it was sent."""
+        arrived = [name for name in self.named if name not in self.lost]
+        explained = [n for n in arrived if any(_says_sent(line, n) for line in self.log)]
+        return set(self.lost) <= set(self.named) and explained == arrived
+
+
+def _says_sent(line: str, name: str) -> bool:
+    return f" {name} (" in line and ("on its way" in line or "has not confirmed" in line)
+
+
+def contents(seed: int, total_bytes: int) -> dict[str, bytes]:
+    """Artifacts of many sizes, the names of which say the run."""
+    random, made, left = Random(seed), {}, total_bytes
+    while left > 0:
+        size = min(left, random.choice(SIZES))
+        made[f"run-{seed}/part-{len(made):04d}.npz"] = random.randbytes(size)
+        left -= size
+    return made
+
+
+def put_all(fleet: LocalFleet, node: str, artifacts: Mapping[str, bytes]) -> None:
+    """Many to one connection, without waiting for one before the next; all are accepted afterwards."""
+    with Client(fleet.nodes[node].folder) as client:
+        for number, (name, content) in enumerate(artifacts.items()):
+            facts = {"kind": "npz", "name": name, "size": len(content)}
+            client.sock.sendall(request_line(number, "put", facts) + content)
+        for _ in artifacts:
+            client.receive()
+
+
+def end(fleet: LocalFleet, artifacts: Mapping[str, bytes], number: int, budget_seconds: float) -> Farewell:
+    """Signal the node that must go, and look what the others have once it has gone."""
+    risks = {row["name"]: row["size"] for row in fleet.ask(GOING, "risk")}
+    hashes = {f"npz/{name}": blake3(content).hexdigest() for name, content in artifacts.items()}
+    node = fleet.nodes[GOING]
+    before = len(node.log.read_text(errors="replace").splitlines())
+    began = time.monotonic()
+    assert process_id(fleet, GOING)
+    signalled(fleet, GOING, number)  # type: ignore[arg-type]
+    assert node.process is not None
+    code = node.process.wait(budget_seconds + 30)
+    seconds = time.monotonic() - began
+    log = node.log.read_text(errors="replace").splitlines()[before:]
+    held = set().union(*(held_by(fleet, name) for name in fleet.nodes if name != GOING))
+    debts = {name: plain for name, plain in hashes.items() if name in risks}
+    lost = sorted(name for name, plain in hashes.items() if plain not in held)
+    named = sorted(name for name in hashes for line in log if f" {name} (" in line and "on this disk alone" in line)
+    return Farewell(seconds, code, sum(risks.values()), debts, lost, named, log)
+
+
+@contextmanager
+def troubled(fleet: LocalFleet, trouble: str) -> Iterator[None]:
+    """One neighbour is `dead`, `stalled` or `slow` meanwhile; none is where there is no trouble."""
+    if trouble == "dead":
+        fleet.kill("d")
+        yield
+        started(fleet, "d")
+    elif trouble == "stalled":
+        with stopped(fleet, "c"):
+            yield
+    elif trouble == "slow":
+        with _slowed(fleet, "c"):
+            yield
+    else:
+        yield
+
+
+@contextmanager
+def _slowed(fleet: LocalFleet, name: str) -> Iterator[None]:
+    """Most of the time it is not scheduled."""
+    over = threading.Event()
+
+    def slow() -> None:
+        while not over.is_set():
+            signalled(fleet, name, signal.SIGSTOP)
+            over.wait(SLOW_SECONDS[0])
+            signalled(fleet, name, signal.SIGCONT)
+            over.wait(SLOW_SECONDS[1])
+
+    thread = threading.Thread(target=slow)
+    thread.start()
+    yield
+    over.set()
+    thread.join()
+
+
+def held_by(fleet: LocalFleet, name: str) -> set[str]:
+    """The hashes of all whole files below a node's root, its private versions too; staging does not count."""
+    root = fleet.nodes[name].root
+    found = set()
+    for path in sorted(root.rglob("*")):
+        relative = path.relative_to(root).as_posix()
+        if path.is_file() and not relative.startswith(".spore/staging"):
+            found |= _hash(path)
+    return found
+
+
+def _hash(path: Path) -> set[str]:
+    try:
+        facts = path.stat()
+        return {_hash_of(path, (facts.st_ino, facts.st_size, facts.st_mtime_ns))}
+    except FileNotFoundError:  # it was renamed meanwhile
+        return set()
+
+
+@lru_cache(maxsize=200_000)
+def _hash_of(path: Path, state: tuple[int, int, int]) -> str:
+    """Read once for each state of a file."""
+    return str(blake3(path.read_bytes()).hexdigest())

@@ -1,0 +1,150 @@
+"""Agents and commands for tests, forked from a process that has imported everything already.
+
+Importing is most of what a start costs, and the tests start hundreds of agents and more commands. What runs afterwards
+is the same: a process of its own in a session of its own, killed by its id. Started from a command line, as users do
+it, are those of the demo, of the roll-out and of the spot script.
+
+`popen` stands in for `subprocess.Popen` where a fleet starts programs (see `LocalFleet.popen`). As a program this
+file is the server: it forks for each request a minder, which forks what was asked for and says how it ended.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import nullcontext, suppress
+from functools import cache
+from pkgutil import walk_packages
+from typing import IO, Any
+
+from node import cli
+from tests.support.orphans import die_with_the_parent
+from tests.support.paths import ROOT
+
+SPORE = [sys.executable, "-m", "node.cli"]
+REQUEST_BYTES_MAX = 1 << 17
+COMMANDS = [module.name for module in walk_packages(cli.__path__, "node.cli.") if module.name != "node.cli.__main__"]
+PRELOADED = ("node.daemon", "numpy", "rich.progress", *COMMANDS)
+
+
+class Forked(subprocess.Popen[bytes]):
+    """A process that our server forked for us: `told` says its id, and later its exit code."""
+
+    def __init__(self, command: Sequence[str], told: int) -> None:
+        self.args, self.stdin, self.stdout, self.stderr = command, None, None, None
+        self.returncode: int | None = None
+        self._told = os.fdopen(told, "r")
+        self.pid = int(self._told.readline())
+
+    def poll(self) -> int | None:
+        try:
+            return self.wait(0)
+        except subprocess.TimeoutExpired:
+            return None
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self.returncode is None:
+            if not select.select([self._told], [], [], timeout)[0]:
+                raise subprocess.TimeoutExpired(self.args, timeout or 0.0)
+            self.returncode = int(self._told.readline())
+            self._told.close()
+        return self.returncode
+
+
+def popen(
+    command: Sequence[str], *, stdin: IO[Any] | int, stdout: IO[Any], stderr: IO[Any], **options: Any
+) -> subprocess.Popen[bytes]:
+    """Start what is asked for: `spore` by a fork, anything else (in another network namespace, say) as it is."""
+    env = options.get("env", os.environ)
+    for_a_start = [name for name in env if name.startswith(("PYTHON", "LD_")) and env[name] != os.environ.get(name)]
+    if list(command[: len(SPORE)]) != SPORE or for_a_start:
+        return subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, **options)
+    told, tells = os.pipe()
+    request = json.dumps([list(command[len(SPORE) :]), dict(env)]).encode()
+    assert len(request) < REQUEST_BYTES_MAX
+    with open(os.devnull, "rb") if isinstance(stdin, int) else nullcontext(stdin) as given:
+        socket.send_fds(_server(), [request], [given.fileno(), stdout.fileno(), stderr.fileno(), tells])
+    os.close(tells)
+    return Forked(command, told)
+
+
+@cache
+def _server() -> socket.socket:
+    """To the server of this process, which ends when this end is closed."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    command = [sys.executable, "-m", "tests.support.forkserver", str(theirs.fileno())]
+    server = subprocess.Popen(command, cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL)
+    theirs.close()
+    atexit.register(server.wait)
+    atexit.register(ours.close)  # what was registered last is done first
+    return ours
+
+
+def _serve(requests: socket.socket) -> bool:
+    """Fork until nobody can ask any more. True in a process that is to be what `sys.argv` says."""
+    while True:
+        request, passed, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4)
+        if not request:
+            return False
+        if os.fork() == 0 and _mind(*passed):
+            arguments, env = json.loads(request)
+            os.environ.clear()
+            os.environ.update(env)
+            sys.argv = ["spore", *arguments]
+            return True
+        for number in passed:
+            os.close(number)
+        with suppress(ChildProcessError):  # minders that have said all
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+
+
+def _mind(stdin: int, stdout: int, stderr: int, tells: int) -> bool:
+    """Fork once more. The child returns True; the parent says the child's id, and how it ended, and ends itself.
+
+    The server ends with the tests, we with the server, and the child with us.
+    """
+    die_with_the_parent()
+    pid = os.fork()
+    if pid == 0:
+        die_with_the_parent()
+        os.setsid()
+        for number, standard in enumerate((stdin, stdout, stderr)):
+            os.dup2(standard, number)
+        os.closerange(3, 256)
+        return True
+    os.write(tells, f"{pid}\n".encode())
+    os.write(tells, f"{os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])}\n".encode())
+    os._exit(0)
+
+
+def _end() -> None:
+    """Last of all that runs at an end: to take a thousand modules apart would take as long as most commands."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
+
+
+if __name__ == "__main__":
+    code = 1  # of an exception
+    atexit.register(_end)  # what was registered first is done last
+    for module in PRELOADED:
+        __import__(module)
+    gc.freeze()
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # a person who interrupts the tests ends them, and they us
+    if _serve(socket.socket(fileno=int(sys.argv[1]))):
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        try:
+            cli.main()
+        except SystemExit as end:
+            code = int(end.code or 0)
+            raise
+    code = 0

@@ -1,0 +1,456 @@
+"""Three real agents, killed with SIGKILL again and again at random moments, under puts, watched files, weights and a
+live database; every fourth time while a guess or a difference is under way, every eighth while a fetched file is
+written past the page cache. An outside oracle keeps what was accepted and checks it at the end.
+
+    python tests/support/kills.py --kills 200 --seed 1
+
+Process death only: what the kernel was given survives. Exit 0 when every promise holds, else 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import faulthandler
+import re
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import BinaryIO
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+from blake3 import blake3
+
+from node.demo.game import SelfPlay
+from node.demo.local_fleet import FleetTrouble, LocalFleet
+from node.ingest.open_files import SIZE_BYTES_MIN
+from node.ipc.client import Client, request_line
+from node.ipc.errors import AgentRefused, CommandFailed
+from tests.support.promises import Attempt, Promises, broken_databases, broken_promises, recorded_versions
+from tests.support.tallies import (
+    AIMED_CHUNKS_MAX,
+    AIMS,
+    AMID_DIRECT,
+    GUESSED,
+    SLOW_ENOUGH,
+    TalliedFleet,
+    writes_directly,
+)
+from tests.support.weights import trained, weights
+
+HOSTS = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}}
+WRITER = "a"  # the node with the watched files and the live database
+ROUTING = {
+    "auto_sync_interval_seconds": 2,
+    "gossip_interval_seconds": 2,
+    "settle_seconds": 0.3,
+    "snapshot_seconds_min": 1,
+    "wal_bytes_max": "8 MiB",  # segments of 2 MiB: compactions happen all the time
+    "bandwidth_limit": SLOW_ENOUGH,
+}
+# A kind that is stated gives nothing up. Else `file-0` is an older step of `file-7`, and one copy of it is enough.
+KINDS = {"kinds": {"checkpoint": {"versions": 3}}}
+DATABASE = "games/live.db"
+SMALL_SLOTS, LARGE_SLOTS, FILE_SLOTS = 60, 6, 8  # names that each writer goes round: the disk stays small
+SMALL_BYTES_MAX, LARGE_BYTES_MIN, LARGE_BYTES_MAX = 60_000, 1 << 20, 8 << 20
+WEIGHTS, WEIGHTS_BYTES = "checkpoints/file-weights.pt", SIZE_BYTES_MIN + (2 << 20)
+PIECE_BYTES, PIECE_SECONDS = 16 << 10, 0.05  # of the end of a slow save: six seconds at most
+BATCH = 25  # small puts asked at once over one connection
+TRACEBACK = "Traceback (most recent call last)"
+TRACEBACK_WORDS, TRACEBACK_LINES_MAX = 2, 200  # lines before it that say what it is about; lines after it
+LOGGED = re.compile(r"\d{4}-\d\d-\d\dT\S+Z ")  # how a line of an agent's own log begins
+FAULTS = (" fault: ", TRACEBACK, " lost: ", "quarantined:", "disk_failed")  # in a log: what no kill excuses
+SETTLE_SECONDS = 240.0  # for all that was accepted to become durable once every agent is up; only a fault reaches it
+
+
+class Writer(threading.Thread):
+    """Something that writes until it is told to end; what went wrong in it is kept."""
+
+    lull = threading.Event()  # the others rest: guesses travel only on an idle uplink
+
+    def __init__(self, fleet: TalliedFleet, promises: Promises, node: str, random: Random) -> None:
+        super().__init__(name=f"{type(self).__name__} {node}", daemon=True)
+        self.fleet, self.promises, self.node, self.random = fleet, promises, node, random
+        self.ending = threading.Event()
+        self.fault: BaseException | None = None
+
+    def run(self) -> None:
+        try:
+            while not self.ending.wait(self.random.random() * 0.3):
+                if not self.lull.is_set():
+                    self.write()
+        except BaseException as problem:
+            self.fault = problem  # raised where the writers end
+
+    def write(self) -> None:
+        raise NotImplementedError
+
+    def stop(self) -> None:
+        self.ending.set()
+        self.join()
+
+
+class Putter(Writer):
+    """Puts over the local socket: batches of small artifacts, and large ones."""
+
+    def write(self) -> None:
+        if self.random.random() < 0.3:
+            slot = self.random.randrange(LARGE_SLOTS)
+            size = self.random.randrange(LARGE_BYTES_MIN, LARGE_BYTES_MAX)
+            self._put([(f"checkpoints/{self.node}-large-{slot}", self.random.randbytes(size))], "large puts")
+        else:
+            slots = self.random.sample(range(SMALL_SLOTS), BATCH)
+            sizes = [self.random.randrange(SMALL_BYTES_MAX) for _ in slots]
+            puts = [
+                (f"checkpoints/{self.node}-small-{slot}", self.random.randbytes(size))
+                for slot, size in zip(slots, sizes, strict=True)
+            ]
+            self._put(puts, "small puts")
+
+    def _put(self, puts: list[tuple[str, bytes]], what: str) -> None:
+        """Ask for all, then read the answers, in whatever order they come; stop where the agent dies."""
+        waiting: dict[int, Attempt] = {}
+        try:
+            with Client(self.fleet.nodes[self.node].folder) as client:
+                client.sock.settimeout(SETTLE_SECONDS)
+                for number, (name, content) in enumerate(puts):
+                    digest = blake3(content).hexdigest()
+                    waiting[number] = self.promises.attempt(self.node, f"checkpoint/{name}", digest, len(content))
+                sending = threading.Thread(target=_send, args=(client, puts))
+                sending.start()
+                try:
+                    while waiting:
+                        line = client.receive()
+                        self.promises.accepted(waiting.pop(line["id"]), what)
+                finally:
+                    with suppress(OSError):
+                        client.sock.shutdown(socket.SHUT_RDWR)  # wakes the sender where the agent stopped reading
+                    sending.join()
+        except TimeoutError as silent:
+            raise AssertionError(f"{self.node} neither answered a put nor died in {SETTLE_SECONDS:g} s") from silent
+        except AgentRefused as refused:
+            raise AssertionError(f"{self.node} refused a put: {refused.sentence}") from refused
+        except (CommandFailed, OSError):
+            self.promises.unanswered(what, len(waiting))
+
+
+def _send(client: Client, puts: list[tuple[str, bytes]]) -> None:
+    with suppress(OSError):
+        for number, (name, content) in enumerate(puts):
+            terms = {"kind": "checkpoint", "name": name, "size": len(content), "mode": 0o644}
+            client.sock.sendall(request_line(number, "put", terms) + content)
+
+
+class Files(Writer):
+    """Files in a watched folder: renamed into place when finished, or written in place a piece at a time."""
+
+    def write(self) -> None:
+        slot = self.random.randrange(FILE_SLOTS)
+        path = self.fleet.nodes[self.node].root / f"checkpoints/file-{slot}"
+        content = self.random.randbytes(self.random.randrange(2 << 20))
+        name = f"checkpoint/checkpoints/{path.name}"
+        attempt = self.promises.attempt(self.node, name, blake3(content).hexdigest(), len(content))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if slot % 2:
+            draft = path.with_name(f".{path.name}.part")
+            draft.write_bytes(content)
+            draft.rename(path)
+        else:
+            self._write_slowly(path, content)
+        self._until_accepted(name, attempt.blake3)
+        if not self.ending.is_set():
+            self.promises.accepted(attempt, "watched files")
+
+    def _write_slowly(self, path: Path, content: bytes) -> None:
+        with path.open("wb") as file:
+            for at in range(0, len(content), 1 << 17):
+                file.write(content[at : at + (1 << 17)])
+                file.flush()
+                self.ending.wait(0.01)
+
+    def _until_accepted(self, name: str, wanted: str, copies: int = 0) -> None:
+        while not self.ending.wait(0.05):
+            with suppress(CommandFailed, OSError):
+                found = self.fleet.ask(self.node, "where", name=name)
+                if found["blake3"] == wanted and found["copies"] >= copies:
+                    return
+
+
+class Weights(Files):
+    """New weights, saved slowly and in place with the header last, or never finished; then the same a little trained,
+    renamed over them. The first are guessed, the second travel as differences."""
+
+    def write(self) -> None:
+        path, content = self.fleet.nodes[self.node].root / WEIGHTS, weights(WEIGHTS_BYTES, self.random.getrandbits(32))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("wb", buffering=0) as file:
+            self._grow(file, content)
+            if self.random.random() < 0.15:
+                path.unlink()
+                self.promises.counts["saves never finished"] += 1
+                return
+            attempt = self._attempt(content)
+            file.seek(0)
+            file.write(content[:PIECE_BYTES])
+        self._until_everywhere(attempt)
+        content = trained(content)
+        attempt, draft = self._attempt(content), path.with_name(f".{path.name}.part")
+        draft.write_bytes(content)
+        draft.rename(path)
+        self._until_everywhere(attempt)
+        self.ending.wait(2 * self.random.random())
+
+    def _grow(self, file: BinaryIO, content: bytes) -> None:
+        """Slowly, until both receivers have guessed its beginning."""
+        enough = self.fleet.total(GUESSED) + 2 * (SIZE_BYTES_MIN >> 20)
+        file.write(bytes(PIECE_BYTES - 1) + b"?" + content[PIECE_BYTES:SIZE_BYTES_MIN])
+        self.lull.set()
+        try:
+            for at in range(SIZE_BYTES_MIN, len(content), PIECE_BYTES):
+                file.write(content[at : at + PIECE_BYTES])
+                self.ending.wait(PIECE_SECONDS if self.fleet.total(GUESSED) < enough else 0)
+        finally:
+            self.lull.clear()
+
+    def _attempt(self, content: bytes) -> Attempt:
+        return self.promises.attempt(self.node, f"checkpoint/{WEIGHTS}", blake3(content).hexdigest(), len(content))
+
+    def _until_everywhere(self, attempt: Attempt) -> None:
+        self._until_accepted(f"checkpoint/{WEIGHTS}", attempt.blake3, copies=len(HOSTS))
+        if not self.ending.is_set():
+            self.promises.accepted(attempt, "saves of weights")
+
+
+@dataclass(slots=True)
+class Killer:
+    """Kills, and starts again: mostly once the agent works, sometimes while it still recovers."""
+
+    fleet: TalliedFleet
+    random: Random
+    counts: Counter[str] = field(default_factory=Counter)
+    wal_segments: dict[str, int] = field(default_factory=dict)
+    rounds: int = 0
+
+    def kill(self) -> None:
+        if self.rounds % 8 == 2:
+            names = self._amid_a_direct_write()
+        else:
+            names = self._at_random() if self.rounds % 4 else self._amid(list(AIMS)[self.rounds // 4 % len(AIMS)])
+        self.rounds += 1
+        for name in names:
+            self._kill(name)
+        self.fleet.start(*names)
+
+    def _at_random(self) -> list[str]:
+        time.sleep(self.random.random() * 1.5)
+        names = [self.random.choice(["a", "a", "b", "c"])]
+        return self.random.sample(list(HOSTS), 2) if self.random.random() < 0.15 else names
+
+    def _amid(self, letter: bytes) -> list[str]:
+        """The writer, or who has just got such a chunk."""
+        receiver = self.fleet.next_to_get(letter, self.random.randint(1, AIMED_CHUNKS_MAX), SETTLE_SECONDS)
+        self.counts[AIMS[letter]] += bool(receiver)
+        return [self.random.choice([WRITER, receiver or WRITER])]
+
+    def _amid_a_direct_write(self) -> list[str]:
+        receiver = self.fleet.killed_amid_a_direct_write(SETTLE_SECONDS)
+        self.counts[AMID_DIRECT] += bool(receiver)
+        return [receiver or WRITER]
+
+    def _kill(self, name: str) -> None:
+        self.fleet.kill(name)
+        self.counts[f"kills of {name}"] += 1
+        self._look(name)
+        while self.random.random() < 0.2:  # again, somewhere in its start
+            self.fleet._launch(self.fleet.nodes[name])
+            time.sleep(self.random.random() * 2.0)
+            if self.fleet.nodes[name].running:
+                self.fleet.kill(name)
+                self.counts["kills at a start"] += 1
+
+    def _look(self, name: str) -> None:
+        """What the agent was at when it died, as far as its folder tells."""
+        node = self.fleet.nodes[name]
+        if any(path.is_file() for path in (node.root / ".spore/staging").rglob("*")):
+            self.counts["kills with bytes in staging"] += 1
+        segments = [int(path.stem, 16) for path in (node.folder / "wal").glob("*.wal")]
+        self.wal_segments[name] = max(segments, default=0)
+        if (node.folder / "manifest.db-wal").exists():
+            self.counts["kills with an open manifest log"] += 1
+
+    @property
+    def total(self) -> int:
+        return sum(count for what, count in self.counts.items() if what.startswith("kills of"))
+
+
+@contextmanager
+def _writing(fleet: TalliedFleet, promises: Promises, random: Random) -> Iterator[SelfPlay]:
+    """Everything that writes, until the end of the block."""
+    writers: list[Writer] = [Putter(fleet, promises, node, Random(random.random())) for node in HOSTS]
+    writers += [kind(fleet, promises, WRITER, Random(random.random())) for kind in (Files, Weights)]
+    play = SelfPlay(fleet.nodes[WRITER].root / DATABASE, random.randrange(1 << 30))
+    with ExitStack() as stack:
+        for writer in writers:
+            writer.start()
+            stack.callback(writer.stop)
+        play.start()
+        stack.callback(play.stop)
+        yield play
+    for writer in writers:
+        if writer.fault is not None:
+            raise writer.fault
+
+
+def run(kills: int, seed: int, folder: Path) -> tuple[list[str], dict[str, int]]:
+    """Kill so often; returns what does not hold (nothing, one hopes) and the counts."""
+    random, promises = Random(seed), Promises()
+    fleet = TalliedFleet(folder, HOSTS, ROUTING, KINDS)
+    with fleet:
+        fleet.start()
+        fleet.until(fleet.meshed, "the agents are connected")
+        killer = Killer(fleet, random)
+        with _writing(fleet, promises, random) as play:
+            while killer.total < kills:
+                killer.kill()
+        problems = list(settled(fleet))
+        _comes(fleet, lambda: not list(broken_databases(fleet, WRITER, DATABASE, play.games)))
+        problems += broken_databases(fleet, WRITER, DATABASE, play.games)
+        problems += broken_promises(fleet, promises, {name: _hashes(fleet, name) for name in HOSTS})
+        problems += _faults(fleet)
+        problems += left_behind(fleet)
+        fleet.stop()
+        problems += _unrecorded_copies(fleet)
+    counts = killer.counts + promises.counts + Counter(fleet.counts())
+    counts["games played"] = play.games
+    counts["names"] = len(promises.owed())
+    counts["WAL segments written"] = sum(killer.wal_segments.values())
+    counts["torn WAL tails cut"] = sum(_lines(fleet, name, "wal_recovered:") for name in HOSTS)
+    return problems, dict(sorted(counts.items()))
+
+
+def settled(fleet: LocalFleet) -> Iterator[str]:
+    """Wait until every watched file is accepted as it lies there and nothing is at risk; one sentence for each that
+    does not come to be although all agents are up."""
+    fleet.until(fleet.meshed, "the agents are connected again", SETTLE_SECONDS)
+    for path in sorted((fleet.nodes[WRITER].root / "checkpoints").glob("file-*")):
+        wanted = blake3(path.read_bytes()).hexdigest()
+        name = f"checkpoint/checkpoints/{path.name}"
+        if not _comes(fleet, lambda name=name, wanted=wanted: _is_current(fleet, name, wanted)):  # type: ignore[misc]
+            yield f"{path.name} is not accepted as it lies there"
+    for node in HOSTS:
+        if not fleet.ask(node, "flush", deadline_seconds=SETTLE_SECONDS)["durable"]:
+            yield from (f"{node} has still at risk: {row}" for row in fleet.ask(node, "risk"))
+    if not _comes(fleet, lambda: _agree(fleet)):
+        yield "the nodes do not come to agree about what there is"
+
+
+def left_behind(fleet: LocalFleet) -> Iterator[str]:
+    """Guesses go: at a start, at the word of their origin, or when their lease ends."""
+
+    def drafts() -> list[Path]:
+        return [path for node in fleet.nodes.values() for path in node.root.glob(".spore/staging/*/draft-*")]
+
+    if not _comes(fleet, lambda: not drafts()):
+        yield from (f"{path} is left behind" for path in drafts())
+
+
+def _comes(fleet: LocalFleet, condition: Callable[[], bool]) -> bool:
+    try:
+        return bool(fleet.until(condition, "", SETTLE_SECONDS))
+    except FleetTrouble:
+        return False
+
+
+def _is_current(fleet: LocalFleet, name: str, wanted: str) -> bool:
+    found = fleet.where(WRITER, name)
+    return found is not None and found["blake3"] == wanted
+
+
+def _agree(fleet: LocalFleet) -> bool:
+    lists = [{row["name"]: (row["digest"], row["copies"]) for row in fleet.rows(name, "ls")} for name in HOSTS]
+    return all(listed == lists[0] for listed in lists)
+
+
+def _hashes(fleet: LocalFleet, name: str) -> dict[Path, str]:
+    """Plain BLAKE3 of every file below a root but staging, by path relative to the root."""
+    root = fleet.nodes[name].root
+    found = {}
+    for path in sorted(root.rglob("*")):
+        relative = path.relative_to(root)
+        if path.is_file() and relative.parts[:2] not in ((".spore", "staging"), (".spore", "claims")):
+            with suppress(FileNotFoundError):
+                found[relative] = blake3(path.read_bytes()).hexdigest()
+    return found
+
+
+def _unrecorded_copies(fleet: LocalFleet) -> Iterator[str]:
+    """A published copy of the database is a version that its manifest knows."""
+    for name in (name for name in HOSTS if name != WRITER):
+        copy = fleet.nodes[name].root / f"peers/{WRITER}" / DATABASE
+        known = recorded_versions(fleet.nodes[name], f"game/{WRITER}/{DATABASE}")
+        if copy.exists() and blake3(copy.read_bytes()).hexdigest() not in known:
+            yield f"the copy of {DATABASE} at {name} is of no version that it knows"
+
+
+def _faults(fleet: LocalFleet) -> Iterator[str]:
+    """What no kill excuses: an agent that failed at its own work."""
+    for name in HOSTS:
+        lines = fleet.nodes[name].log.read_text(errors="replace").splitlines()
+        for number, line in enumerate(lines):
+            if any(word in line for word in FAULTS):
+                yield f"{name} logged: " + "\n".join(_whole(lines, number))
+
+
+def _whole(lines: list[str], number: int) -> Iterator[str]:
+    """A line of a log with the traceback that belongs to it: the words before it, all frames, and what was raised."""
+    is_traceback = lines[number].startswith(TRACEBACK)
+    yield from lines[max(0, number - TRACEBACK_WORDS) : number + 1] if is_traceback else [lines[number]]
+    for line in lines[number + 1 : number + TRACEBACK_LINES_MAX] if is_traceback else []:
+        yield line
+        if LOGGED.match(line):
+            return
+
+
+def _lines(fleet: LocalFleet, name: str, word: str) -> int:
+    return sum(word in line for line in fleet.nodes[name].log.read_text(errors="replace").splitlines())
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--kills", type=int, default=200)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--folder", type=Path, help="Where the agents live; kept afterwards.")
+    asked = parser.parse_args()
+    faulthandler.register(signal.SIGUSR1)  # where each thread is, for whoever wonders why it takes so long
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the agents are stopped too
+    folder = asked.folder or Path(tempfile.mkdtemp(prefix="spore-kills-"))
+    began = time.monotonic()
+    problems, counts = run(asked.kills, asked.seed, folder)
+    for what, count in counts.items():
+        print(f"{what:36}{count:>10,}")
+    print(f"{'seconds':36}{time.monotonic() - began:>10.0f}")
+    if not writes_directly(folder):
+        print(f"direct writes were only pretended: {folder} is on neither ext4 nor XFS")
+    for problem in problems:
+        print(f"BROKEN: {problem}")
+    if problems:
+        print(f"{len(problems)} promises broken; the agents' folders stay at {folder}")
+        return 1
+    print(f"every promise holds (seed {asked.seed})")
+    if asked.folder is None:
+        shutil.rmtree(folder)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

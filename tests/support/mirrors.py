@@ -1,0 +1,114 @@
+"""For the tests of mirrors: trees as dictionaries, and both ends in one process."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from node.demo.local_fleet import LocalFleet
+from node.mirror.addresses import Address
+from node.mirror.destination import Lane
+from node.mirror.endpoint.access import Access, is_ours, of_this_login
+from node.mirror.endpoint.channel import Channel
+from node.mirror.endpoint.sender import Manner
+from node.mirror.endpoint.service import serve
+from node.mirror.endpoint.tree import Tree
+from tests.support.agents import GENEROUS_SECONDS
+from tests.support.paths import ROOT
+from tests.support.sshd import Sshd
+
+Files = Mapping[str, bytes | str | None]  # a file's bytes, where a link points, None for a folder
+
+
+def write(root: Path, files: Files) -> Path:
+    for path, content in files.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        if content is None:
+            (root / path).mkdir(exist_ok=True)
+        elif isinstance(content, str):
+            (root / path).symlink_to(content)
+        else:
+            (root / path).write_bytes(content)
+    return root
+
+
+def read(root: Path) -> dict[str, bytes | str | None]:
+    """As `write` takes it; folders only where they are empty. What goes meanwhile is left out."""
+    found: dict[str, bytes | str | None] = {}
+    for above, folders, files in os.walk(root):
+        folders[:] = [name for name in folders if not is_ours(name)]
+        for path in (Path(above, name) for name in (*folders, *files)):
+            with suppress(OSError):
+                if path.is_symlink():
+                    found[str(path.relative_to(root))] = os.readlink(path)
+                elif path.is_file() or not os.listdir(path):
+                    found[str(path.relative_to(root))] = path.read_bytes() if path.is_file() else None
+    return found
+
+
+@contextmanager
+def far_end(access: Access | None = None, pace: Callable[[int], int] = int) -> Iterator[Channel]:
+    near, far = socket.socketpair()
+
+    def run() -> None:
+        with far:
+            serve(Channel(far.fileno(), far.fileno()), access or of_this_login())
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        with near:
+            yield Channel(near.fileno(), near.fileno(), pace)
+    finally:
+        thread.join()
+
+
+def mirrored(
+    source: Path | Tree, to: Path | str, access: Access | None = None, pace: Callable[[int], int] = int, **manner: bool
+) -> Lane:
+    """What is in the source, once."""
+    tree = source if isinstance(source, Tree) else Tree(str(source))
+    tree.look()
+    how = Manner(**{"mirror": True, "delete": True, **manner})
+    lane = Lane(tree, tree.only, Address("far", str(to)), how, lambda _: far_end(access, pace))
+    lane.looked.set()
+    lane.once()
+    return lane
+
+
+def ssh_command(sshd: Sshd) -> str:
+    """For `--ssh`: this server, and nothing of the user's own configuration."""
+    known = sshd.folder / "known_hosts"
+    known.write_text(f"[127.0.0.1]:{sshd.port} {sshd.host_key}\n")
+    return f"ssh -F /dev/null -p {sshd.port} -i {sshd.key} -oIdentitiesOnly=yes -oUserKnownHostsFile={known}"
+
+
+def git(root: Path, *arguments: str, given: str = "") -> str:
+    command = ["git", "-C", root, "-c", "user.name=t", "-c", "user.email=t@example.org", *arguments]
+    return subprocess.run(command, input=given, capture_output=True, text=True, check=True).stdout
+
+
+def workspace(fleet: LocalFleet, node: str) -> Path:
+    return fleet.nodes[node].folder / "workspace"
+
+
+def until_equal(fleet: LocalFleet, source: Path, *places: Path) -> None:
+    fleet.until(lambda: all(read(place) == read(source) for place in places), "all is equal", GENEROUS_SECONDS)
+
+
+@contextmanager
+def live(fleet: LocalFleet, node: str, *arguments: object) -> Iterator[subprocess.Popen[bytes]]:
+    """`spore mirror` in a terminal; what it says is in `mirror.log` of the fleet's folder."""
+    with (fleet.folder / "mirror.log").open("ab") as log:
+        command = fleet.command(node, "mirror", *map(str, arguments))
+        process = LocalFleet.popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT)
+    try:
+        yield process
+    finally:
+        process.terminate()
+        process.wait(GENEROUS_SECONDS)
