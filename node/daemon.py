@@ -26,7 +26,7 @@ from node.agent.agent import Agent
 from node.agent.preemption import Announced
 from node.agent.shutdown import LastFlush
 from node.agent.startup import Phases, Starting
-from node.api.server import AdminRefused, AdminServer
+from node.api.server import AdminServer, SocketBindError
 from node.api.service import Service
 from node.config import HOSTS_FILE_NAME, ConfigError
 from node.config.local_host import root_of
@@ -37,14 +37,14 @@ from node.host.sd_notify import Notifier
 from node.host.tuning import tune
 from node.network.listener import ListenError
 from node.pki.identity import Identity, IdentityError
-from node.pki.load_node import StartRefused, load_node
+from node.pki.load_node import StartupError, load_node
 from node.safety import group
 from protocol.effects import Exit, Report
 from protocol.fleet import Fleet, Host
 from protocol.shutdown.sequence import farewell_sentence, unsafe_sentence
 from protocol.verdict import Verdict
 from storage.errors import StoreError
-from storage.manifest.file import ManifestRefused
+from storage.manifest.file import ManifestRejectedError
 from storage.mounts import is_on_fuse, network_file_system
 
 EXIT_UNSAFE = 1
@@ -76,12 +76,12 @@ def run(directory: Path, starting: Starting | None = None) -> int:
                 supervisor.die_with_supervisor(os.environ)
             return asyncio.run(_serve(directory, identity, fleet, logger, starting, restarts))
     except (
-        AdminRefused,
-        StartRefused,
+        SocketBindError,
+        StartupError,
         ConfigError,
         IdentityError,
         ListenError,
-        ManifestRefused,
+        ManifestRejectedError,
         StoreError,
     ) as problem:
         print(f"spore agent: {problem}", file=sys.stderr)
@@ -138,10 +138,10 @@ def unexpected(report: Callable[[Report], None]) -> Callable[[asyncio.AbstractEv
 def _lock(directory: Path) -> Iterator[None]:
     """One agent for a folder, and a folder on a local disk: SQLite and the WAL trust their locks and syncs."""
     if not directory.is_dir():
-        raise StartRefused(f"there is no folder {directory}; make one with `spore init` or `spore join`")
+        raise StartupError(f"there is no folder {directory}; make one with `spore init` or `spore join`")
     network = network_file_system(directory)
     if network is not None:
-        raise StartRefused(
+        raise StartupError(
             f"{directory} lies on a network file system ({network}); the node's folder must be on a local disk, only "
             "its root may be shared"
         )
@@ -149,7 +149,7 @@ def _lock(directory: Path) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise StartRefused(f"another agent runs on {directory}; stop it first") from None
+            raise StartupError(f"another agent runs on {directory}; stop it first") from None
         yield
 
 
@@ -211,7 +211,7 @@ class _Process:
         try:
             self.announced = Announced(agent, self._stop)
         except ValueError as problem:
-            raise StartRefused(str(problem)) from problem
+            raise StartupError(str(problem)) from problem
         self.service = Service(agent, self.announced.facts)
         self.admin = AdminServer(agent.directory / "agent.sock", self.service, halted=lambda: agent.halted)
 
@@ -324,8 +324,8 @@ class _Process:
         """Seldom: the loop had no time to end by itself. What is not safe is named all the same."""
         if not self.told:
             with contextlib.suppress(Exception):  # the core is at work meanwhile
-                unsafe = tuple(debt.record for debt in self.agent.replica.debts.own_open())
-                self._tell(Exit(unsafe, self.agent.replica.evacuation.farewell()), self.last.verdict())
+                unsafe = tuple(pending.record for pending in self.agent.core.backlog.own_open())
+                self._tell(Exit(unsafe, self.agent.core.evacuation.farewell()), self.last.verdict())
         self._end_now()
 
     def _end_now(self) -> None:
@@ -343,7 +343,7 @@ class _Process:
         """Nothing can be flushed or closed properly where the manifest cannot be read."""
         while not self.agent.unreadable.too_long():
             await asyncio.sleep(DISK_SECONDS)
-            await self.agent.unreadable.look(writes=self.agent.replica.acceptance.healthy)
+            await self.agent.unreadable.look(writes=self.agent.core.acceptance.healthy)
         then = "start the agent again when it works; all that it accepted is there"
         self.report(Report("error", "ended", f"the disk of {self.agent.directory} fails: {then}"))
         logging.shutdown()
@@ -357,10 +357,10 @@ class _Process:
         try:
             _, fleet = load_node(self.agent.directory)
             if fleet.cluster != self.agent.fleet.cluster:
-                raise StartRefused(f"{path} is of cluster {fleet.cluster}, this node is of {self.agent.fleet.cluster}")
+                raise StartupError(f"{path} is of cluster {fleet.cluster}, this node is of {self.agent.fleet.cluster}")
             self.agent.contexts.reload()  # it may have become an issuer
             self.agent.change_fleet(fleet)
-        except (ConfigError, StartRefused, IdentityError, OSError) as problem:
+        except (ConfigError, StartupError, IdentityError, OSError) as problem:
             self.report(Report("error", "not_reloaded", f"the hosts file in force stays: {problem}"))
         else:
             but = ", except for the settings named above" if self.agent.not_applied() else ""

@@ -4,7 +4,7 @@ Pure: no I/O, no clock, no global randomness, no asyncio; time and chance are ar
 here on sockets and disks, `simulations` on fakes, so that both run the same code.
 
 Follow one artifact through it. A file is closed in a watched folder; `node.ingest.ingestor` has its bytes made safe and
-hashed (`chunks`) and hands a `Put` (`events`) to `Replica.handle` (`replica`). `copies.acceptance` stamps a record
+hashed (`chunks`) and hands a `Put` (`events`) to `NodeCore.handle` (`replica`). `copies.acceptance` stamps a record
 (`clock`, `values`) and emits `Log` and `Commit` (`effects`). When `Durable` comes back (`context`), the record is told
 to both ring neighbours (`gossip.news`) and a debt is opened (`copies.debts`): K receipts are owed. `placement.ranking`
 orders the stores that may hold it, `transfers.outbound` offers it to the first K. On the other node `transfers.inbound`

@@ -28,7 +28,7 @@ class StoredPage(NamedTuple):
     last: Digest | None  # where the next page begins; None at the end
 
 
-class Catalogue(Protocol):
+class Catalog(Protocol):
     def record(self, key: RecordKey) -> Record | None: ...
 
     def versions(self, name: str) -> tuple[Record, ...]:

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Generic, TypeVar
 
-from protocol.catalog import Catalogue, StoredPage
+from protocol.catalog import Catalog, StoredPage
 from protocol.sketch.sketch import Sketch
 from protocol.values import (
     Batch,
@@ -71,11 +71,11 @@ class BoundedCache(Generic[Key, Answer]):
         self._old.clear()
 
 
-class Recent:
-    """A `Catalogue` in front of the manifest's."""
+class CatalogCache:
+    """A `Catalog` in front of the manifest's."""
 
-    def __init__(self, catalogue: Catalogue) -> None:
-        self._catalogue = catalogue
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
         self._versions: BoundedCache[str, tuple[Record, ...]] = BoundedCache()
         self._statements: BoundedCache[Digest, tuple[Holding, ...]] = BoundedCache()
         self._sharers: BoundedCache[Digest, tuple[Record, ...]] = BoundedCache()
@@ -88,20 +88,20 @@ class Recent:
     def record(self, key: RecordKey) -> Record | None:
         versions = self._versions.get(key.name)
         if versions is None:
-            return self._catalogue.record(key)
+            return self._catalog.record(key)
         for version in versions:  # a generator takes three times as long, ten times for each artifact
             if version.key == key:
                 return version
         return None
 
     def versions(self, name: str) -> tuple[Record, ...]:
-        return _ask(self._versions, name, self._catalogue.versions, name not in self._changing)
+        return _ask(self._versions, name, self._catalog.versions, name not in self._changing)
 
     def sharers(self, digest: Digest) -> tuple[Record, ...]:
-        return _ask(self._sharers, digest, self._catalogue.sharers)
+        return _ask(self._sharers, digest, self._catalog.sharers)
 
     def statements(self, digest: Digest) -> tuple[Holding, ...]:
-        return _ask(self._statements, digest, self._catalogue.statements)
+        return _ask(self._statements, digest, self._catalog.statements)
 
     def holding(self, key: HoldingKey) -> Holding | None:
         for holding in self.statements(key.digest):
@@ -113,33 +113,33 @@ class Recent:
         return tuple([holding for holding in self.statements(digest) if holding.present])
 
     def places(self, digest: Digest) -> tuple[Place, ...]:
-        return _ask(self._places, digest, self._catalogue.places)
+        return _ask(self._places, digest, self._catalog.places)
 
     def place(self, path: str) -> Place | None:
         found = _ask(self._at, path, self._look_at, path not in self._changing)
         return found[0] if found else None
 
     def _look_at(self, path: str) -> tuple[Place, ...]:
-        place = self._catalogue.place(path)
+        place = self._catalog.place(path)
         return () if place is None else (place,)
 
     def below(self, prefix: str, limit: int) -> tuple[Record, ...]:
-        return self._catalogue.below(prefix, limit)
+        return self._catalog.below(prefix, limit)
 
     def stored(self, after: Digest, limit: int) -> StoredPage:
-        return self._catalogue.stored(after, limit)
+        return self._catalog.stored(after, limit)
 
     def held_in(self, store: StoreId, digests: Collection[Digest]) -> list[Digest]:
-        return self._catalogue.held_in(store, digests)
+        return self._catalog.held_in(store, digests)
 
     def member(self, node: NodeId) -> Member | None:
-        return self._catalogue.member(node)
+        return self._catalog.member(node)
 
     def members(self) -> tuple[Member, ...]:
-        return self._catalogue.members()
+        return self._catalog.members()
 
     def sketch(self) -> Sketch:
-        return self._catalogue.sketch()
+        return self._catalog.sketch()
 
     # --- looking up many at once ---
 
@@ -155,11 +155,11 @@ class Recent:
         for."""
         still = self._changing
         if len(names) > 1:
-            _expect(self._versions, (name for name in names if name not in still), self._catalogue.versions_of)
+            _expect(self._versions, (name for name in names if name not in still), self._catalog.versions_of)
         if len(digests) > 1:
-            _expect(self._statements, digests, self._catalogue.statements_of)
+            _expect(self._statements, digests, self._catalog.statements_of)
         if len(placed) > 1:
-            _expect(self._places, placed, self._catalogue.places_among)
+            _expect(self._places, placed, self._catalog.places_among)
         if len(paths) > 1:
             _expect(self._at, (path for path in paths if path not in still), self._look_at_all)
 
@@ -169,19 +169,19 @@ class Recent:
             self._statements.drop(digest)
 
     def versions_of(self, names: Collection[str]) -> dict[str, tuple[Record, ...]] | None:
-        return self._catalogue.versions_of(names)
+        return self._catalog.versions_of(names)
 
     def statements_of(self, digests: Collection[Digest]) -> dict[Digest, tuple[Holding, ...]] | None:
-        return self._catalogue.statements_of(digests)
+        return self._catalog.statements_of(digests)
 
     def places_among(self, digests: Collection[Digest]) -> dict[Digest, tuple[Place, ...]] | None:
-        return self._catalogue.places_among(digests)
+        return self._catalog.places_among(digests)
 
     def places_at(self, paths: Collection[str]) -> dict[str, Place]:
-        return self._catalogue.places_at(paths)
+        return self._catalog.places_at(paths)
 
     def _look_at_all(self, paths: Collection[str]) -> dict[str, tuple[Place, ...]] | None:
-        found = self._catalogue.places_at(paths)
+        found = self._catalog.places_at(paths)
         return {path: (found[path],) if path in found else () for path in paths}
 
     # --- what changes them ---

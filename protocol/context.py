@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from protocol.catalog import VERSIONS_MAX
-from protocol.catalog_cache import Recent
+from protocol.catalog_cache import CatalogCache
 from protocol.clock import HybridClock, age_ms
 from protocol.effects import Commit, Effect, Entry, Log, Report, Send
 from protocol.fleet import Fleet, Host, Kind, Routing
@@ -40,12 +40,12 @@ class Started:
 
 @dataclass(slots=True)
 class Context:
-    """One replica's shared state. Machines read and emit through it; only `Replica.handle` sets `now_ms`."""
+    """One replica's shared state. Machines read and emit through it; only `NodeCore.handle` sets `now_ms`."""
 
     node: NodeId
     store: StoreId
     fleet: Fleet
-    catalogue: Recent
+    catalog: CatalogCache
     clock: HybridClock = field(default_factory=HybridClock)
     now_ms: int = 0
     out: list[Effect] = field(default_factory=list)
@@ -167,7 +167,7 @@ class Context:
             self._logging[self._seq + 1] = entry.record
         self._seq += 1
         self._show(batch)
-        self.catalogue.begin(batch)
+        self.catalog.begin(batch)
         self._started.append(Started(self._seq, batch, then, failed or self._shrug))
         self.emit(Commit(self._seq, batch))
 
@@ -195,12 +195,12 @@ class Context:
         With `refused`, but for some rows that the manifest could not take: it is asked what there is.
         """
         if refused:
-            self.catalogue.forget()
+            self.catalog.forget()
         self._expect(upto)
         while self._started and self._started[0].seq <= upto:
             started = self._started.popleft()
             self._hide(started.batch)
-            (self.catalogue.ended if refused else self.catalogue.committed)(started.batch)
+            (self.catalog.ended if refused else self.catalog.committed)(started.batch)
             started.then()
         self._forget_entries(upto)
 
@@ -208,16 +208,16 @@ class Context:
         """Of what was accepted here it is asked who holds the bytes."""
         batches = takewhile(lambda started: started.seq <= upto, self._started)
         records = (record for each in batches for record in each.batch.rows.records)
-        self.catalogue.expect(digests=[record.digest for record in records if self.accepted_here(record)])
+        self.catalog.expect(digests=[record.digest for record in records if self.accepted_here(record)])
 
     def failed(self, first: int, upto: int, error: str) -> None:
         """These are not on the disk: nothing of them was told, and now nothing of them is known."""
-        self.catalogue.forget()
+        self.catalog.forget()
         ended = []  # all of them first: telling may fail as well, and what stayed would pass for durable next time
         while self._started and self._started[0].seq <= upto:
             ended.append(self._started.popleft())
             self._hide(ended[-1].batch)
-            self.catalogue.ended(ended[-1].batch)
+            self.catalog.ended(ended[-1].batch)
         self._forget_entries(upto)
         for started in ended:
             if started.seq >= first:
@@ -265,7 +265,7 @@ class Context:
 
     def versions(self, name: str) -> list[Record]:
         """Versions of a name, newest first, with those still on their way to the disk."""
-        known = self.catalogue.versions(name)
+        known = self.catalog.versions(name)
         started = self._records.get(name)
         if not started:
             return list(known)
@@ -301,30 +301,30 @@ class Context:
 
     def knows_record(self, record: Record) -> bool:
         """Whether this record (in this state) is committed or on its way."""
-        ours = self._records.get(record.name, {}).get(record.key) or self.catalogue.record(record.key)
+        ours = self._records.get(record.name, {}).get(record.key) or self.catalog.record(record.key)
         return ours is not None and ours.state >= record.state
 
-    def news(self, holding: Holding) -> bool:
+    def rumors(self, holding: Holding) -> bool:
         """Whether this statement replaces what we know of it."""
         key = holding.key
-        return newer(self._holdings.get(key) or self.catalogue.holding(key), holding)
+        return newer(self._holdings.get(key) or self.catalog.holding(key), holding)
 
     def holds(self, digest: Digest) -> bool:
         """Whether our own store holds a digest, whichever member of an NFS group said so (committed or on its way)."""
         started = self._holdings.get(HoldingKey(digest, self.node, self.store))
         if started is not None:
             return started.present
-        return any(holding.store == self.store for holding in self.catalogue.holdings(digest))
+        return any(holding.store == self.store for holding in self.catalog.holdings(digest))
 
     def held_among(self, digests: Collection[Digest]) -> tuple[Digest, ...]:
         """Those that our store holds by a committed statement which we are not withdrawing. One look-up for all."""
         withdrawing = {holding.digest for holding in self._holdings.values() if not holding.present}
-        return tuple([each for each in self.catalogue.held_in(self.store, digests) if each not in withdrawing])
+        return tuple([each for each in self.catalog.held_in(self.store, digests) if each not in withdrawing])
 
     def states(self, digest: Digest) -> bool:
         """Whether we say ourselves that our store holds a digest (committed or on its way)."""
         key = HoldingKey(digest, self.node, self.store)
-        ours = self._holdings.get(key) or self.catalogue.holding(key)
+        ours = self._holdings.get(key) or self.catalog.holding(key)
         return ours is not None and ours.present
 
     def deleted(self, record: Record) -> bool:
@@ -333,7 +333,7 @@ class Context:
 
     def places(self, digest: Digest) -> list[Place]:
         """Where our own store has a digest, or is about to; a path about to hold other bytes, or none, is left out."""
-        known = [p for p in self.catalogue.places(digest) if p.path not in self._places]
+        known = [p for p in self.catalog.places(digest) if p.path not in self._places]
         if digest not in self._coming:
             return known
         return known + [p for _, p in self._places.values() if p is not None and p.digest == digest]
@@ -341,7 +341,7 @@ class Context:
     def place(self, path: str) -> Place | None:
         """What our own store has, or is about to have, at a path."""
         started = self._places.get(path)
-        return started[1] if started is not None else self.catalogue.place(path)
+        return started[1] if started is not None else self.catalog.place(path)
 
     def coming(self, digest: Digest) -> bool:
         """Whether a version with these bytes, or a place for them, is on its way to the disk."""

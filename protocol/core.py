@@ -12,27 +12,27 @@ from typing import Any, get_args
 
 from protocol import events as e
 from protocol import messages as m
-from protocol.catalog import Catalogue
-from protocol.catalog_cache import Recent
+from protocol.catalog import Catalog
+from protocol.catalog_cache import CatalogCache
 from protocol.clock import stamp_ms
 from protocol.context import Context
 from protocol.effects import Effects, Entry, Hangup, Inline, Referenced, SetTimer
 from protocol.fleet import Fleet
 from protocol.gossip.anti_entropy import AntiEntropy
-from protocol.gossip.capabilities import Abilities
+from protocol.gossip.capabilities import Capabilities
 from protocol.gossip.members import WAKE, Membership
 from protocol.gossip.removed_nodes import RemovedNodes
-from protocol.gossip.rumors import News
+from protocol.gossip.rumors import Rumors
 from protocol.gossip.snapshot_sync import MANY_ROWS
 from protocol.maintenance.eviction import Eviction
 from protocol.maintenance.former_stores import withdraw_former
-from protocol.maintenance.shared_root import Mates
-from protocol.maintenance.snapshot_apply import TableIntake
+from protocol.maintenance.shared_root import SharedRootPeers
+from protocol.maintenance.snapshot_apply import SnapshotApplier
 from protocol.maintenance.sweep import Sweep
 from protocol.replication.acceptance import Acceptance
-from protocol.replication.control_records import Declarations
+from protocol.replication.control_records import ControlRecords
 from protocol.replication.deletion import Deletions
-from protocol.replication.pending import Debt, Debts
+from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.policy import Policy
 from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
@@ -58,7 +58,7 @@ TRANSFERS_PER_BOOT = 1 << 32  # transfer numbers of one life never meet those of
 PUMP_AT_ONCE_MAX = 1_000  # wanted artifacts looked through for each news of a holding; above, the tick does it
 
 
-class Replica:
+class NodeCore:
     """One node's core. Holds what is under way; everything lasting is in the catalogue and the WAL."""
 
     def __init__(
@@ -66,7 +66,7 @@ class Replica:
         node: NodeId,
         store: StoreId,
         fleet: Fleet,
-        catalogue: Catalogue,
+        catalog: Catalog,
         random: Random,
         boot: int,
         base: Base = NOTHING,
@@ -74,41 +74,43 @@ class Replica:
     ) -> None:
         """`base`: who is believed alive from the start; a simulation shares one among thousands of nodes.
         `many_rows`: a node that lacks this many rows reads a peer's tables."""
-        self.ctx = ctx = Context(node, store, fleet, Recent(catalogue))
+        self.ctx = ctx = Context(node, store, fleet, CatalogCache(catalog))
         self.boot = boot
         self.members = Membership(ctx, random, boot, base)
-        self.debts = Debts(ctx, self.members, self._on_settled)
-        self.deletions = Deletions(ctx, self.debts, self._tell)
-        self.outbound = Outbound(ctx, self.members, self.debts)
-        self.evacuation = Evacuation(ctx, self.members, self.debts, self.outbound)
+        self.backlog = ReplicationBacklog(ctx, self.members, self._on_settled)
+        self.deletions = Deletions(ctx, self.backlog, self._tell)
+        self.outbound = Outbound(ctx, self.members, self.backlog)
+        self.evacuation = Evacuation(ctx, self.members, self.backlog, self.outbound)
         self.anti_entropy = AntiEntropy(ctx, self.members, random, many_rows)
-        self.declarations = Declarations(ctx)
-        self.policy = Policy(ctx, self.members, self.debts, self.declarations)
+        self.declarations = ControlRecords(ctx)
+        self.policy = Policy(ctx, self.members, self.backlog, self.declarations)
         self.publications = Publications(ctx, self.policy, self.deletions, self._tell)
         self.inbound = Inbound(ctx, self.members, self.policy, self.publications, random)
         self.swarms = self.inbound.swarms
         self.swarms.tell_pieces = self.outbound.on_pieces
         name_held, series = self.publications.name_held, self.policy.series
         self.retention = Retention(
-            ctx, self.members, self.debts, series, self.deletions, self._tell, self._owe_anew, name_held
+            ctx, self.members, self.backlog, series, self.deletions, self._tell, self._enqueue_again, name_held
         )
-        self.news = News(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
-        self.acceptance = Acceptance(ctx, self.debts, series, self._tell, self._owe_anew)
-        self.rotation = Rotation(ctx, self.members, self.debts, series, self.acceptance, self.outbound.plan)
-        self.adoption = Adoption(ctx, self.members, self.debts, self.acceptance, self.publications, self._owe_anew)
-        self.shutdown = Shutdown(ctx, self.members, self.debts, self.evacuation, self._hold_nothing_more)
-        self.sync_requests = SyncRequests(ctx, self.members, self.debts, self.outbound, self.inbound)
-        self.releases = Releases(ctx, self.debts, self.publications, self.deletions)
+        self.rumors = Rumors(ctx, self.members, self.anti_entropy, self._on_rows_committed, self.retention.beyond)
+        self.acceptance = Acceptance(ctx, self.backlog, series, self._tell, self._enqueue_again)
+        self.rotation = Rotation(ctx, self.members, self.backlog, series, self.acceptance, self.outbound.plan)
+        self.adoption = Adoption(
+            ctx, self.members, self.backlog, self.acceptance, self.publications, self._enqueue_again
+        )
+        self.shutdown = Shutdown(ctx, self.members, self.backlog, self.evacuation, self._hold_nothing_more)
+        self.sync_requests = SyncRequests(ctx, self.members, self.backlog, self.outbound, self.inbound)
+        self.releases = Releases(ctx, self.backlog, self.publications, self.deletions)
         self.acceptance.spare = self.releases.on_spare
         self.removed_nodes = RemovedNodes(ctx, self.members)
-        self.abilities = Abilities(ctx, self.members)
-        self.drain = NodeDrain(ctx, self.members, self.debts, self._hold_nothing_more, self._owe)
-        self.repair = Repair(ctx, self.members, self.debts, self.policy, self._can_send, self._owe)
-        self.mates = Mates(ctx, self.members, self.policy, random)
-        self.eviction = Eviction(ctx, self.members, self.debts, self.inbound, self.deletions)
-        self.sweep = Sweep(*(ctx, self.members, self.debts, self.retention, self.inbound, self.repair, self.eviction))
+        self.capabilities = Capabilities(ctx, self.members)
+        self.drain = NodeDrain(ctx, self.members, self.backlog, self._hold_nothing_more, self._enqueue)
+        self.repair = Repair(ctx, self.members, self.backlog, self.policy, self._can_send, self._enqueue)
+        self.root_peers = SharedRootPeers(ctx, self.members, self.policy, random)
+        self.eviction = Eviction(ctx, self.members, self.backlog, self.inbound, self.deletions)
+        self.sweep = Sweep(*(ctx, self.members, self.backlog, self.retention, self.inbound, self.repair, self.eviction))
         self.audits = Audits(self.policy, self.retention, self.outbound, self.inbound)
-        self.table_intake = TableIntake(ctx, self.news, self.inbound)
+        self.snapshot_applier = SnapshotApplier(ctx, self.rumors, self.inbound)
         self.outbound.start_from(boot * TRANSFERS_PER_BOOT)
         self.inbound.start_from(boot * TRANSFERS_PER_BOOT)
         self._unrestored: list[Entry] = []  # at most what the WAL holds
@@ -131,7 +133,7 @@ class Replica:
             e.Cancel: self._on_cancel,
             e.Durable: self._on_durable,
             e.DurableFailed: self._on_durable_failed,
-            e.RowsTaken: self.table_intake.on_taken,
+            e.RowsTaken: self.snapshot_applier.on_taken,
             e.SessionUp: self._on_session_up,
             e.SessionDown: lambda event: self._on_session_down(event.peer, event.why),
             e.Challenged: lambda event: self.members.on_challenge(event.peer, event.incarnation, event.instance),
@@ -145,14 +147,14 @@ class Replica:
             e.Withdrawn: self._on_withdrawn,
             e.RootKnown: lambda event: self.retention.root_known(),
             e.BackupVerified: self._on_backup_verified,
-            e.BackupLost: self.debts.backups.on_lost,
+            e.BackupLost: self.backlog.backups.on_lost,
             e.DiskChanged: self._on_disk_changed,
             e.FleetChanged: self._on_fleet_changed,
             e.Timer: self._on_timer,
             e.Scanned: self._on_scanned,
             e.HeldChecked: lambda event: (self.audits if event.audit else self.eviction).on_held_checked(event),
-            e.MarkSeen: self.mates.on_mark_seen,
-            e.Indexed: self.mates.on_indexed,
+            e.MarkSeen: self.root_peers.on_mark_seen,
+            e.Indexed: self.root_peers.on_indexed,
             e.Flush: self._depart,
             e.Notice: self._depart,
             e.Drain: self.drain.start,
@@ -164,22 +166,22 @@ class Replica:
             m.Hello: lambda peer, message: None,  # the session layer has read it; a second one says nothing new
             m.Farewell: self.shutdown.on_farewell,
             m.Goodbye: self._on_goodbye,
-            m.RowsMessage: lambda peer, message: self.news.on_rows(peer, message.rows, message.backlog),
+            m.RowsMessage: lambda peer, message: self.rumors.on_rows(peer, message.rows, message.backlog),
             m.CellsMessage: self.anti_entropy.on_cells,
             m.CellsWanted: self.anti_entropy.on_cells_wanted,
             m.Lacking: self.anti_entropy.on_lacking,
             m.Prints: self.anti_entropy.on_prints,
-            m.TableWanted: self.table_intake.on_wanted,
-            m.TablePage: self.table_intake.on_page,
+            m.TableWanted: self.snapshot_applier.on_wanted,
+            m.TablePage: self.snapshot_applier.on_page,
             m.Offer: self.inbound.on_offer,
             m.Take: self.outbound.on_take,
             m.Receipt: self._on_receipt,
             m.UploadRequest: self.outbound.on_upload_request,
-            m.Inquiry: self.outbound.inquiries.on_inquiry,
+            m.IndirectQuery: self.outbound.indirect_queries.on_indirect_query,
             m.Unreachable: self.inbound.on_unreachable,
             m.Confirm: lambda peer, asked: (self.audits if asked.audit else self.eviction).on_confirm(peer, asked),
             m.Confirmed: self._on_confirmed,
-            m.MateHello: self.mates.on_mate_hello,
+            m.RootPeerHello: self.root_peers.on_root_peer_hello,
             m.Pieces: self.swarms.on_pieces,
             m.Fetchers: self.swarms.on_fetchers,
             **dict.fromkeys(get_args(SwimMessage), self.members.on_swim_message),
@@ -192,7 +194,7 @@ class Replica:
         self._follow_lives()
         self.publications.publish_settled()
         self.releases.release()
-        self.news.flush()
+        self.rumors.flush()
         self.drain.step()
         self.audits.step()
         self.evacuation.step()
@@ -224,7 +226,7 @@ class Replica:
             self._restore(entry)
         self.sweep.boot()
         self.eviction.boot()
-        self.mates.boot()
+        self.root_peers.boot()
         self.ctx.emit(SetTimer("tick", self.ctx.now_ms + TICK_MS))
 
     def _restore(self, entry: Entry) -> None:
@@ -234,18 +236,18 @@ class Replica:
             self.ctx.adopted[record.key] = None
         kept = not isinstance(entry.source, Referenced)
         if self.retention.beyond(record, by_age=False):
-            self.retention.let_go(record, kept, owed=True)
+            self.retention.let_go(record, kept, unreplicated=True)
             return
-        self.debts.withhold(record)
-        known = self.ctx.catalogue.record(record.key) is not None
+        self.backlog.withhold(record)
+        known = self.ctx.catalog.record(record.key) is not None
         places = () if isinstance(entry.source, Inline) else (entry.source.place,)
-        private = tuple(p for p in places if p.private and self.ctx.catalogue.place(p.path) is None)
+        private = tuple(p for p in places if p.private and self.ctx.catalog.place(p.path) is None)
         if known and not private:
             self._restored(record, Rows(), kept)
             return
         # If an earlier run found the file missing, or had it in a former store, it is tried again, but this node does
         # not claim to hold it.
-        stated = (h for h in self.ctx.catalogue.statements(record.digest) if h.node == self.ctx.node)
+        stated = (h for h in self.ctx.catalog.statements(record.digest) if h.node == self.ctx.node)
         missed = any(not h.present or h.store != self.ctx.store for h in stated)
         states = private and not (self.ctx.excluded or (known and missed))
         holdings = (self.ctx.holding(record.digest, True),) if states else ()
@@ -265,7 +267,7 @@ class Replica:
 
     def _restored(self, record: Record, rows: Rows, kept: bool) -> None:
         self._tell(rows)
-        self._owe_anew(record, kept)
+        self._enqueue_again(record, kept)
         self.acceptance.restored(record)
 
     def _on_timer(self, event: e.Timer) -> None:
@@ -285,7 +287,7 @@ class Replica:
         self.members.tick()
         if self.members.count_holders():
             self._replan()
-        self.debts.tick()
+        self.backlog.tick()
         self.outbound.tick()
         self.inbound.errands.tick()
         self.inbound.tick()
@@ -295,10 +297,10 @@ class Replica:
         self.deletions.tick()
         self.rotation.tick()
         self.anti_entropy.tick()
-        self._state_debt()
+        self._state_pending()
         self.repair.pump()
         self.eviction.tick()
-        self.mates.tick()
+        self.root_peers.tick()
         self.sweep.tick(self.anti_entropy.is_fed())
         self.drain.tick()
         self._heal()
@@ -314,19 +316,19 @@ class Replica:
         if stopping:
             self.members.state(accepting=False)
         if stopping and accept_puts:
-            self._state_debt()  # at once; who leaves now says it with its goodbye
+            self._state_pending()  # at once; who leaves now says it with its goodbye
 
-    def _state_debt(self) -> None:
-        own = [*(debt.record for debt in self.debts.own_open()), *self.repair.own_waiting()]
+    def _state_pending(self) -> None:
+        own = [*(pending.record for pending in self.backlog.own_open()), *self.repair.own_waiting()]
         self.members.state(at_risk_count=len(own), at_risk_bytes=sum(record.size for record in own))
         batch = self.members.restatement()
         if batch is not None:
-            self.ctx.commit(batch, lambda: self.news.tell(batch.rows), lambda error: self.members.untold(batch))
+            self.ctx.commit(batch, lambda: self.rumors.tell(batch.rows), lambda error: self.members.untold(batch))
 
     # --- what was committed ---
 
     def _tell(self, rows: Rows, knowing: Collection[NodeId] = ()) -> None:
-        self.news.tell(rows, knowing)
+        self.rumors.tell(rows, knowing)
 
     def _on_rows_committed(self, rows: Rows, backlog: bool) -> None:
         """Rows are committed, ours or a peer's: everybody concerned looks at them."""
@@ -339,24 +341,28 @@ class Replica:
         for record in rows.records:
             self.retention.on_record(record)
             self._note_declaration(record)
-        concerned = [h for h in rows.holdings if self.debts.awaits(h.digest) or self.swarms.awaits(h.digest)]
+        concerned = [h for h in rows.holdings if self.backlog.awaits(h.digest) or self.swarms.awaits(h.digest)]
         self._expect_settled(concerned)
         for holding in concerned:
             self.swarms.on_holding(holding)
             self.outbound.on_holding(holding)
-            for debt in self.debts.on_holding(holding):
-                self.outbound.plan(debt)
-                self.evacuation.on_more_copies(debt)
+            for pending in self.backlog.on_holding(holding):
+                self.outbound.plan(pending)
+                self.evacuation.on_more_copies(pending)
         self.sync_requests.on_holdings(rows.holdings)
-        self.mates.on_holdings(rows.holdings)
+        self.root_peers.on_holdings(rows.holdings)
         self.retention.withdrawals.note(rows.holdings)
         self._consider(rows, backlog)
         self._refetch(rows)
 
     def _expect_settled(self, holdings: Sequence[Holding]) -> None:
         """Of what has enough copies now it is asked where it lies here, and under which names."""
-        owed = [debt.record for holding in holdings for debt in self.debts.of(holding.digest) if debt.own]
-        self.ctx.catalogue.expect([record.name for record in owed], placed=[record.digest for record in owed])
+        unreplicated = [
+            pending.record for holding in holdings for pending in self.backlog.of(holding.digest) if pending.own
+        ]
+        self.ctx.catalog.expect(
+            [record.name for record in unreplicated], placed=[record.digest for record in unreplicated]
+        )
 
     def _on_withdrawn(self, event: e.Withdrawn) -> None:
         removed = self.acceptance.removed_names(event) if event.removed else []
@@ -365,20 +371,20 @@ class Replica:
         for name in removed:
             self.acceptance.remove(e.Remove(0, name))
         if event.damaged:
-            for record in self.ctx.catalogue.sharers(event.place.digest):
+            for record in self.ctx.catalog.sharers(event.place.digest):
                 if record.state is State.LIVE:
                     self.inbound.fetch_again(record, damaged=True)
 
     def _on_backup_verified(self, event: e.BackupVerified) -> None:
         """Only a node without peers deletes data on the strength of a backup."""
-        if self.debts.is_alone:
-            self.debts.backups.on_verified(event)
+        if self.backlog.is_alone:
+            self.backlog.backups.on_verified(event)
 
     def _refetch(self, rows: Rows) -> None:
         """Bytes of ours are gone or damaged: they are fetched again only where copies are too few without them."""
         for holding in rows.holdings:
             if holding.node == self.ctx.node and not holding.present:
-                for record in self.ctx.catalogue.sharers(holding.digest):
+                for record in self.ctx.catalog.sharers(holding.digest):
                     if record.state is State.LIVE and not self.policy.enough(record):
                         self.inbound.fetch_again(record)
 
@@ -397,21 +403,21 @@ class Replica:
         if name and (wanted := self.ctx.current(name)) is not None:
             self.inbound.consider(wanted)
 
-    def _owe_anew(self, record: Record, kept: bool) -> None:
+    def _enqueue_again(self, record: Record, kept: bool) -> None:
         """It was accepted just now, or may have been: a start finds what was logged and not released."""
-        self._owe(record, kept=kept, anew=True)
+        self._enqueue(record, kept=kept, anew=True)
 
-    def _owe(self, record: Record, copies: int = 0, kept: bool = False, anew: bool = False) -> None:
-        debt = self.debts.add(record, self.ctx.accepted_here(record), kept, anew, copies)
-        if debt is not None:
-            self.outbound.plan(debt)
-            self.evacuation.owe(debt)
+    def _enqueue(self, record: Record, copies: int = 0, kept: bool = False, anew: bool = False) -> None:
+        pending = self.backlog.add(record, self.ctx.accepted_here(record), kept, anew, copies)
+        if pending is not None:
+            self.outbound.plan(pending)
+            self.evacuation.enqueue(pending)
 
-    def _on_settled(self, debt: Debt) -> None:
+    def _on_settled(self, pending: PendingReplication) -> None:
         """K receipts are committed: the artifact takes its final path here, and its WAL entry may go."""
-        if debt.own:
-            self.releases.on_settled(debt.record, debt.removed)
-        self.retention.committed(debt.record)
+        if pending.own:
+            self.releases.on_settled(pending.record, pending.removed)
+        self.retention.committed(pending.record)
 
     # --- durability of our own writes ---
 
@@ -439,13 +445,13 @@ class Replica:
             self.ctx.commit(Batch(), lambda: None)
 
     def _on_disk_changed(self, event: e.DiskChanged) -> None:
-        self.acceptance.room = event.local
+        self.acceptance.space = event.local
         self.members.state(accepting=event.accepting and not self.inbound.stopping)
         self.members.state_disk(event.capacity_bytes, event.used_bytes, event.trouble)
         self.deletions.on_disk_changed(event, self.policy.series)
-        if self.eviction.on_room(event.excess_bytes):
+        if self.eviction.on_space(event.excess_bytes):
             self.sweep.hurry(self.ctx.now_ms)
-        self._state_debt()
+        self._state_pending()
 
     def _on_fleet_changed(self, event: e.FleetChanged) -> None:
         self.ctx.change_fleet(event.fleet)
@@ -455,7 +461,7 @@ class Replica:
         self.eviction.stirred()
         self.sweep.hurry(self.ctx.now_ms)
         self._replan()
-        self._state_debt()
+        self._state_pending()
 
     # --- peers ---
 
@@ -463,8 +469,8 @@ class Replica:
         lived = self.members.is_alive(event.peer)
         self.members.session_up(event.peer, event.hello)
         self.ctx.report("info", "peer_up", f"{event.peer} is connected")
-        self.news.session_up(event.peer, event.hello)
-        if name := self.abilities.met(event.peer, event.hello.folders):
+        self.rumors.session_up(event.peer, event.hello)
+        if name := self.capabilities.met(event.peer, event.hello.folders):
             self.acceptance.declare(e.Declare(0, name))
         self.outbound.on_return(event.peer)
         if lived:  # its row may say something else by now; whoever comes to life is looked at with all others who do
@@ -503,7 +509,7 @@ class Replica:
             self._readers[type(event.message)](event.peer, event.message)
 
     def _on_receipt(self, peer: NodeId, receipt: m.Receipt) -> None:
-        self.news.on_rows(peer, Rows(holdings=receipt.holdings))
+        self.rumors.on_rows(peer, Rows(holdings=receipt.holdings))
         self.evacuation.on_receipt(peer, receipt)
         self.outbound.on_receipt(peer, receipt)
 
@@ -526,11 +532,11 @@ class Replica:
     def _replan(self) -> None:
         """Other stores count now, or may receive: what is owed to whom is looked at anew."""
         self.members.count_holders()
-        self.debts.recount()
+        self.backlog.recount()
         self.outbound.replan_all()
 
     def _can_send(self, record: Record) -> bool:
-        return self.ctx.holds(record.digest) or bool(self.ctx.catalogue.places(record.digest))
+        return self.ctx.holds(record.digest) or bool(self.ctx.catalog.places(record.digest))
 
     # --- flushing and leaving ---
 
@@ -544,7 +550,7 @@ class Replica:
     def _depart(self, event: e.Flush | e.Notice) -> None:
         """What of our own waits to be repaired is owed at once, whatever the reason."""
         for record in self.repair.take_own():
-            self._owe(record)
+            self._enqueue(record)
         if isinstance(event, e.Flush):
             self.shutdown.flush(event)
         else:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from protocol.fleet import Priority
 from protocol.messages import Farewell, Message, Prints, TableRows, TableWanted
-from protocol.values import NO_DIGEST, Batch, ChunkRange, Digest, NodeId, Parcel, Place, Record
+from protocol.values import NO_DIGEST, Batch, ChunkRange, Digest, NodeId, OfferItem, Place, Record
 from protocol.verdict import CopyReport
 
 
@@ -150,7 +150,7 @@ class Upload:
 
     transfer: int
     peer: NodeId
-    parcels: tuple[Parcel, ...]
+    parcels: tuple[OfferItem, ...]
     priority: Priority = "normal"
 
 
@@ -204,7 +204,7 @@ class Reserve:
 
     peer: NodeId
     transfer: int
-    parcels: tuple[Parcel, ...]
+    parcels: tuple[OfferItem, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -132,7 +132,7 @@ class Want:
 @dataclass(frozen=True, slots=True)
 class Sync:
     """A user wants these moved now: what we owe and lack of them, or, with `to`, a copy of each to that node. How far
-    it is stands in `Replica.sync_requests`; a `Cancel` ends it."""
+    it is stands in `NodeCore.sync_requests`; a `Cancel` ends it."""
 
     request: int
     records: tuple[Record, ...]

@@ -31,7 +31,7 @@ class Writers:
         sharing = self._sharing.get(self._stores.get(node, b""), ())
         if len(sharing) == 1:  # nearly always
             return self._first(node, fleet)
-        return min((self._first(mate, fleet) for mate in sharing), default=fleet.host(node).nfs_group or node)
+        return min((self._first(root_peer, fleet) for root_peer in sharing), default=fleet.host(node).nfs_group or node)
 
     def _first(self, node: NodeId, fleet: Fleet) -> NodeId:
         """The first name of its group, unless that host has another store."""

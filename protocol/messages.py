@@ -20,7 +20,7 @@
 | Pieces | who fetches a large artifact, to those who fetch it too and to its source | Fetchers, from a holder |
 | Fetchers | a holder, to those who fetch from it | nothing; they tell each other what they have |
 | Unreachable | who cannot dial the receiver of its offer | nothing; the receiver fetches |
-| MateHello | a node whose store has the receiver's UUID | the receiver's own MateHello |
+| RootPeerHello | a node whose store has the receiver's UUID | the receiver's own RootPeerHello |
 | Goodbye | a node that leaves | the session ends |
 
 What they say of who is alive stands in `claims.py`. Encoding and bounds are in `codec.py`.
@@ -42,7 +42,7 @@ from protocol.values import (
     HoldingKey,
     Member,
     NodeId,
-    Parcel,
+    OfferItem,
     RecordKey,
     Rows,
     StoreId,
@@ -149,7 +149,7 @@ class Offer:
     """
 
     transfer: int
-    parcels: tuple[Parcel, ...]
+    parcels: tuple[OfferItem, ...]
     answers: int = 0
     pull: bool = False
 
@@ -267,7 +267,7 @@ class Unreachable:
 
 
 @dataclass(frozen=True, slots=True)
-class Inquiry:
+class IndirectQuery:
     """Which of these artifacts `asked` holds and knows: a question of `asker`, or the answer, passed on by a node that
     reaches both."""
 
@@ -278,7 +278,7 @@ class Inquiry:
 
 
 @dataclass(frozen=True, slots=True)
-class MateHello:
+class RootPeerHello:
     """My store has this UUID, which is yours: look for the mark with this nonce in it (see mates.py)."""
 
     store: StoreId
@@ -294,7 +294,17 @@ class Goodbye:
 
 AboutRows = RowsMessage | CellsMessage | CellsWanted | Lacking | Prints | TableWanted | TablePage
 AboutBytes = (
-    Offer | Take | Receipt | UploadRequest | Unreachable | Pieces | Fetchers | Confirm | Confirmed | MateHello | Inquiry
+    Offer
+    | Take
+    | Receipt
+    | UploadRequest
+    | Unreachable
+    | Pieces
+    | Fetchers
+    | Confirm
+    | Confirmed
+    | RootPeerHello
+    | IndirectQuery
 )
 Message = Hello | Farewell | Goodbye | AboutRows | AboutBytes | claims.Message
 

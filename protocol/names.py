@@ -93,14 +93,14 @@ def is_rescued(path: str) -> bool:
     return path.startswith(f"{REMOVED_FOLDER}/")
 
 
-class NameRefused(ValueError):
+class InvalidNameError(ValueError):
     """A name that cannot be used; the message says why and what to do."""
 
 
 @lru_cache(maxsize=1024)  # each of thousands of rows names one of a few nodes
 def check_node(node: str) -> str:
     if not NODE_PATTERN.fullmatch(node):
-        raise NameRefused(
+        raise InvalidNameError(
             f"node name {node!r} is not usable: use 1 to 63 of a-z, 0-9, '.', '_' and '-', beginning and ending "
             "with a letter or digit"
         )
@@ -112,7 +112,7 @@ def check_path(path: str) -> str:
     """A relative path that stays below its root on every node; returns it unchanged."""
     problem = _path_problem(path)
     if problem:
-        raise NameRefused(f"name {path[:80]!r} is not usable: {problem}")
+        raise InvalidNameError(f"name {path[:80]!r} is not usable: {problem}")
     return path
 
 
@@ -147,9 +147,9 @@ def check_name(name: str) -> str:
     check_path(name)
     kind, slash, path = called(name).partition("/")
     if not slash or not KIND_PATTERN.fullmatch(kind):
-        raise NameRefused(f"name {name[:80]!r} is not usable: it must read <kind>/<path>, as in model/best.pth")
+        raise InvalidNameError(f"name {name[:80]!r} is not usable: it must read <kind>/<path>, as in model/best.pth")
     if path.split("/")[0] == OWN_FOLDER:
-        raise NameRefused(f"name {name[:80]!r} is not usable: {OWN_FOLDER}/ is spore's own folder")
+        raise InvalidNameError(f"name {name[:80]!r} is not usable: {OWN_FOLDER}/ is spore's own folder")
     return name
 
 
@@ -197,7 +197,8 @@ def publication_path(name: str, origin: str, own_node: str, per_node: bool) -> s
     """Where a record's bytes are published below our root.
 
     Another node's file of a per-node kind goes to `peers/<origin>/<path>`, so that it can neither meet ours nor
-    be taken for a file of ours by the watcher. The path of a folder ends in "/". Raises NameRefused where `publishable`
+    be taken for a file of ours by the watcher. The path of a folder ends in "/". Raises InvalidNameError where
+    `publishable`
     says no.
     """
     check_publishable(name, origin, per_node)
@@ -215,10 +216,10 @@ def publishable(name: str, origin: str, per_node: bool) -> bool:
 
 
 def check_publishable(name: str, origin: str, per_node: bool) -> None:
-    """Raises NameRefused for a (checked) name that some node could not publish below its root."""
+    """Raises InvalidNameError for a (checked) name that some node could not publish below its root."""
     problem = _publication_problem(name, origin, per_node)
     if problem:
-        raise NameRefused(f"name {name[:80]!r} is not usable: {problem}")
+        raise InvalidNameError(f"name {name[:80]!r} is not usable: {problem}")
 
 
 @lru_cache(maxsize=4096)

@@ -24,13 +24,13 @@ COPIES_ASKED = "copies"  # a meta field: see `Record.copies_asked`
 SNAPSHOT_MARK = ("snapshot", "sqlite")  # in a record's meta: the bytes are a database and must pass its check
 LINK_MARK = ("link", "file")  # in a record's meta: at its origin the path of its name is a link, which stays one
 OPEN_MARK = ("open", "file")  # the same, of a file that its program was still writing: it goes on there
-SIBLING_OF = "sibling"  # a meta field: see `Record.sibling_of`
+CONFLICT_OF = "sibling"  # a meta field: see `Record.conflict_of`
 ROTATED_MARK = ("rotated", 1)  # the same, of a put whose user has the original: our copy may go as those of others do
 MODIFIED = "mtime"  # a meta field: see `clock.modified_ns`
 STAND_IN = "rank"  # a meta field: see `Record.ranked_by`
 SAVED = "saved"  # a meta field: see `clock.saved_stamp`
 SAVED_NS = "saved_ns"  # a meta field of a put, never stored: the save time, where it is not the modification time
-ROOM_MARK = ("room", 1)  # in a tombstone's meta: a full fleet deleted the checkpoint (see copies/rotation.py)
+SPACE_MARK = ("room", 1)  # in a tombstone's meta: a full fleet deleted the checkpoint (see copies/rotation.py)
 DELETED_BYTES = "bytes"  # a meta field of a tombstone: see `Record.deletes`
 DELETED_ORIGIN, DELETED_STAMP = "origin", "stamp"  # likewise: see `Record.deleted_version`
 FAILED_STORE = (0, 1)  # as a member's capacity and use, which no disk reports: older releases store and forward it
@@ -101,10 +101,10 @@ class Record:
         return copies_asked(self.meta)
 
     @property
-    def sibling_of(self) -> str:
+    def conflict_of(self) -> str:
         """The name whose version this was, when it got one of its own since that goes on without it (see siblings.py);
         else ""."""
-        return text_in(self.meta, SIBLING_OF)
+        return text_in(self.meta, CONFLICT_OF)
 
     @property
     def ranked_by(self) -> bytes:
@@ -258,7 +258,7 @@ class ChunkRange:
 
 
 @dataclass(frozen=True, slots=True)
-class Parcel:
+class OfferItem:
     """One artifact in a transfer: the whole of it, or only these stripes."""
 
     record: Record

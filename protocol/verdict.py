@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from protocol.placement.ranking import Seat
+from protocol.placement.ranking import PlacementCandidate
 from protocol.values import NodeId, Record, RecordKey
 
 EVERYTHING = "*"  # the ignore pattern that also waives an incomplete scan
@@ -126,6 +126,6 @@ def is_ignored(group: FileGroup, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(group.example if group.files == 1 else any_file, pattern) for pattern in patterns)
 
 
-def survives(confirmed: Collection[Seat], needs_persistent: bool) -> bool:
+def survives(confirmed: Collection[PlacementCandidate], needs_persistent: bool) -> bool:
     """Whether these confirmed copies meet the minimum: one copy, on a persistent node if the fleet has one."""
-    return any(not (needs_persistent and seat.ephemeral) for seat in confirmed)
+    return any(not (needs_persistent and candidate.ephemeral) for candidate in confirmed)

@@ -63,7 +63,7 @@ _OPTIONS: dict[str, Callable[[Random, int | None], Options]] = {
 }
 
 
-class UnknownScenario(ValueError):
+class UnknownScenarioError(ValueError):
     """There is no scenario of this name; the message lists those there are."""
 
 
@@ -109,7 +109,7 @@ def run(
 ) -> Report:
     """Run one seed.
 
-    Raises UnknownScenario for a name that is not in `SCENARIOS`, ValueError for a count that cannot be simulated.
+    Raises UnknownScenarioError for a name that is not in `SCENARIOS`, ValueError for a count that cannot be simulated.
     """
     return run_case(Case(scenario, seed, nodes, fleet, hosts))
 
@@ -146,7 +146,7 @@ def build(scenario: str, nodes: int | None, seed: int, fleet: Fleet | None = Non
 
 def build_case(case: Case, keep_trace: int = 0) -> World:
     if case.scenario not in _OPTIONS:
-        raise UnknownScenario(f"there is no scenario {case.scenario!r}; use one of {', '.join(SCENARIOS)}")
+        raise UnknownScenarioError(f"there is no scenario {case.scenario!r}; use one of {', '.join(SCENARIOS)}")
     if case.nodes is not None and not NODES_MIN <= case.nodes <= NODES_MAX:
         raise ValueError(f"{case.nodes} nodes cannot be simulated; use {NODES_MIN} to {NODES_MAX:,}")
     random = Random(f"{case.seed}/{case.scenario}")

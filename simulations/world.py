@@ -24,8 +24,8 @@ from simulations.engine.network import Network
 from simulations.engine.schedule import Schedule, Trace
 from simulations.engine.streams import Streams
 from simulations.engine.uplinks import Uplinks
-from simulations.fakes.environment import Surroundings
-from simulations.fakes.manifest import MemoryCatalogue
+from simulations.fakes.environment import Environment
+from simulations.fakes.manifest import MemoryCatalog
 from simulations.fakes.node import TODAY, SimNode, Version
 from simulations.fakes.watcher import Claims
 from simulations.options import Options
@@ -67,7 +67,7 @@ class World:
         chance = Random(f"{seed}/network")
         links = Links(seed, chance, options.equal_latency_ms)
         network = Network(self.schedule, links, chance, bites)
-        self.around = Surroundings(fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites)
+        self.around = Environment(fleet, self.schedule, Trace(keep_trace), network, self.oracle, bites)
         self.nodes: dict[NodeId, SimNode] = {}
         self.around.folders = bool(options.trainers)
         self.around.many_rows, self.around.has_bucket = options.many_rows, options.bucket
@@ -97,7 +97,7 @@ class World:
                 stores[group] = StoreDisk(uuids[group], host.nfs_group is not None, self.options.capacity_bytes)
             store = stores[group]
             store.ephemeral = host.ephemeral
-            disk = LocalDisk(MemoryCatalogue(self.fleet.cluster, name))
+            disk = LocalDisk(MemoryCatalog(self.fleet.cluster, name))
             node = SimNode(name, self.around, store, disk, Random(f"{self.seed}/{name}"), versions.get(name, TODAY))
             node.watching.claims = claims.setdefault(group, Claims())
             self.nodes[name] = node

@@ -1,7 +1,7 @@
 """Why the store refuses or fails: one exception for each reason that a caller treats differently.
 
 Every message is one sentence that says what is wrong and, where a person can act, what to do. An `OSError` of the
-kernel is turned into `StorageFailed` at the edge of this package, so that nobody above parses errno values.
+kernel is turned into `StorageFailedError` at the edge of this package, so that nobody above parses errno values.
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ class StoreError(Exception):
     """Anything the store refuses or fails; `str()` of it is one sentence."""
 
 
-class PathRefused(StoreError):
+class InvalidPathError(StoreError):
     """A path that does not stay below the root, or that leads through something other than plain folders."""
 
 
-class StoreRefused(StoreError):
+class StoreRejectedError(StoreError):
     """The root cannot serve as a store: its own folder is garbled or not writable."""
 
 
-class WrongBytes(StoreError):
+class WrongBytesError(StoreError):
     """Bytes, or a chunk list, that are not those of the digest. Nothing of them was kept."""
 
 
-class BlobChanged(StoreError):
+class BlobChangedError(StoreError):
     """A file no longer has the stat it had when its digest was taken; what was read from it must not be sent."""
 
 
-class LooksAlike(StoreError):
+class LookalikeFileError(StoreError):
     """A file that was to be removed has the size and time of ours, and is another: its bytes tell whether to."""
 
 
-class FileChanging(StoreError):
+class FileChangingError(StoreError):
     """A file changed while it was read; try again when it is quiet."""
 
 
-class FileGone(StoreError):
+class FileGoneError(StoreError):
     """A file that was to be accepted is not there any more."""
 
 
-class ClaimedElsewhere(StoreError):
+class ClaimedElsewhereError(StoreError):
     """Another member of the sharing group has claimed this file and will accept it."""
 
     def __init__(self, claimer: str, age_seconds: float) -> None:
@@ -56,15 +56,15 @@ class ClaimedElsewhere(StoreError):
         self.age_seconds = age_seconds
 
 
-class NoRoom(StoreError):
+class NoSpaceError(StoreError):
     """The disk has no room for this under the limits of the hosts file."""
 
 
-class NotReserved(StoreError):
+class NotReservedError(StoreError):
     """Bytes came for an artifact for which no room was reserved."""
 
 
-class StorageFailed(StoreError):
+class StorageFailedError(StoreError):
     """A system call failed. What was promised before still holds, and the next call may work."""
 
     def __init__(self, message: str, code: int = 0) -> None:
@@ -84,15 +84,15 @@ ADVICE = {
 }
 
 
-def failure(error: OSError, doing: str) -> StorageFailed:
+def failure(error: OSError, doing: str) -> StorageFailedError:
     """The sentence for a failed system call, as in "cannot write x.part: the disk is full; free some space"."""
     code = error.errno or 0
-    return StorageFailed(f"cannot {doing}: {ADVICE.get(code) or os.strerror(code).lower()}", code)
+    return StorageFailedError(f"cannot {doing}: {ADVICE.get(code) or os.strerror(code).lower()}", code)
 
 
 @contextmanager
 def sentences(doing: str) -> Iterator[None]:
-    """Turn an `OSError` of the block into `StorageFailed`."""
+    """Turn an `OSError` of the block into `StorageFailedError`."""
     try:
         yield
     except OSError as error:

@@ -23,9 +23,9 @@ from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.trees import layout_of
 from storage.files import FileLayer
 from storage.manifest.lookups import ManifestReader
-from storage.manifest.migrations import SchemaTooNew, migrate
+from storage.manifest.migrations import SchemaTooNewError, migrate
 from storage.manifest.rows import RECORD_COLUMNS, record_of
-from storage.wal.entries import EntryUnreadable, decode_entry
+from storage.wal.entries import EntryUnreadableError, decode_entry
 from storage.wal.log import Wal
 
 MANIFEST = "manifest.db"
@@ -53,7 +53,7 @@ class LeftDisk:
         if self._manifest is not None:
             self._manifest.close()
 
-    def owed(self) -> list[Record]:
+    def unreplicated(self) -> list[Record]:
         """What its node had accepted and not delivered, the newest first."""
         return sorted((entry.record for entry in self._log.values()), key=lambda record: record.order, reverse=True)
 
@@ -102,7 +102,7 @@ class LeftDisk:
         entries = []
         with closing(Wal.open(scratch / "wal", FileLayer())) as wal:
             for _, payload in wal.live():
-                with suppress(EntryUnreadable):  # counted below, as damaged ones are
+                with suppress(EntryUnreadableError):  # counted below, as damaged ones are
                     entries.append(decode_entry(payload))
             unreadable = wal.usage().live_entries - len(entries)
         if unreadable:
@@ -120,7 +120,7 @@ class LeftDisk:
                     shutil.copyfile(self._folder / name, scratch / name)
             connection = sqlite3.connect(scratch / MANIFEST, isolation_level=None)
             migrate(connection)
-        except SchemaTooNew as problem:
+        except SchemaTooNewError as problem:
             self.troubles.append(f"{problem}; until then only what its node still owed comes back")
         except OSError as problem:
             self.troubles.append(f"its manifest cannot be copied to {scratch} ({problem.strerror}); set TMPDIR")

@@ -19,7 +19,7 @@ from typing import Any, TypeVar, Union
 
 from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, error_of
 from spore.local_socket import SOCKET_NAME, address_of
-from spore.values import Facts
+from spore.values import JsonObject
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # where site.yml and spore-spot.sh put a node
 TICK_SECONDS = 0.25  # a call that waits looks up so often: at its time, and at whoever may have given up
@@ -136,15 +136,15 @@ class Connection:
         self.request(command, arguments)
         return self.receive()["answer"]
 
-    def rows(self, command: str, **arguments: Any) -> Iterator[Facts]:
+    def rows(self, command: str, **arguments: Any) -> Iterator[JsonObject]:
         """The answers to a request that has many."""
         self.request(command, arguments)
         while (line := self.receive()).get("more"):
             yield line["answer"]
 
     def several(
-        self, command: str, requests: Sequence[Facts], late: Callable[[], Facts] = dict
-    ) -> Iterator[tuple[int, Facts]]:
+        self, command: str, requests: Sequence[JsonObject], late: Callable[[], JsonObject] = dict
+    ) -> Iterator[tuple[int, JsonObject]]:
         """Many requests side by side: each line that comes, errors too, with the index of its request. `late` gives
         arguments at the moment in which one is sent."""
         sent = ended = 0
@@ -156,7 +156,7 @@ class Connection:
             ended += not line.get("more")
             yield line["id"], line
 
-    def request(self, command: str, arguments: Facts, number: int = 0) -> None:
+    def request(self, command: str, arguments: JsonObject, number: int = 0) -> None:
         """What is None is left out: an older agent may not know it."""
         said = {name: value for name, value in arguments.items() if value is not None}
         self.send(json.dumps({"id": number, "do": command, **said}, default=os.fspath).encode() + b"\n")
@@ -173,7 +173,7 @@ class Connection:
                 self.receive()  # an agent that closed may have said why
                 raise self._ended() from None
 
-    def receive(self) -> Facts:
+    def receive(self) -> JsonObject:
         """The next line, if it is no error."""
         return checked(self._line())
 
@@ -185,12 +185,12 @@ class Connection:
         del self._buffer[:size]
         return block
 
-    def _line(self) -> Facts:
+    def _line(self) -> JsonObject:
         looked = 0
         while (end := self._buffer.find(b"\n", looked)) < 0:
             looked = len(self._buffer)
             self._read()
-        line: Facts = json.loads(self.block(end + 1))
+        line: JsonObject = json.loads(self.block(end + 1))
         return checked(line) if line.get("id") is None else line
 
     def _read(self) -> None:
@@ -218,7 +218,7 @@ class Connection:
         return Interrupted(f"the agent at {self.folder} ended before it had answered; its log says why")
 
 
-def checked(line: Facts) -> Facts:
+def checked(line: JsonObject) -> JsonObject:
     """A line of the agent's. Raises what it stands for if it is an error."""
     if "error" in line:
         raise error_of(line["error"], line["exit"])

@@ -10,7 +10,7 @@ from glob import escape
 from spore.connection import Connection, Limit, Location, call
 from spore.errors import OldAgent, Refused
 from spore.looking import dated, listed
-from spore.values import Configuration, Database, Facts, Found, made
+from spore.values import Configuration, Database, Found, JsonObject, made
 
 USUAL = r"(?<![a-z0-9])[a-z]+\d*_\d+p(?![a-z0-9])"  # a board and a number of players: hex8_2p, hexagonal_4p
 
@@ -71,7 +71,7 @@ def _standing(agent: Connection, name: str, rows: str | None, limit: Limit) -> C
 
 def _games(agent: Connection, glob: str, rows: str | None, limit: Limit) -> tuple[int | None, str]:
     try:
-        counted: list[Facts] = list(agent.rows("counts", glob=glob, rows=rows, timeout_seconds=limit.left()))
+        counted: list[JsonObject] = list(agent.rows("counts", glob=glob, rows=rows, timeout_seconds=limit.left()))
     except (OldAgent, Refused) as problem:
         return None, str(problem)
     short = (f"{row['name']}: {row['why']}" for row in counted if row["why"] and not row["skipped"])

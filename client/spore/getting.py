@@ -11,7 +11,7 @@ from typing import Any
 from spore.archives import SIDECARS, created, unpack
 from spore.connection import Connection, Limit, Location, call
 from spore.errors import Damaged, NotFound, OldAgent, Refused
-from spore.values import Artifact, Facts, Fetched, Progress, Saved, Told
+from spore.values import Artifact, Fetched, JsonObject, Progress, Saved, Told
 
 
 def get(
@@ -34,12 +34,12 @@ def get(
         facts, folder = incoming.facts, bool(incoming.facts.get("folder"))
         target = Path(os.path.abspath(to or facts["name"].rpartition("/")[2]))
         _require_free(target, folder)
-        with _beside(target) as draft:
+        with _beside(target) as temp_file:
             if folder:
-                draft.mkdir()
-                unpack(incoming.blocks(), draft)
+                temp_file.mkdir()
+                unpack(incoming.blocks(), temp_file)
             else:
-                with created(draft, facts["mode"]) as file:
+                with created(temp_file, facts["mode"]) as file:
                     file.writelines(incoming.blocks())
                 _require_free(target, folder)  # a program may have opened the old database during the download
         return Fetched(facts["name"], target, facts["digest"], facts["size"], folder, incoming.verified)
@@ -69,7 +69,7 @@ class Incoming:
         self._hasher: Any = None
         self.verified = True
         try:
-            self.facts: Facts = agent.ask("get", name=name, version=version, check=True)
+            self.facts: JsonObject = agent.ask("get", name=name, version=version, check=True)
         except OldAgent:
             self.facts = agent.ask("get", name=name, version=version)
             with suppress(ImportError):
@@ -108,17 +108,17 @@ def _beside(target: Path) -> Iterator[Path]:
     import shutil
 
     target.parent.mkdir(parents=True, exist_ok=True)
-    draft = target.with_name(f".{target.name[:50]}.{os.urandom(4).hex()}.part")  # watchers pass such a name over
+    temp_file = target.with_name(f".{target.name[:50]}.{os.urandom(4).hex()}.part")  # watchers pass such a name over
     try:
-        yield draft
-        for above, folders, files in os.walk(draft):
+        yield temp_file
+        for above, folders, files in os.walk(temp_file):
             for name in (*files, *folders):
                 _sync(Path(above, name))
-        _sync(draft)
-        draft.rename(target)
+        _sync(temp_file)
+        temp_file.rename(target)
         _sync(target.parent.resolve())
     finally:
-        shutil.rmtree(draft) if draft.is_dir() else draft.unlink(missing_ok=True)
+        shutil.rmtree(temp_file) if temp_file.is_dir() else temp_file.unlink(missing_ok=True)
 
 
 def _sync(path: Path) -> None:

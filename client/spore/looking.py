@@ -7,7 +7,7 @@ import time
 from spore.connection import Connection, Location, ask, call
 from spore.errors import NotFound, OldAgent
 from spore.getting import name_of
-from spore.values import Artifact, Facts, Holder, Recommendation, Saved, Status, Target, Whereabouts, made
+from spore.values import Artifact, Holder, JsonObject, Recommendation, Saved, Status, Target, Whereabouts, made
 
 USABLE = 0.8  # of notice times uplink, as the agent reckons it (docs/spot.md)
 COUNTER_BITS = 16  # of a stamp, below its milliseconds
@@ -19,15 +19,15 @@ def ls(glob: str | None = None, *, directory: Location | None = None) -> list[Ar
     return call(directory, lambda agent: [artifact_of(row) for row in listed(agent, glob)])
 
 
-def listed(agent: Connection, glob: str | None) -> list[Facts]:
+def listed(agent: Connection, glob: str | None) -> list[JsonObject]:
     return [row for row in agent.rows("ls", glob=glob) if row["state"] == "live"]
 
 
-def artifact_of(row: Facts) -> Artifact:
+def artifact_of(row: JsonObject) -> Artifact:
     return made(Artifact, row, set_apart_from=row.get("set_apart_from") or "")
 
 
-def dated(agent: Connection, rows: list[Facts]) -> list[Facts]:
+def dated(agent: Connection, rows: list[JsonObject]) -> list[JsonObject]:
     """Rows of `ls` with `modified_at`, for which an older agent is asked name by name."""
     undated = [row for row in rows if "modified_at" not in row]
     for index, line in agent.several("where", [{"name": row["name"]} for row in undated]):
@@ -57,7 +57,7 @@ def newest(glob: str, *, directory: Location | None = None) -> Artifact | None:
     return call(directory, work)
 
 
-def _counts(row: Facts, glob: str) -> bool:
+def _counts(row: JsonObject, glob: str) -> bool:
     whole = not (row.get("set_apart_from") or row["name"].endswith("~incomplete"))
     return whole and (row.get("folder", False) or not glob.endswith("/"))
 
@@ -86,7 +86,7 @@ def status(*, directory: Location | None = None) -> Status:
     return made(Status, facts, **at_risk, nodes_alive=facts["members"]["alive"], fits_bytes=_fits(facts), facts=facts)
 
 
-def _fits(facts: Facts) -> int | None:
+def _fits(facts: JsonObject) -> int | None:
     meter = facts["survival"]
     ends = [each["at"] - time.time() for each in facts.get("notices", {}).get("coming", ()) if each.get("at")]
     if not (ends or facts["ephemeral"]):

@@ -14,7 +14,7 @@ from glob import escape
 
 from spore.connection import TICK_SECONDS, Connection, Limit, Location, abandoned, call, pause
 from spore.errors import NotFound, Refused, SporeError
-from spore.values import Facts, NotMoved
+from spore.values import JsonObject, NotMoved
 
 NOT_HERE = "its bytes are not here"  # so begins the reason, in all releases
 # How far a fetch is, only the two nodes know. One that takes longer than both of these together is not waited for.
@@ -43,7 +43,7 @@ class Pins:
                 pending.append(each)
         yield from self._watch(agent, pending, waits)
 
-    def _begin(self, agent: Connection, each: NotMoved, peers: dict[str, Facts]) -> str:
+    def _begin(self, agent: Connection, each: NotMoved, peers: dict[str, JsonObject]) -> str:
         """Why it cannot come, if that is known."""
         try:
             pinned = agent.ask("plan", name=each.name).get("pinned")

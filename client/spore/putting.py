@@ -21,7 +21,7 @@ from spore.connection import Connection, Limit, Location, call
 from spore.errors import OldAgent, Refused
 from spore.local_socket import BLOCK_BYTES
 from spore.safety import telling, waited
-from spore.values import Facts, Progress, Saved, Told, made
+from spore.values import JsonObject, Progress, Saved, Told, made
 
 INSIDE_MAX = 20  # files of a folder by which its kind is told; their paths must fit into one request
 NUMBERS_MAX = 400  # characters; a directory with more checkpoints than this lists is not being rotated
@@ -76,7 +76,7 @@ def put(
     limit = Limit(timeout)
 
     def work(agent: Connection) -> Saved:
-        named: Facts = {"kind": kind, "name": name}
+        named: JsonObject = {"kind": kind, "name": name}
         if isinstance(given, Path):
             named = _named(agent, given, kind, name, limit)
         taken = named.get("taken")
@@ -116,7 +116,7 @@ def _stated_path(path: Path) -> str:
     return stated if len(stated) <= STATED_PATH_MAX else f"...{stated[-STATED_PATH_MAX:]}"
 
 
-def _saved(answer: Facts) -> Saved:
+def _saved(answer: JsonObject) -> Saved:
     replaced = answer.get("replaced")
     if replaced:
         import logging
@@ -125,14 +125,14 @@ def _saved(answer: Facts) -> Saved:
     return made(Saved, answer, replaced=replaced["digest"] if replaced else "")
 
 
-def _named(agent: Connection, path: Path, kind: str | None, name: str | None, limit: Limit) -> Facts:
+def _named(agent: Connection, path: Path, kind: str | None, name: str | None, limit: Limit) -> JsonObject:
     """`kind` and `name`; and `taken`, where the agent watches this very path and has no need of its bytes."""
     status = path.stat()
     files = (os.path.join(at, each) for at, _, names in os.walk(path) for each in sorted(names))
     inside = [os.path.relpath(file, path) for file in islice(files, INSIDE_MAX)]
     seen = {"path": str(path.parent.resolve() / path.name), "inode": status.st_ino, "inside": inside}
     try:
-        named: Facts = agent.ask("take", **seen, kind=kind, name=name, timeout_seconds=limit.left())
+        named: JsonObject = agent.ask("take", **seen, kind=kind, name=name, timeout_seconds=limit.left())
     except OldAgent:
         usual = next((USUAL_KINDS[part] for part in reversed(path.parts) if part in USUAL_KINDS), None)
         named = {"kind": kind or usual, "name": name or path.name, "kinds": sorted({*USUAL_KINDS.values()})}
@@ -141,7 +141,7 @@ def _named(agent: Connection, path: Path, kind: str | None, name: str | None, li
     return named
 
 
-def _send(agent: Connection, asked: Facts, content: Content, limit: Limit, progress: Told | None) -> Facts:
+def _send(agent: Connection, asked: JsonObject, content: Content, limit: Limit, progress: Told | None) -> JsonObject:
     said = {
         **asked,
         "size": content.size,
@@ -160,7 +160,7 @@ def _send(agent: Connection, asked: Facts, content: Content, limit: Limit, progr
     return _stream(agent, {**said, "snapshot": None}, content, progress)
 
 
-def _stream(agent: Connection, said: Facts, content: Content, progress: Told | None) -> Facts:
+def _stream(agent: Connection, said: JsonObject, content: Content, progress: Told | None) -> JsonObject:
     name, done = f"{said['kind']}/{said['name']}", 0
     answers = select.poll()
     answers.register(agent.sock, select.POLLIN)
@@ -173,7 +173,7 @@ def _stream(agent: Connection, said: Facts, content: Content, progress: Told | N
         if progress:
             progress(Progress("reading", name, done, content.size))
     with telling(agent, name, progress if said["wait_copies"] else None):
-        answer: Facts = agent.receive()["answer"]
+        answer: JsonObject = agent.receive()["answer"]
     return answer
 
 

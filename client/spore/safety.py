@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from spore.connection import Connection, Limit, Location, ask, call
 from spore.errors import NotFound, OldAgent, SporeError
 from spore.getting import name_of
-from spore.values import Artifact, Facts, Progress, Risk, Safety, Saved, Told, Unprotected, made
+from spore.values import Artifact, JsonObject, Progress, Risk, Safety, Saved, Told, Unprotected, made
 
 EVERYTHING = "*"
 NOT_LOOKED = f"the root was not looked at completely; ask again in a while, or say ignore={EVERYTHING!r}"
@@ -67,9 +67,9 @@ def telling(agent: Connection, name: str, progress: Told | None) -> Iterator[Non
         agent.idle = before
 
 
-def _pushes(agent: Connection, name: str) -> Facts:
+def _pushes(agent: Connection, name: str) -> JsonObject:
     try:
-        facts: Facts = agent.ask("progress", name=name)
+        facts: JsonObject = agent.ask("progress", name=name)
     except NotFound:  # its kind has a name space for each node
         facts = agent.ask("progress", name=name.replace("/", f"/{agent.ask('status')['node']}/", 1))
     return facts
@@ -112,9 +112,9 @@ def _listed(patterns: str | Sequence[str]) -> list[str]:
     return [patterns] if isinstance(patterns, str) else list(patterns)
 
 
-def _verdict(agent: Connection, limit: Limit, arguments: Facts) -> Facts:
+def _verdict(agent: Connection, limit: Limit, arguments: JsonObject) -> JsonObject:
     try:
-        facts: Facts = agent.ask("safe", deadline_seconds=limit.left(), **arguments)
+        facts: JsonObject = agent.ask("safe", deadline_seconds=limit.left(), **arguments)
     except OldAgent:
         if "ending" in arguments or "local" in arguments:
             raise
@@ -122,10 +122,12 @@ def _verdict(agent: Connection, limit: Limit, arguments: Facts) -> Facts:
     return facts
 
 
-def _verdict_of_older_agent(agent: Connection, limit: Limit, outside: bool | None, ignore: tuple[str, ...]) -> Facts:
+def _verdict_of_older_agent(
+    agent: Connection, limit: Limit, outside: bool | None, ignore: tuple[str, ...]
+) -> JsonObject:
     """Older releases leave `ignore` to their caller, and the first one has no `safe` at all."""
     try:
-        facts: Facts = agent.ask("safe", deadline_seconds=limit.left(), outside=outside)
+        facts: JsonObject = agent.ask("safe", deadline_seconds=limit.left(), outside=outside)
     except OldAgent:
         if outside:
             raise
@@ -137,7 +139,7 @@ def _verdict_of_older_agent(agent: Connection, limit: Limit, outside: bool | Non
     return {**facts, "safe": is_safe, "unprotected": left}
 
 
-def _is_ignored(group: Facts, patterns: tuple[str, ...]) -> bool:
+def _is_ignored(group: JsonObject, patterns: tuple[str, ...]) -> bool:
     """Whether a pattern covers all files of a group, of which one is named."""
     named = group["example"] if group["files"] == 1 else f"{group['folder']}/\0".lstrip("/")
     return any(fnmatchcase(named, pattern) for pattern in patterns)

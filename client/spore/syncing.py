@@ -11,7 +11,7 @@ from spore.connection import Connection, Limit, Location, call, checked
 from spore.errors import NotFound, Refused
 from spore.looking import listed
 from spore.pins import NOT_HERE, Pins
-from spore.values import Facts, NotMoved, Progress, Synced, Told, made
+from spore.values import JsonObject, NotMoved, Progress, Synced, Told, made
 
 SUMS = ("moved", "moved_bytes", "there", "there_bytes", "left_count")
 
@@ -76,7 +76,7 @@ class _Sync:
         self._left: list[NotMoved] = []
         self._total_bytes = 0
 
-    def of(self, asked: list[Facts]) -> Synced:
+    def of(self, asked: list[JsonObject]) -> Synced:
         results = self._results(asked)
         for result in results.values():
             self._sums = {name: self._sums[name] + result[name] for name in SUMS}
@@ -84,7 +84,7 @@ class _Sync:
             self._complete(asked[index], result)
         return made(Synced, self._sums, left=tuple(self._left))
 
-    def _results(self, asked: list[Facts]) -> dict[int, Facts]:
+    def _results(self, asked: list[JsonObject]) -> dict[int, JsonObject]:
         """What this node can send itself."""
         results, done = {}, 0
         seen: dict[int, tuple[int, int]] = {}
@@ -99,7 +99,7 @@ class _Sync:
                 self._tell(asked[index], done, row["why"])
         return results
 
-    def _complete(self, request: Facts, result: Facts) -> None:
+    def _complete(self, request: JsonObject, result: JsonObject) -> None:
         """What lies elsewhere. A result names a thousand at most, so it is asked for again while those arrive."""
 
         def waits(why: str) -> None:
@@ -126,6 +126,6 @@ class _Sync:
                     self._sums[name] += more
                 waits("")
 
-    def _tell(self, request: Facts, done: int, why: str) -> None:
+    def _tell(self, request: JsonObject, done: int, why: str) -> None:
         if self._progress:
             self._progress(Progress("syncing", request["glob"] or "*", done, self._total_bytes, why))

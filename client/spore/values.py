@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, TypeVar
 
-Facts = dict[str, Any]
+JsonObject = dict[str, Any]
 Value = TypeVar("Value")
 
 
-def made(kind: type[Value], facts: Facts, /, **given: Any) -> Value:
+def made(kind: type[Value], facts: JsonObject, /, **given: Any) -> Value:
     """A value of an answer. What a newer agent says beyond its fields is passed over; what an older one does not say
     has its default."""
     names = (each.name for each in fields(kind))  # type: ignore[arg-type]  # all values here are dataclasses
@@ -152,7 +152,7 @@ class Status:
     at_risk_artifacts: int
     at_risk_bytes: int
     fits_bytes: int | None
-    facts: Facts = field(repr=False, compare=False)
+    facts: JsonObject = field(repr=False, compare=False)
 
 
 @dataclass(frozen=True)

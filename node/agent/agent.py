@@ -1,6 +1,6 @@
 """The agent: one node, composed of its parts, in the order in which they need each other.
 
-`post` (node/runtime/context.py) is the only way to the core; what it decides is performed by `Performer`, in the
+`post` (node/runtime/context.py) is the only way to the core; what it decides is performed by `EffectExecutor`, in the
 order given.
 Everything here runs on the event loop and never blocks: disks are reached through executors, bulk bytes through threads
 of their own.
@@ -17,13 +17,13 @@ from pathlib import Path
 from random import SystemRandom
 
 from node.agent import periodic, trash
-from node.agent.effects import Performer
+from node.agent.effects import EffectExecutor
 from node.agent.metrics import Metrics
 from node.agent.rate_limits import Limits
 from node.agent.scrubber import Scrubber
-from node.agent.speculative_upload import Guessing
+from node.agent.speculative_upload import SpeculativeUploader
 from node.agent.store_monitor import HANG_SECONDS, StoreMonitor
-from node.agent.transport_setup import Carriage
+from node.agent.transport_setup import TransportSetup
 from node.backup.scheduler import External
 from node.bulk.server import BulkServer, Hooks
 from node.bulk.transfers import TransferHooks, Transfers
@@ -33,7 +33,7 @@ from node.dbsearch.copies import Copies
 from node.dbsearch.queries import answer
 from node.enrollment.issuer_setup import issuer_of, join_server_of
 from node.host.cloud_detection import detect
-from node.ingest.ingestor import Intake
+from node.ingest.ingestor import Ingestor
 from node.ingest.sqlite.snapshot import quick_check
 from node.ipc.address import LAPTOP_MARK
 from node.mirror.deliveries import Deliveries
@@ -44,28 +44,28 @@ from node.network.session import SessionLimits
 from node.network.sessions import Sessions
 from node.network.web import Web
 from node.pki.identity import Identity
-from node.runtime.context import Core, ReportSink
+from node.runtime.context import AgentContext, ReportSink
 from node.runtime.group_commit import GroupCommitter
 from node.runtime.wal_index import PendingEntries
-from node.transfer.job_watcher import Summons
+from node.transfer.job_watcher import JobWatcher
 from protocol import effects as f
 from protocol import events as e
-from protocol.core import Replica
+from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.fleet import Fleet, split_address
 from protocol.names import OWN_FOLDER
 from protocol.values import Digest, Place
 from protocol.verdict import MemberVerdict
-from storage.blobstore.blobstore import Depot
-from storage.blobstore.disk_space import Room, RoomLimits, disk_usage
-from storage.blobstore.locations import DepotLookups
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.disk_space import DiskLimits, DiskSpace, disk_usage
+from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.member_markers import others
 from storage.blobstore.store import open_store
 from storage.files import FileLayer
 from storage.manifest.file import REBUILT
 from storage.manifest.manifest import Manifest
 from storage.mounts import network_file_system
-from storage.wal.entries import EntryUnreadable, decode_entry
+from storage.wal.entries import EntryUnreadableError, decode_entry
 from storage.wal.log import Wal
 
 STOP_SECONDS = 2.0  # for threads and connections to end after the last flush
@@ -73,7 +73,7 @@ PROBE_SECONDS = 1.0  # between probes of the store
 LOST_PROBES = 3  # in a row before a restart: a recursive removal or a swap of directories may still be running
 
 
-class Agent(Core):
+class Agent(AgentContext):
     """One running node. `start`, then `leave` (or cancel), then `stop`."""
 
     def __init__(
@@ -89,13 +89,13 @@ class Agent(Core):
         self.writer = ThreadPoolExecutor(1, thread_name_prefix="wal")
         self.metrics = Metrics()
         self.metrics_port = MetricsPort(self.render_metrics, self.report)
-        self.performer = Performer(self)
-        self.perform = self.performer.perform
+        self.executor = EffectExecutor(self)
+        self.perform = self.executor.perform
         self.limits = Limits(self)
         self.external = External(self)
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)
-        self.guessing = Guessing(self)
+        self.guessing = SpeculativeUploader(self)
         self.inspect_for_peer: Callable[[bytes], Awaitable[object]] | None = None  # set once the agent has started
 
     # --- life ---
@@ -103,10 +103,10 @@ class Agent(Core):
     async def start(self) -> None:
         """Recover, listen, watch. Raises the one-sentence errors of the layers below; call `stop` after those too."""
         await self._open_storage()
-        self._make_core()
-        state = await self.in_thread(self.room.state)
+        self._make_context()
+        state = await self.in_thread(self.space.state)
         self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
-        periodic.tell_room(self, state)  # before the first hello: a node that says it accepts nothing is passed over
+        periodic.tell_space(self, state)  # before the first hello: a node that says it accepts nothing is passed over
         await self._open_network()
         self.spawn(self.committer.run(), for_ever="the group committer")
         self.spawn(self._watch_store(), for_ever="the store monitor")
@@ -116,17 +116,17 @@ class Agent(Core):
             self.spawn(self.persist(work, self), for_ever=f"upkeep: {work.__name__}")
         self.spawn(self.persist(self.external.copy_outside), for_ever="upkeep: copy_outside")
         self.committer.on_committed = self.external.buckets.on_committed
-        self.performer.tables.on_records = self.external.buckets.on_many_records
+        self.executor.tables.on_records = self.external.buckets.on_many_records
         self.external.buckets.follow_fleet()
         self.guessing.start()
-        await self.intake.start()
-        if name := self.replica.abilities.declaration():
+        await self.ingestor.start()
+        if name := self.core.capabilities.declaration():
             self.spawn(self.ask(lambda number: e.Declare(number, name)))
 
     def start_mirrors(self) -> None:
         """Once the local socket answers, for they go through it."""
         self.spawn(self.persist(self.tunnels.answer_calls), for_ever="upkeep: answer_calls")
-        self.spawn(self.persist(Summons(self).follow_orders), for_ever="upkeep: follow_orders")
+        self.spawn(self.persist(JobWatcher(self).follow_orders), for_ever="upkeep: follow_orders")
         self.deliveries.follow_fleet()
         if (self.directory / "mirrors").is_dir():
             from node.mirror.registry import resume_all
@@ -156,25 +156,25 @@ class Agent(Core):
         # Nobody waits for seconds at a start where this limits nothing: `upkeep` counts it soon.
         counted = routing.max_bytes is not None
         self.held_bytes = await self.manifest.queries.held_for_others(self.node) if counted else 0
-        self.room = Room(
-            RoomLimits.of(routing),
+        self.space = DiskSpace(
+            DiskLimits.of(routing),
             lambda: disk_usage(files, root),
             lambda: self.held_bytes,
             lambda: self.store.trouble(files),
         )
-        self.depot = Depot(
+        self.blobstore = BlobStore(
             self.store,
-            self.room,
-            DepotLookups(
-                self.manifest.shelf.places,
-                self.manifest.shelf.place,
+            self.space,
+            BlobStoreLookups(
+                self.manifest.thread_catalog.places,
+                self.manifest.thread_catalog.place,
                 self.pending.content,
-                self.manifest.shelf.load_leaves,
-                self.manifest.shelf.save_leaves,
-                self.manifest.shelf.digests_of,
-                self.manifest.shelf.chunk_lists,
-                lambda digest: bool(self.manifest.shelf.sharers(digest)),
-                self.manifest.shelf.numbered_near,
+                self.manifest.thread_catalog.load_leaves,
+                self.manifest.thread_catalog.save_leaves,
+                self.manifest.thread_catalog.digests_of,
+                self.manifest.thread_catalog.chunk_lists,
+                lambda digest: bool(self.manifest.thread_catalog.sharers(digest)),
+                self.manifest.thread_catalog.numbered_near,
             ),
             files=files,
             copy_max_bytes=routing.copy_max_bytes,
@@ -184,9 +184,9 @@ class Agent(Core):
             on_damaged=self._damaged_from_thread,
             on_recognised=self._recognised_from_thread,
         )
-        self._recovered = await self.in_thread(self.depot.followed, self._recovered)
-        await periodic.record_what_made_room(self)
-        freed = await self.in_thread(self.depot.sweep, True, self._paths_to_keep())
+        self._recovered = await self.in_thread(self.blobstore.followed, self._recovered)
+        await periodic.record_what_made_space(self)
+        freed = await self.in_thread(self.blobstore.sweep, True, self._paths_to_keep())
         if freed:
             self.report(Report("info", "staging_swept", f"{freed} bytes of old transfers were removed from staging"))
 
@@ -199,7 +199,7 @@ class Agent(Core):
         while True:
             health = await self.store_monitor.probe(HANG_SECONDS)
             if health.trouble:
-                periodic.tell_room(self, self.last_room_state())
+                periodic.tell_space(self, self.last_space_state())
             if self.store_monitor.hangs() and not hung:
                 hung = True
                 self.report(Report("error", "store_failed", f"{health.trouble}; this node accepts no copies meanwhile"))
@@ -224,7 +224,7 @@ class Agent(Core):
         for entry_id, payload in self.wal.live():
             try:
                 entry = decode_entry(payload)
-            except EntryUnreadable as problem:
+            except EntryUnreadableError as problem:
                 unreadable += 1
                 self.report(Report("error", "wal_entry_unreadable", str(problem)))
                 continue
@@ -240,57 +240,57 @@ class Agent(Core):
             return None
         return frozenset(entry.source.place.path for entry in self._recovered if not isinstance(entry.source, f.Inline))
 
-    def _make_core(self) -> None:
-        self.replica = Replica(
+    def _make_context(self) -> None:
+        self.core = NodeCore(
             self.node, self.store.uuid, self.fleet, self.manifest, SystemRandom(), boot=self.manifest.boot
         )
         self.committer = GroupCommitter(self.wal, self.pending, self.manifest, self.writer, self.post, self.report)
-        self.intake = Intake(
+        self.ingestor = Ingestor(
             self.node,
             self.store.root,
             lambda: self.fleet,
-            self.depot,
+            self.blobstore,
             self.manifest,
             self.threads,
             self.post,
             self.report,
-            self.committer.room,
+            self.committer.space,
             self.request,
-            self.replica.abilities.without_folders,
+            self.core.capabilities.without_folders,
             self._is_durable,
             self.committer.committed,
         )
 
     def _is_durable(self, digest: Digest) -> bool:
-        return all(map(self.replica.policy.enough, self.manifest.sharers(digest)))
+        return all(map(self.core.policy.enough, self.manifest.sharers(digest)))
 
     async def _open_network(self) -> None:
         self.throttle, post = self.limits.throttle(), self.post_from_thread
         self.bulk = BulkServer(
             self.contexts,
-            self.depot,
+            self.blobstore,
             self.throttle,
             Hooks(post, self.on_wrong_bytes, self.report_from_thread, self.refusals.refused),
         )
         self.transfers = Transfers(
             self.contexts,
-            self.depot,
+            self.blobstore,
             self.throttle,
             self.address_of,
             TransferHooks(post, post, self.on_wrong_bytes, self.report_from_thread, post),
             guards=self.guards,
         )
         self.bulk.tunnel = self.tunnels.serve
-        self.carriage = Carriage(self, self.transfers.connections)
+        self.transport_setup = TransportSetup(self, self.transfers.connections)
         self.transfers.carrier, self.bulk.desk, self.desk = (
-            self.carriage.carrier,
-            self.carriage.desk,
-            self.carriage.desk,
+            self.transport_setup.carrier,
+            self.transport_setup.desk,
+            self.transport_setup.desk,
         )
         self.sessions = Sessions(
             self.node,
             self.contexts,
-            hello=self.performer.tables.hello,
+            hello=self.executor.tables.hello,
             on_event=self.post,
             report=self.report,
             refusals=self.refusals,
@@ -298,10 +298,10 @@ class Agent(Core):
             behind=self.committer.behind,
         )
         issuer = issuer_of(self)
-        self.copies = Copies(self.depot, lambda: self.intake.stopping)
+        self.copies = Copies(self.blobstore, lambda: self.ingestor.stopping)
         self.web = Web(
             self.contexts,
-            self.depot,
+            self.blobstore,
             session=self.sessions.accept,
             metrics=self.render_metrics,
             renew=issuer.renew,
@@ -339,8 +339,8 @@ class Agent(Core):
     async def stop(self) -> None:
         """Close everything in the opposite order of `start`; safe after a start that failed half-way."""
         self.guessing.stop()
-        if hasattr(self, "intake"):
-            await self.intake.stop()
+        if hasattr(self, "ingestor"):
+            await self.ingestor.stop()
         if hasattr(self, "sessions"):
             await self.sessions.stop()
         if hasattr(self, "transfers"):
@@ -353,14 +353,14 @@ class Agent(Core):
             await self.joins.stop()
             await self.web.stop()
         await self.metrics_port.stop()
-        self.performer.stop()
+        self.executor.stop()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.threads.shutdown(wait=True, cancel_futures=True)
         self.writer.shutdown(wait=True)
-        if hasattr(self, "depot"):
-            await asyncio.to_thread(self.depot.close)
+        if hasattr(self, "blobstore"):
+            await asyncio.to_thread(self.blobstore.close)
         if hasattr(self, "wal"):
             self.wal.close()
         if hasattr(self, "manifest"):
@@ -369,8 +369,10 @@ class Agent(Core):
     # --- what threads tell ---
 
     def _withdrawn_from_thread(self, place: Place, why: str) -> None:
-        owed = self.store.shared and self.pending.protects(place.digest)
-        self.post_from_thread(e.Withdrawn(place, why, aside=self.depot.of_mates(place.digest) if owed else None))
+        unreplicated = self.store.shared and self.pending.protects(place.digest)
+        self.post_from_thread(
+            e.Withdrawn(place, why, aside=self.blobstore.of_root_peers(place.digest) if unreplicated else None)
+        )
 
     def _damaged_from_thread(self, place: Place, why: str) -> None:
         self.damaged += 1
@@ -393,7 +395,7 @@ class Agent(Core):
         for sentence in self.not_applied():
             self.report(Report("warning", "not_applied", sentence))
         routing = self.fleet.routing_for(self.node)
-        self.room.set_limits(RoomLimits.of(routing))
+        self.space.set_limits(DiskLimits.of(routing))
         self.limits.apply()
         self.deliveries.follow_fleet()
         self.external.buckets.follow_fleet()
@@ -404,7 +406,7 @@ class Agent(Core):
         await self.store_monitor.probe(HANG_SECONDS)
         while self.store_monitor.hangs():  # noqa: ASYNC110 - a hang lasts for minutes
             await asyncio.sleep(PROBE_SECONDS)
-        await self.intake.watch()
+        await self.ingestor.watch()
 
     def not_applied(self) -> list[str]:
         """One sentence for each setting of the hosts file that is not in effect, with the remedy."""

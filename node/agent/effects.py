@@ -27,19 +27,19 @@ from storage.blobstore.trash import Dropped
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 PAGES_WAITING_MAX = 4_096  # of fingerprints, 16 kB each: eight million rows; what is dropped is compared again later
 REST_SECONDS_MAX = 0.5  # between two pages of a scan; one takes some 10 ms
 REASON_CHARS_MAX = 400  # of a failure told to a peer: reasons are for people, and messages bound them
 
 
-class Performer:
+class EffectExecutor:
     """The hands of one agent."""
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
-        self.tables = TableWork(core)
+    def __init__(self, context: AgentContext) -> None:
+        self.context = context
+        self.tables = TableWork(context)
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._reservations: dict[tuple[NodeId, int], int] = {}  # (peer, transfer) → the depot's number
         self._reservation = 0
@@ -55,11 +55,11 @@ class Performer:
     def perform(self, effect: f.Effect) -> None:  # noqa: PLR0912, PLR0915 - a line for each effect there is
         match effect:
             case f.Log() | f.Commit():
-                self.core.committer.add(effect)
+                self.context.committer.add(effect)
             case f.Send():
-                self.core.sessions.send(effect.peer, effect.message)
+                self.context.sessions.send(effect.peer, effect.message)
             case f.Release():
-                self.core.committer.release(effect.records)
+                self.context.committer.release(effect.records)
             case f.Answer():
                 self._answer(effect)
             case f.Report():
@@ -67,138 +67,140 @@ class Performer:
             case f.SetTimer():
                 self._set_timer(effect)
             case f.Upload():
-                self.core.transfers.upload(effect)
+                self.context.transfers.upload(effect)
             case f.Abandon():
-                self.core.transfers.cancel(effect.transfer, effect.why)
+                self.context.transfers.cancel(effect.transfer, effect.why)
             case f.Fetch():
-                self.core.transfers.fetch(effect)
+                self.context.transfers.fetch(effect)
             case f.Pull():
-                self.core.transfers.pulling.pull(effect)
+                self.context.transfers.pulling.pull(effect)
             case f.CutPull():
-                self.core.transfers.pulling.cut(effect.number)
+                self.context.transfers.pulling.cut(effect.number)
             case f.Dial():
-                self.core.sessions.dial(effect.peer, effect.address)
+                self.context.sessions.dial(effect.peer, effect.address)
             case f.Hangup():
-                self.core.sessions.hangup(effect.peer, effect.why)
+                self.context.sessions.hangup(effect.peer, effect.why)
             case f.Admit():
-                self.core.sessions.admit(effect.peer, effect.instance, effect.refusal)
+                self.context.sessions.admit(effect.peer, effect.instance, effect.refusal)
             case f.Exit():
-                self.core.exit_report = effect
-                self.core.exited.set()
+                self.context.exit_report = effect
+                self.context.exited.set()
             case f.Unreserve():
                 self._unreserve(effect)
             case f.Reserve():
-                self.core.spawn(self._reserve(effect))
+                self.context.spawn(self._reserve(effect))
             case f.Publish():
-                self.core.spawn(self._publish(effect))
+                self.context.spawn(self._publish(effect))
             case f.Unlink():
-                self.core.spawn(self._unlink(effect))
+                self.context.spawn(self._unlink(effect))
             case f.Mark() | f.LookForMark() | f.ClaimFiles() | f.Index():
-                shared_root.perform(self.core, effect)
+                shared_root.perform(self.context, effect)
             case f.CheckHeld():
-                self.core.spawn(check_held(self.core, effect))
+                self.context.spawn(check_held(self.context, effect))
             case f.ReadAgain():
-                self.core.spawn(self._read_again(effect.digest))
+                self.context.spawn(self._read_again(effect.digest))
             case f.StreamRows():
-                self.core.spawn(self._stream_rows(effect))
+                self.context.spawn(self._stream_rows(effect))
             case f.StreamPrints():
-                self.core.spawn(self._stream_prints(effect.peer))
+                self.context.spawn(self._stream_prints(effect.peer))
             case f.ComparePrints():
                 if self._pages_waiting < PAGES_WAITING_MAX:
                     self._pages_waiting += 1
                     page = replace(effect.prints, fingerprints=array("Q", effect.prints.fingerprints))
-                    self.core.spawn(self._compare_prints(effect.peer, page))
+                    self.context.spawn(self._compare_prints(effect.peer, page))
             case f.ServeTable():
                 self.tables.serve(effect)
             case f.TakeRows():
                 self.tables.take(effect)
             case f.Scan():
-                self.core.spawn(self._scan(effect))
+                self.context.spawn(self._scan(effect))
 
     def _answer(self, answer: f.Answer) -> None:
-        future = self.core.answers.pop(answer.request, None)
+        future = self.context.answers.pop(answer.request, None)
         if future is not None and not future.done():
             future.set_result(answer)
 
     def _heed(self, report: f.Report) -> None:
-        self.core.report(report)
+        self.context.report(report)
         if report.event == "revoked":
-            self.core.spawn(self.core.persist(self.core.load_revocations))
+            self.context.spawn(self.context.persist(self.context.load_revocations))
 
     def _set_timer(self, effect: f.SetTimer) -> None:
         old = self._timers.pop(effect.token, None)
         if old is not None:
             old.cancel()
-        delay = max(0, effect.at_ms - self.core.now_ms()) / 1000
-        self._timers[effect.token] = self.core.loop.call_later(delay, self._timer, effect.token)
+        delay = max(0, effect.at_ms - self.context.now_ms()) / 1000
+        self._timers[effect.token] = self.context.loop.call_later(delay, self._timer, effect.token)
 
     def _timer(self, token: str) -> None:
         self._timers.pop(token, None)
-        self.core.post(e.Timer(token))
+        self.context.post(e.Timer(token))
 
     async def _reserve(self, effect: f.Reserve) -> None:
         self._reservation += 1
         number = self._reservations[effect.peer, effect.transfer] = self._reservation
         try:
-            answer = await self.core.in_thread(self.core.depot.reserve, number, effect.parcels)
+            answer = await self.context.in_thread(self.context.blobstore.reserve, number, effect.parcels)
             missing, refused = answer.missing, answer.refused
         except Exception as problem:
             reason = self._reason("reserve room", problem)
             missing, refused = ((),) * len(effect.parcels), (reason,) * len(effect.parcels)
         if self._reservations.get((effect.peer, effect.transfer)) != number:  # given back while it was being made
-            await self.core.in_thread(self.core.depot.unreserve, number)
-        if effect.peer != self.core.node:
+            await self.context.in_thread(self.context.blobstore.unreserve, number)
+        if effect.peer != self.context.node:
             taken = [index for index, why in enumerate(refused) if not why]
             if taken:
                 parcels = [effect.parcels[index] for index in taken]
-                self.core.bulk.inbox.expect(effect.peer, effect.transfer, parcels, [missing[index] for index in taken])
-        self.core.post(e.Reserved(effect.peer, effect.transfer, missing, refused))
+                self.context.bulk.inbox.expect(
+                    effect.peer, effect.transfer, parcels, [missing[index] for index in taken]
+                )
+        self.context.post(e.Reserved(effect.peer, effect.transfer, missing, refused))
 
     def _unreserve(self, effect: f.Unreserve) -> None:
         number = self._reservations.pop((effect.peer, effect.transfer), None)
-        if effect.peer != self.core.node:
-            self.core.bulk.inbox.forget(effect.peer, effect.transfer)
+        if effect.peer != self.context.node:
+            self.context.bulk.inbox.forget(effect.peer, effect.transfer)
         else:
-            self.core.transfers.pulling.end(effect.transfer)
-        if number is not None and not self.core.depot.room.release_at_once(number):
-            self.core.spawn(self.core.in_thread(self.core.depot.unreserve, number))
+            self.context.transfers.pulling.end(effect.transfer)
+        if number is not None and not self.context.blobstore.space.release_at_once(number):
+            self.context.spawn(self.context.in_thread(self.context.blobstore.unreserve, number))
 
     async def _publish(self, effect: f.Publish) -> None:
         try:
-            outcome = await self.core.in_thread(self.core.depot.publish, effect.items)
+            outcome = await self.context.in_thread(self.context.blobstore.publish, effect.items)
         except Exception as problem:
             reason = self._reason("publish", problem)
             failed = tuple((item.record, reason) for item in effect.items)
-            self.core.post(e.Published(effect.op, (), failed))
+            self.context.post(e.Published(effect.op, (), failed))
             return
-        self.core.post(e.Published(effect.op, outcome.done, outcome.failed, outcome.moved))
+        self.context.post(e.Published(effect.op, outcome.done, outcome.failed, outcome.moved))
 
     async def _uncount(self, effect: f.Unlink) -> None:
         """Subtract deleted replicas from the bytes held for others. The next full count may be minutes away."""
         sizes = {place.digest: place.size for place in effect.places if place.digest in effect.replicas}
-        recent = (await self.core.in_thread(self.core.room.uncounted)).intersection(sizes)
+        recent = (await self.context.in_thread(self.context.space.uncounted)).intersection(sizes)
         counted_bytes = sum(size for digest, size in sizes.items() if digest not in recent)
-        self.core.held_bytes = max(0, self.core.held_bytes - counted_bytes)
-        await self.core.in_thread(self.core.room.counted, recent)
+        self.context.held_bytes = max(0, self.context.held_bytes - counted_bytes)
+        await self.context.in_thread(self.context.space.counted, recent)
 
     async def _unlink(self, effect: f.Unlink) -> None:
         places = effect.places
-        dropped = [Dropped.of(record, self.core.manifest.versions(record.name)) for record in effect.trash]
+        dropped = [Dropped.of(record, self.context.manifest.versions(record.name)) for record in effect.trash]
         if effect.replicas:
             await self._uncount(effect)
-        for sentence in await self.core.in_thread(self.core.depot.unlink, places, dropped):
-            self.core.report(Report("warning", "not_removed", sentence))
+        for sentence in await self.context.in_thread(self.context.blobstore.unlink, places, dropped):
+            self.context.report(Report("warning", "not_removed", sentence))
         named = [place for place in places if effect.why or not place.private]
-        for place in await self.core.in_thread(self.core.depot.missing, named):
-            self.core.post(e.Withdrawn(place, effect.why or "it was removed with the last version that needed it"))
+        for place in await self.context.in_thread(self.context.blobstore.missing, named):
+            self.context.post(e.Withdrawn(place, effect.why or "it was removed with the last version that needed it"))
 
     async def _read_again(self, digest: Digest) -> None:
-        for place in self.core.manifest.places(digest):
-            await asyncio.to_thread(self.core.depot.verify, place)
+        for place in self.context.manifest.places(digest):
+            await asyncio.to_thread(self.context.blobstore.verify, place)
 
     async def _stream_rows(self, effect: f.StreamRows) -> None:
         """Committed rows, in pages, as fast as the peer takes them; one stream of every row to a peer at a time."""
-        manifest = self.core.manifest
+        manifest = self.context.manifest
         if effect.only is not None:
             await self._send_found(effect, manifest.differences.rows_of(effect.only))
         elif effect.peer not in self._streaming:
@@ -216,13 +218,13 @@ class Performer:
     async def _send_rows(self, peer: NodeId, rows: Rows, backlog: bool) -> bool:
         """False when the session is over."""
         for page in pages(rows):
-            if not await self.core.sessions.send_waiting(peer, RowsMessage(page, backlog)):
+            if not await self.context.sessions.send_waiting(peer, RowsMessage(page, backlog)):
                 return False
         return True
 
     async def _stream_prints(self, peer: NodeId) -> None:
-        async for page in self.core.manifest.differences.prints_pages():
-            if not await self.core.sessions.send_waiting(peer, page):
+        async for page in self.context.manifest.differences.prints_pages():
+            if not await self.context.sessions.send_waiting(peer, page):
                 return
 
     async def _compare_prints(self, peer: NodeId, prints: Prints) -> None:
@@ -230,28 +232,28 @@ class Performer:
         of all pages together may be the whole manifest."""
         async with self._comparisons.setdefault(peer, asyncio.Lock()):
             self._pages_waiting -= 1
-            if peer not in self.core.replica.members.sessions:
+            if peer not in self.context.core.members.sessions:
                 return
-            rows, lacking = await self.core.manifest.differences.compare(prints)
+            rows, lacking = await self.context.manifest.differences.compare(prints)
             if rows and not await self._send_rows(peer, rows, backlog=True):
                 return
             if lacking:
-                await self.core.sessions.send_waiting(peer, Lacking(lacking, backlog=True))
+                await self.context.sessions.send_waiting(peer, Lacking(lacking, backlog=True))
 
     async def _scan(self, effect: f.Scan) -> None:
         if effect.unhurried:  # others have half of the time, however many records there are
             await asyncio.sleep(self._rest_seconds)
         begun = time.monotonic()
         try:
-            page, last = await self.core.manifest.scan(effect.after, effect.limit)
+            page, last = await self.context.manifest.scan(effect.after, effect.limit)
         except Exception as problem:
             self._reason("read the manifest", problem)
             page, last = (), True
-        self.core.post(e.Scanned(effect.op, tuple(page), last))
+        self.context.post(e.Scanned(effect.op, tuple(page), last))
         self._rest_seconds = min(time.monotonic() - begun, REST_SECONDS_MAX)
 
     def _reason(self, doing: str, problem: Exception) -> str:
         """One sentence for the peer or the log; what nobody expected is reported as a fault as well."""
         if not isinstance(problem, StoreError | OSError):
-            self.core.report(Report("error", "fault", f"failed to {doing}: {type(problem).__name__}: {problem}"))
+            self.context.report(Report("error", "fault", f"failed to {doing}: {type(problem).__name__}: {problem}"))
         return f"{problem}"[:REASON_CHARS_MAX] or f"failed to {doing}"

@@ -12,7 +12,7 @@ import psutil
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 GAUGES = {
     "spore_at_risk_artifacts": "artifacts accepted here that are not durable elsewhere yet",
@@ -55,46 +55,47 @@ class Metrics:
         self._registry = CollectorRegistry()
         self._gauges = {name: Gauge(name, text, registry=self._registry) for name, text in GAUGES.items()}
 
-    def render(self, core: Core) -> bytes:
-        for name, value in self._read(core).items():
+    def render(self, context: AgentContext) -> bytes:
+        for name, value in self._read(context).items():
             self._gauges[name].set(value)
         return generate_latest(self._registry)
 
-    def _read(self, core: Core) -> dict[str, float]:
-        members, debts = core.replica.members, core.replica.debts.own_open()
-        usage = core.wal.usage()
+    def _read(self, context: AgentContext) -> dict[str, float]:
+        members, backlog = context.core.members, context.core.backlog.own_open()
+        usage = context.wal.usage()
         return {
-            "spore_at_risk_artifacts": len(debts),
-            **_survival(core),
-            "spore_at_risk_bytes": sum(debt.record.size for debt in debts),
-            "spore_at_risk_oldest_seconds": max((core.now_ms() - debt.since_ms for debt in debts), default=0) / 1000,
-            **_unprotected(core),
-            "spore_draining": float(core.replica.drain.active),
-            "spore_certificate_seconds": core.contexts.identity.facts.not_after - time.time(),
+            "spore_at_risk_artifacts": len(backlog),
+            **_survival(context),
+            "spore_at_risk_bytes": sum(pending.record.size for pending in backlog),
+            "spore_at_risk_oldest_seconds": max((context.now_ms() - pending.since_ms for pending in backlog), default=0)
+            / 1000,
+            **_unprotected(context),
+            "spore_draining": float(context.core.drain.active),
+            "spore_certificate_seconds": context.contexts.identity.facts.not_after - time.time(),
             "spore_members_alive": 1 + len(members.alive),
             "spore_members_known": 1 + len(members.alive) + members.down(),
             "spore_wal_bytes": usage.bytes,
             "spore_wal_entries": usage.live_entries,
-            "spore_wal_waits_seconds": core.committer.waits_seconds(),
-            "spore_commit_groups": core.committer.groups,
-            "spore_commit_effects": core.committer.effects,
-            "spore_session_sent_bytes": core.sessions.sent_bytes,
-            "spore_session_received_bytes": core.sessions.received_bytes,
+            "spore_wal_waits_seconds": context.committer.waits_seconds(),
+            "spore_commit_groups": context.committer.groups,
+            "spore_commit_effects": context.committer.effects,
+            "spore_session_sent_bytes": context.sessions.sent_bytes,
+            "spore_session_received_bytes": context.sessions.received_bytes,
             "spore_disk_used_bytes": members.own.used_bytes,
             "spore_disk_capacity_bytes": members.own.capacity_bytes,
             "spore_accepting": float(members.own.accepting),
-            "spore_sent_payload_bytes": core.throttle.sent_bytes,
-            "spore_relayed_artifacts": core.desk.carried,
-            "spore_relayed_bytes": core.desk.carried_bytes,
-            "spore_not_running": len(core.not_running()),
-            "spore_uptime_seconds": core.loop.time() - core.started,
+            "spore_sent_payload_bytes": context.throttle.sent_bytes,
+            "spore_relayed_artifacts": context.desk.carried,
+            "spore_relayed_bytes": context.desk.carried_bytes,
+            "spore_not_running": len(context.not_running()),
+            "spore_uptime_seconds": context.loop.time() - context.started,
             "spore_resident_bytes": self._process.memory_info().rss,
             "spore_cpu_seconds": sum(self._process.cpu_times()[:2]),
         }
 
 
-def _unprotected(core: Core) -> dict[str, float]:
-    watcher = core.intake.watcher
+def _unprotected(context: AgentContext) -> dict[str, float]:
+    watcher = context.ingestor.watcher
     found = watcher and watcher.unprotected
     return {
         "spore_unprotected_files": found.files if found else 0,
@@ -102,8 +103,8 @@ def _unprotected(core: Core) -> dict[str, float]:
     }
 
 
-def _survival(core: Core) -> dict[str, float]:
-    meter = core.replica.outbound.survival()
+def _survival(context: AgentContext) -> dict[str, float]:
+    meter = context.core.outbound.survival()
     return {
         "spore_lost_artifacts": meter.lost_artifacts,
         "spore_lost_bytes": meter.lost_bytes,

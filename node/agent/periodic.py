@@ -17,11 +17,11 @@ from protocol.events import DiskChanged, Withdrawn
 from protocol.names import held_facts
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.values import Batch, Digest
-from storage.blobstore.disk_space import RoomState
-from storage.manifest.manifest import ManifestFailed
+from storage.blobstore.disk_space import DiskState
+from storage.manifest.manifest import ManifestFailedError
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 DISK_LOOK_SECONDS = 2.0  # between looks at the disk's room; a transfer's own reservation is exact at any time
 COUNT_SECONDS = 300.0  # between counts of what is held for others: nine seconds of work with a million files
@@ -39,80 +39,84 @@ LIKENESS_PAGE = 100  # compared at once: three mebibytes of each
 SWEEP_SECONDS = 3600.0  # between looks for leftovers: what is in the way at once makes room by itself
 
 
-async def look_at_disk(core: Core) -> None:
+async def look_at_disk(context: AgentContext) -> None:
     """Tell the core what room there is, and people when the store fails and when it works again."""
     before = ""
     while True:
-        state = await core.in_thread(core.room.state)
+        state = await context.in_thread(context.space.state)
         is_short = state.excess_bytes and not state.trouble
-        tell_room(core, state, await core.in_thread(core.depot.sole_links) if is_short else ())
+        tell_space(context, state, await context.in_thread(context.blobstore.sole_links) if is_short else ())
         if not state.trouble:
-            await core.in_thread(core.depot.trash.expire)
-        if core.depot.predecessors.saves:
-            await core.in_thread(core.depot.predecessors.saves.tidy)
+            await context.in_thread(context.blobstore.trash.expire)
+        if context.blobstore.predecessors.saves:
+            await context.in_thread(context.blobstore.predecessors.saves.tidy)
         if state.trouble and not before:
             why = f"{state.trouble}; nothing is taken for others, and what other nodes have is safe there"
-            core.report(Report("error", "store_failed", why))
+            context.report(Report("error", "store_failed", why))
         elif before and not state.trouble:
-            core.report(Report("info", "store_works", "the store works again"))
+            context.report(Report("info", "store_works", "the store works again"))
         before = state.trouble
         await asyncio.sleep(DISK_LOOK_SECONDS)
 
 
-def tell_room(core: Core, state: RoomState, sole_links: tuple[str, ...] = ()) -> None:
+def tell_space(context: AgentContext, state: DiskState, sole_links: tuple[str, ...] = ()) -> None:
     figures = (state.capacity_bytes, state.used_bytes, state.excess_bytes)
-    core.post(DiskChanged(state.accepting, state.local, *figures, trouble=bool(state.trouble), sole_links=sole_links))
+    context.post(
+        DiskChanged(state.accepting, state.local, *figures, trouble=bool(state.trouble), sole_links=sole_links)
+    )
 
 
-async def end_delivered(core: Core) -> None:
+async def end_delivered(context: AgentContext) -> None:
     """Second names whose files are durable by now, and that a crash has left. One that no record speaks of stays."""
     while True:
         await asyncio.sleep(DELIVERED_SECONDS)
-        for path in await core.in_thread(core.depot.held):
+        for path in await context.in_thread(context.blobstore.held):
             digest, _, since_ns = held_facts(path)
-            if time.time_ns() - since_ns > PUT_NS_MAX and _is_delivered(core, digest):
-                place = core.manifest.place(path)
-                await core.in_thread(core.depot.let_go, path)
+            if time.time_ns() - since_ns > PUT_NS_MAX and _is_delivered(context, digest):
+                place = context.manifest.place(path)
+                await context.in_thread(context.blobstore.let_go, path)
                 if place is not None:
-                    core.post(Withdrawn(place, "it was delivered"))
+                    context.post(Withdrawn(place, "it was delivered"))
 
 
-def _is_delivered(core: Core, digest: Digest) -> bool:
-    records = core.manifest.sharers(digest)
-    owed = core.pending.protects(digest) or core.replica.ctx.coming(digest) or core.replica.debts.of(digest)
-    return bool(records) and not owed and all(core.replica.debts.enough(record, 0, 0) for record in records)
+def _is_delivered(context: AgentContext, digest: Digest) -> bool:
+    records = context.manifest.sharers(digest)
+    unreplicated = (
+        context.pending.protects(digest) or context.core.ctx.coming(digest) or context.core.backlog.of(digest)
+    )
+    return bool(records) and not unreplicated and all(context.core.backlog.enough(record, 0, 0) for record in records)
 
 
-async def count_held(core: Core) -> None:
+async def count_held(context: AgentContext) -> None:
     """What we hold for others, for `max_bytes`: counted now and then, and in between what is published is added. What
     is recorded before a count is in it; the rest is counted soon, or its disk has failed by then."""
     waiting: frozenset[Digest] = frozenset()
     while True:
-        began, uncounted = time.monotonic(), core.room.uncounted()
-        recorded = await core.manifest.queries.recorded(uncounted)
-        core.held_bytes = await core.manifest.queries.held_for_others(core.node)
-        core.room.counted(recorded | (uncounted & waiting))
-        waiting = core.room.uncounted()
+        began, uncounted = time.monotonic(), context.space.uncounted()
+        recorded = await context.manifest.queries.recorded(uncounted)
+        context.held_bytes = await context.manifest.queries.held_for_others(context.node)
+        context.space.counted(recorded | (uncounted & waiting))
+        waiting = context.space.uncounted()
         pause_seconds = COMMITTED_SECONDS if waiting else COUNT_SECONDS
         await asyncio.sleep(max(pause_seconds, COUNT_SHARE * (time.monotonic() - began)))
 
 
-async def watch_transfers(core: Core) -> None:
+async def watch_transfers(context: AgentContext) -> None:
     while True:
         await asyncio.sleep(WATCH_SECONDS)
-        core.transfers.watch()
-        await core.in_thread(core.desk.tidy)
+        context.transfers.watch()
+        await context.in_thread(context.desk.tidy)
 
 
-async def watch_log(core: Core) -> None:
+async def watch_log(context: AgentContext) -> None:
     """Say when what is new has to wait for room in the log, and when it has not any more."""
     told = False
     while True:
         await asyncio.sleep(WATCH_SECONDS)
-        waits_seconds = core.committer.waits_seconds()
+        waits_seconds = context.committer.waits_seconds()
         if waits_seconds > LOG_FULL_SECONDS and not told:
-            entries = core.wal.usage().live_entries
-            core.report(
+            entries = context.wal.usage().live_entries
+            context.report(
                 Report(
                     "warning",
                     "log_full",
@@ -121,42 +125,42 @@ async def watch_log(core: Core) -> None:
                 )
             )
         elif told and not waits_seconds:
-            core.report(Report("info", "log_has_room", "the write-ahead log has room again"))
+            context.report(Report("info", "log_has_room", "the write-ahead log has room again"))
         told = waits_seconds > LOG_FULL_SECONDS or (told and waits_seconds > 0)
 
 
-async def record_what_made_room(core: Core) -> None:
+async def record_what_made_space(context: AgentContext) -> None:
     """At a start, before anything is swept or watched: a crash may have come between the new name and its record."""
     try:
-        places = await core.in_thread(core.depot.unrecorded)
+        places = await context.in_thread(context.blobstore.unrecorded)
         if places:
-            await core.manifest.apply([Batch(places=places)])
-    except (OSError, ManifestFailed) as problem:  # nothing is swept of what was found; the next start records it
-        core.report(Report("warning", "not_recorded", f"older versions that made room are not recorded: {problem}"))
+            await context.manifest.apply([Batch(places=places)])
+    except (OSError, ManifestFailedError) as problem:  # nothing is swept of what was found; the next start records it
+        context.report(Report("warning", "not_recorded", f"older versions that made room are not recorded: {problem}"))
 
 
-async def sweep(core: Core) -> None:
+async def sweep(context: AgentContext) -> None:
     while True:
         await asyncio.sleep(SWEEP_SECONDS)
-        await core.in_thread(core.depot.sweep, False)
-        before = (core.now_ms() - TOMBSTONE_MS) << COUNTER_BITS
-        while await core.manifest.forget_withdrawn(before):  # noqa: ASYNC110 - it lets the others come between
+        await context.in_thread(context.blobstore.sweep, False)
+        before = (context.now_ms() - TOMBSTONE_MS) << COUNTER_BITS
+        while await context.manifest.forget_withdrawn(before):  # noqa: ASYNC110 - it lets the others come between
             await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def look_at_likenesses(core: Core) -> None:
+async def look_at_likenesses(context: AgentContext) -> None:
     """A restored backup has other inodes, and a user's own file may have the size and time of ours: compare bytes."""
     while True:
-        if not await core.in_thread(core.depot.recognition.look_at_unseen, LIKENESS_PAGE):
+        if not await context.in_thread(context.blobstore.recognition.look_at_unseen, LIKENESS_PAGE):
             await asyncio.sleep(LIKENESS_SECONDS)
 
 
-async def look_at_certificate(core: Core) -> None:
+async def look_at_certificate(context: AgentContext) -> None:
     soon, late = RENEWAL_RETRY_SECONDS
     retry_seconds = soon
     while True:
-        due = renewal_due(core.contexts.identity.facts, time.time())
-        failed = due and await core.renew()
+        due = renewal_due(context.contexts.identity.facts, time.time())
+        failed = due and await context.renew()
         await asyncio.sleep(retry_seconds if failed else RENEWAL_LOOK_SECONDS)
         retry_seconds = min(2 * retry_seconds, late) if failed else soon
 

@@ -9,15 +9,15 @@ from node.bulk.throttle import Throttle
 from node.config.errors import BadValueError
 from node.config.local_host import replace_host
 from node.config.values import read_rate
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 from protocol.events import FleetChanged
 from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Priority
 from protocol.links.egress import UNLIMITED, Budgets, budgets_of
-from protocol.names import NameRefused, check_node
+from protocol.names import InvalidNameError, check_node
 from protocol.values import NodeId
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 DEFAULT = "default"  # what `spore limit` takes to go back to the hosts file
 
@@ -25,25 +25,25 @@ DEFAULT = "default"  # what `spore limit` takes to go back to the hosts file
 class Limits:
     """Of one agent; its throttle follows."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
         self.stated: dict[NodeId, Bandwidth] = {}  # by `spore limit`: bounded by the members there are
 
     def throttle(self) -> Throttle:
         return Throttle(self.budgets(), self._describe)
 
     def budgets(self) -> Budgets:
-        return budgets_of(self._core.fleet, self._core.node, self._core.env, self.stated)
+        return budgets_of(self._context.fleet, self._context.node, self._context.env, self.stated)
 
     def apply(self) -> None:
         """What is stated has changed: who sends goes on by it, and the core plans with it."""
-        budgets, fleet = self.budgets(), self._core.fleet
-        self._core.throttle.set_rate(budgets)
+        budgets, fleet = self.budgets(), self._context.fleet
+        self._context.throttle.set_rate(budgets)
         limit = None if budgets.node is None else int(budgets.node)
         peers = tuple((peer, Bandwidth(None if rate == UNLIMITED else int(rate))) for peer, rate in budgets.peers)
-        host = fleet.host(self._core.node)
+        host = fleet.host(self._context.node)
         own = replace(host, bandwidth_limit=Bandwidth(limit), overrides={**host.overrides, "peer_limits": peers})
-        self._core.post(FleetChanged(replace_host(fleet, own)))
+        self._context.post(FleetChanged(replace_host(fleet, own)))
 
     def limit(self, node: NodeId, bandwidth: Bandwidth | None) -> None:
         """Limit our own egress, or what goes to a peer; None: what the hosts file says again."""
@@ -52,28 +52,28 @@ class Limits:
             self.stated[node] = bandwidth
         self.apply()
 
-    def asked(self, node: NodeId, rate: str) -> list[Facts]:
-        """What `spore limit` asks for; the budgets in force afterwards. Raises DoorError for a bad rate or node."""
+    def asked(self, node: NodeId, rate: str) -> list[JsonObject]:
+        """What `spore limit` asks for; the budgets in force afterwards. Raises ApiError for a bad rate or node."""
         if rate:
             try:
                 bandwidth = None if rate == DEFAULT else read_rate(rate)
-                check_node(node or self._core.node)
+                check_node(node or self._context.node)
             except BadValueError as problem:
-                raise DoorError(f"{problem}; write 50, 400 Mbit/s, none or default", EXIT_USAGE) from problem
-            except NameRefused as problem:
-                raise DoorError(f"{problem}", EXIT_USAGE) from problem
+                raise ApiError(f"{problem}; write 50, 400 Mbit/s, none or default", EXIT_USAGE) from problem
+            except InvalidNameError as problem:
+                raise ApiError(f"{problem}", EXIT_USAGE) from problem
             if node and not self._knows(node):
-                raise DoorError(f"no node {node} is known here; `spore peers` lists them", EXIT_USAGE)
-            self.limit(node or self._core.node, bandwidth)
+                raise ApiError(f"no node {node} is known here; `spore peers` lists them", EXIT_USAGE)
+            self.limit(node or self._context.node, bandwidth)
         return self.facts()
 
     def _knows(self, node: NodeId) -> bool:
-        core = self._core
-        return node in (core.node, *core.replica.members.peers, *core.fleet.hosts, *self.stated)
+        context = self._context
+        return node in (context.node, *context.core.members.peers, *context.fleet.hosts, *self.stated)
 
-    def facts(self) -> list[Facts]:
+    def facts(self) -> list[JsonObject]:
         """Every budget: what it covers, its bytes per second (null: unlimited), and who says so."""
-        budgets, own = self.budgets(), self._core.node
+        budgets, own = self.budgets(), self._context.node
         rows = [(f"all of {own}", budgets.node, self._source(own))]
         rows += [(f"to {name} together", rate, "hosts file") for name, rate in budgets.providers]
         rows += [(f"to {peer}", rate, self._source(peer)) for peer, rate in budgets.peers]
@@ -85,10 +85,12 @@ class Limits:
     def _source(self, node: NodeId) -> str:
         if node in self.stated:
             return "spore limit"
-        return "environment" if node == self._core.node and self._core.env.get(BANDWIDTH_VARIABLE) else "hosts file"
+        return (
+            "environment" if node == self._context.node and self._context.env.get(BANDWIDTH_VARIABLE) else "hosts file"
+        )
 
     def _describe(self, peer: NodeId) -> tuple[str, Priority]:
         """A peer's provider and priority in the hosts file; called from the threads that send."""
-        host = self._core.fleet.host(peer)
-        member = None if host.provider else self._core.replica.members.row(peer)
+        host = self._context.fleet.host(peer)
+        member = None if host.provider else self._context.core.members.row(peer)
         return host.provider or (member.provider if member else ""), host.sync_priority

@@ -19,14 +19,14 @@ from protocol.maintenance.scrub_round import DAY_MS, Round, decoded, rate_bytes_
 from protocol.values import Place
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 FACT = "scrub"
 PAGE = 200  # places looked up at once
 SAVE_SECONDS = 60.0  # between notes of how far the round is: a restart reads a minute's files again
 LATER_SECONDS = 10.0  # after the manifest could not be asked
 
-Facts = dict[str, int | float | None]
+JsonObject = dict[str, int | float | None]
 
 
 class Stopped(Exception):
@@ -36,47 +36,47 @@ class Stopped(Exception):
 class Scrubber:
     """One round after the other, for as long as the agent runs."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
-        self._round = Round(core.now_ms())
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._round = Round(context.now_ms())
         self._total_bytes = 0
         self._through_ms: int | None = None  # when the last round of this life was through
         self._saved = time.monotonic()
         self._stopping = threading.Event()
 
-    def facts(self) -> Facts:
+    def facts(self) -> JsonObject:
         """For `status`."""
         return {
             "period_seconds": round(self._period_ms() / 1000, 3),
-            "round_seconds": round((self._core.now_ms() - self._round.began_ms) / 1000, 1),
+            "round_seconds": round((self._context.now_ms() - self._round.began_ms) / 1000, 1),
             "bytes_done": self._round.done_bytes,
             "bytes_total": self._total_bytes,
-            "damaged": self._core.damaged,
+            "damaged": self._context.damaged,
             "last_round_ended_ms": self._through_ms,
         }
 
     async def run(self) -> None:
-        self._round = decoded(self._core.manifest.fact(FACT)) or self._round
+        self._round = decoded(self._context.manifest.fact(FACT)) or self._round
         try:
             while True:
                 try:
                     await self._step()
                 except Exception as problem:
-                    self._core.report(Report("warning", "not_scrubbed", f"nothing was read again: {problem}"))
+                    self._context.report(Report("warning", "not_scrubbed", f"nothing was read again: {problem}"))
                     await asyncio.sleep(LATER_SECONDS)
         finally:
             self._stopping.set()
 
     def _period_ms(self) -> float:
-        return self._core.fleet.routing_for(self._core.node).scrub_days * DAY_MS
+        return self._context.fleet.routing_for(self._context.node).scrub_days * DAY_MS
 
     async def _step(self) -> None:
         """A page of files, each when it is due; after the last one, the wait for the next round."""
-        queries = self._core.manifest.queries
+        queries = self._context.manifest.queries
         _, self._total_bytes = await queries.count_places()
         if self._round.through:
             await self._wait_for_turn()
-            self._round = Round(self._core.now_ms())
+            self._round = Round(self._context.now_ms())
         page = await queries.places(self._round.after, PAGE)
         for place in page:
             await self._wait_for_turn()
@@ -87,18 +87,18 @@ class Scrubber:
     async def _wait_for_turn(self) -> None:
         while True:
             await self._read_doubted()
-            wait = wait_ms(self._round, self._core.now_ms(), self._period_ms(), self._total_bytes)
+            wait = wait_ms(self._round, self._context.now_ms(), self._period_ms(), self._total_bytes)
             if not wait:
                 return
             await asyncio.sleep(wait / 1000)
 
     async def _read_doubted(self) -> None:
-        while (place := self._core.depot.recognition.next_in_part()) is not None:
+        while (place := self._context.blobstore.recognition.next_in_part()) is not None:
             await self._read(place)
 
     async def _read(self, place: Place) -> None:
         rate = rate_bytes_per_second(self._period_ms(), self._total_bytes)
-        await asyncio.to_thread(self._core.depot.verify, place, lambda count: self._pace(count / rate))
+        await asyncio.to_thread(self._context.blobstore.verify, place, lambda count: self._pace(count / rate))
 
     async def _look_at(self, place: Place) -> None:
         await self._read(place)
@@ -113,14 +113,14 @@ class Scrubber:
             raise Stopped
 
     async def _end_round(self) -> None:
-        self._through_ms = self._core.now_ms()
+        self._through_ms = self._context.now_ms()
         if self._round.done_bytes:
             seconds = (self._through_ms - self._round.began_ms) / 1000
             sentence = f"all that is held was read again, {self._round.done_bytes} bytes in {seconds:.0f} s"
-            self._core.report(Report("info", "scrubbed", sentence))
+            self._context.report(Report("info", "scrubbed", sentence))
         self._round = replace(self._round, after="", through=True)
         await self._save()
 
     async def _save(self) -> None:
         self._saved = time.monotonic()
-        await self._core.manifest.set_fact(FACT, self._round.encoded())
+        await self._context.manifest.set_fact(FACT, self._round.encoded())

@@ -12,45 +12,45 @@ from protocol.values import Place
 from storage.errors import StoreError
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 INDEX_SECONDS = 3.0  # between looks for a file that a mate has published
 INDEX_LOOKS = 25  # together longer than an NFS client keeps what it knows of a folder
 
 
-def perform(core: Core, effect: Mark | LookForMark | ClaimFiles | Index) -> None:
+def perform(context: AgentContext, effect: Mark | LookForMark | ClaimFiles | Index) -> None:
     match effect:
         case Mark():
-            core.spawn(_mark(core, effect))
+            context.spawn(_mark(context, effect))
         case LookForMark():
-            core.spawn(_look_for_mark(core, effect))
+            context.spawn(_look_for_mark(context, effect))
         case ClaimFiles():
-            core.depot.mates.share()
+            context.blobstore.root_peers.share()
         case Index():
-            core.spawn(_index(core, effect))
+            context.spawn(_index(context, effect))
 
 
-async def _mark(core: Core, effect: Mark) -> None:
+async def _mark(context: AgentContext, effect: Mark) -> None:
     try:
-        await core.in_thread(core.depot.mates.mark, effect.nonce)
+        await context.in_thread(context.blobstore.root_peers.mark, effect.nonce)
     except StoreError as problem:  # then mates do not find us, and say so
-        core.report(Report("warning", "not_marked", str(problem)))
+        context.report(Report("warning", "not_marked", str(problem)))
 
 
-async def _look_for_mark(core: Core, effect: LookForMark) -> None:
+async def _look_for_mark(context: AgentContext, effect: LookForMark) -> None:
     found = False
     with suppress(StoreError):
-        found = await core.in_thread(core.depot.mates.sees_mark, effect.peer, effect.nonce)
-    core.post(MarkSeen(effect.peer, effect.nonce, found))
+        found = await context.in_thread(context.blobstore.root_peers.sees_mark, effect.peer, effect.nonce)
+    context.post(MarkSeen(effect.peer, effect.nonce, found))
 
 
-async def _index(core: Core, effect: Index) -> None:
+async def _index(context: AgentContext, effect: Index) -> None:
     """What a mate wrote shows here as soon as our client looks again, within a minute at most."""
     place: Place | None = None
     for _ in range(INDEX_LOOKS):
         with suppress(StoreError):
-            place = await core.in_thread(core.depot.mates.index, effect.record, effect.path)
+            place = await context.in_thread(context.blobstore.root_peers.index, effect.record, effect.path)
         if place is not None:
             break
         await asyncio.sleep(INDEX_SECONDS)
-    core.post(Indexed(effect.record, place))
+    context.post(Indexed(effect.record, place))

@@ -53,12 +53,12 @@ class LastFlush:
         """On the evidence so far. It may be called from another thread, where it can raise RuntimeError."""
         agent, evidence = self._agent, self._inspection.evidence
         copies = evidence.copies if self._machine_goes else CopyReport(complete=True)
-        owed = {debt.record.key: debt.record for debt in agent.replica.debts.own_open()}
-        backed_up = {*evidence.backed_up, *(key for key, r in owed.items() if agent.external.buckets.having(r))}
-        unconfirmed = [each for each in copies.shortfalls if each.record.key not in owed]
+        unreplicated = {pending.record.key: pending.record for pending in agent.core.backlog.own_open()}
+        backed_up = {*evidence.backed_up, *(key for key, r in unreplicated.items() if agent.external.buckets.having(r))}
+        unconfirmed = [each for each in copies.shortfalls if each.record.key not in unreplicated]
         if self._machine_goes:  # a bucket that was just asked, and failed, does not count
             backed_up -= {each.record.key for each in copies.shortfalls} - {*evidence.backed_up}
-        shortfalls = (*unconfirmed, *(Shortfall(record, NOT_DURABLE) for record in owed.values()))
+        shortfalls = (*unconfirmed, *(Shortfall(record, NOT_DURABLE) for record in unreplicated.values()))
         return self._inspection.verdict(copies=replace(copies, shortfalls=shortfalls), backed_up=backed_up)
 
     def reasons(self, verdict: Verdict, but: Iterable[Record]) -> list[str]:
@@ -73,7 +73,7 @@ class LastFlush:
         margin = min(EXIT_SECONDS_MAX, max(EXIT_SECONDS_MIN, seconds * EXIT_SHARE))
         left = max(0.0, seconds - margin)
         deadline, deadline_ms = agent.loop.time() + left, agent.now_ms() + int(left * 1000)
-        agent.intake.databases.until_seconds = deadline
+        agent.ingestor.databases.until_seconds = deadline
         agent.post(e.Notice(deadline_ms, ""))
         await self._ingest(seconds * LOOK_SHARE, deadline, final=False)
         last_look = min(LAST_LOOK_SECONDS_MAX, left * LAST_LOOK_SHARE)
@@ -91,7 +91,7 @@ class LastFlush:
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline - agent.loop.time()) + margin / 2):
                 await agent.exited.wait()
-        unsafe = tuple(debt.record for debt in agent.replica.debts.own_open())
+        unsafe = tuple(pending.record for pending in agent.core.backlog.own_open())
         return self._outside.counted_in(agent.exit_report or f.Exit(unsafe))
 
     async def _ingest(self, seconds: float, deadline: float, *, final: bool) -> None:
@@ -124,16 +124,16 @@ class LastFlush:
         """Go on as before while there may be something to come, and time to send it."""
         agent, began = self._agent, time.time()
         quiet_seconds = math.inf if machine_goes else agent.fleet.routing_for(agent.node).linger_seconds
-        while self._has_takers() and time.time() - max(began, await last_written(agent.intake)) < quiet_seconds:
-            if agent.loop.time() + self._owed_seconds() >= until:
+        while self._has_takers() and time.time() - max(began, await last_written(agent.ingestor)) < quiet_seconds:
+            if agent.loop.time() + self._backlog_seconds() >= until:
                 return
             await asyncio.sleep(LINGER_SECONDS)
 
     def _has_takers(self) -> bool:
         buckets = self._agent.external.buckets.each.values()
-        return bool(self._agent.replica.members.sessions) or any(not uploads.refuses for uploads in buckets)
+        return bool(self._agent.core.members.sessions) or any(not uploads.refuses for uploads in buckets)
 
-    def _owed_seconds(self) -> float:
+    def _backlog_seconds(self) -> float:
         """What the uplink needs for what is at risk."""
-        rate = self._agent.replica.outbound.uplink_rate()
+        rate = self._agent.core.outbound.uplink_rate()
         return sum(record.size for record in self._outside.at_risk()) / rate if rate else 0.0

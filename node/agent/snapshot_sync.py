@@ -21,7 +21,7 @@ from protocol.values import NodeId, Rows
 from storage.manifest.snapshot_pages import read_page
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 # Digests scatter: a transaction of records writes nearly all of their index, however few they are. But others wait for
 # it, some tenths of a second. The other half of the pages comes meanwhile.
@@ -34,8 +34,8 @@ LOOK_SECONDS = 0.005  # between looks whether the committer has caught up
 class TableWork:
     """Of one agent; it has tasks only while there is work."""
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
+    def __init__(self, context: AgentContext) -> None:
+        self.context = context
         self.on_records: Callable[[], None] = lambda: None  # some were committed past the group committer
         self._wanted: dict[NodeId, TableWanted] = {}  # the last word of each peer that is being served
         self._readers = asyncio.Semaphore(READERS_MAX)
@@ -44,15 +44,15 @@ class TableWork:
 
     def hello(self) -> Hello:
         """It is the driver that serves tables, and so the driver that says so."""
-        return replace(self.core.replica.hello(), tables=True)
+        return replace(self.context.core.hello(), tables=True)
 
     def serve(self, effect: ServeTable) -> None:
         if effect.peer not in self._wanted:
-            self.core.spawn(self._serve(effect.peer))
+            self.context.spawn(self._serve(effect.peer))
         self._wanted[effect.peer] = effect.wanted
 
     async def _serve(self, peer: NodeId) -> None:
-        manifest, sessions, served = self.core.manifest, self.core.sessions, None
+        manifest, sessions, served = self.context.manifest, self.context.sessions, None
         try:
             while self._wanted[peer] is not served:
                 served = self._wanted[peer]
@@ -67,7 +67,7 @@ class TableWork:
 
     def take(self, effect: TakeRows) -> None:
         if not self._waiting:
-            self.core.spawn(self._take_all())
+            self.context.spawn(self._take_all())
         self._waiting.append(effect)
         if len(self._waiting) >= GROUP_PAGES:
             self._gathered.set()
@@ -82,16 +82,16 @@ class TableWork:
 
     async def _take_group(self, group: list[TableRows]) -> None:
         try:
-            sifted = await self.core.manifest.take(group, more=len(self._waiting) > len(group))
+            sifted = await self.context.manifest.take(group, more=len(self._waiting) > len(group))
         except Exception as problem:  # whatever it is, the core waits for an answer
             self._waiting.clear()
-            self.core.post(RowsTaken(TableRows(), TableRows(), str(problem) or type(problem).__name__))
+            self.context.post(RowsTaken(TableRows(), TableRows(), str(problem) or type(problem).__name__))
             return
         if any(new.records for new, _ in sifted):
             self.on_records()
         for new, known in sifted:
-            self.core.post(RowsTaken(new, known))
+            self.context.post(RowsTaken(new, known))
             await asyncio.sleep(0)
-            while self.core.committer.behind():  # noqa: ASYNC110 - that the disk has caught up is no event
+            while self.context.committer.behind():  # noqa: ASYNC110 - that the disk has caught up is no event
                 await asyncio.sleep(LOOK_SECONDS)
         del self._waiting[: len(group)]

@@ -16,23 +16,23 @@ from random import SystemRandom
 from typing import TYPE_CHECKING
 
 from node.bulk.client import Connections
-from node.bulk.speculative_receiver import GuessDesk
+from node.bulk.speculative_receiver import SpeculativeReceiver
 from node.bulk.speculative_sender import Lane
 from node.bulk.stream import Patience
 from node.config.errors import ConfigError, Findings
-from node.ingest.checkpoints.frameworks import is_draft
+from node.ingest.checkpoints.frameworks import is_temp_file
 from node.ingest.ingestor import NUMBER
 from node.ingest.open_files import SIZE_BYTES_MIN, Identity, Sighting, Unfinished, sightings
 from node.ingest.open_logs import Meta, stays_open
 from protocol.effects import Report
 from protocol.fleet import MIB
-from protocol.names import NameRefused, folder_name, name_of
+from protocol.names import InvalidNameError, folder_name, name_of
 from protocol.placement.ranking import wanted_by_role
 from protocol.replication.speculative import Waste, are_alike, receivers, stand_in
 from protocol.values import STAND_IN, Digest, NodeId
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 SWITCH = "SPORE_GUESSES"
 IDLE_SECONDS, LOOK_SECONDS = 0.25, 0.05  # between looks at open files while none grows, and while one does
@@ -59,19 +59,19 @@ def _series_of(file: Unfinished) -> str:
     """In a thread: what the saves of one file have in common, their path but for its numbers. In a folder, numbers in a
     file's name tell shards apart, and a temporary name is another each time."""
     folder, _, own = file.seen.path.rpartition("/")
-    if own.startswith(".") and is_draft(own):
+    if own.startswith(".") and is_temp_file(own):
         own = file.heading()
     elif file.seen.path == file.seen.top:
         own = NUMBER.sub("", own)
     return f"{NUMBER.sub('', folder)}/{own}"
 
 
-class Guessing:
+class SpeculativeUploader:
     """Of one agent; all methods but `_take` run on the event loop."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
-        self._on = is_switched_on(core.env)
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._on = is_switched_on(context.env)
         self.files: dict[int, Unfinished] = {}
         self._lanes: dict[NodeId, Lane] = {}
         self._connections: Connections | None = None
@@ -83,9 +83,9 @@ class Guessing:
 
     def start(self) -> None:
         if self._on:
-            self._core.bulk.guesses = GuessDesk(self._core.depot, self._take).answer
-            self._core.intake.stand_in = self._finished
-            self._core.spawn(self._core.persist(self._follow), for_ever="upkeep: guessing")
+            self._context.bulk.guesses = SpeculativeReceiver(self._context.blobstore, self._take).answer
+            self._context.ingestor.stand_in = self._finished
+            self._context.spawn(self._context.persist(self._follow), for_ever="upkeep: guessing")
 
     def stop(self) -> None:
         for lane in self._lanes.values():
@@ -95,54 +95,57 @@ class Guessing:
 
     def _take(self, origin: NodeId, number: int, kind_name: str) -> None:
         """Begin another node's guess here. Not on a shared root: there a mate could not have its room back."""
-        core, kind = self._core, self._core.fleet.kind(kind_name)
-        barred = core.replica.inbound.stopping or core.store.shared
-        if not barred and kind is not None and core.replica.policy.receives(kind_name):
-            core.depot.guesses.begin(origin, number, spare=not wanted_by_role(kind, core.replica.ctx.host.role))
+        context, kind = self._context, self._context.fleet.kind(kind_name)
+        barred = context.core.inbound.stopping or context.store.shared
+        if not barred and kind is not None and context.core.policy.receives(kind_name):
+            context.blobstore.guesses.begin(origin, number, spare=not wanted_by_role(kind, context.core.ctx.host.role))
             with suppress(RuntimeError):  # the loop has ended
-                core.loop.call_soon_threadsafe(self._watch, kind_name)
+                context.loop.call_soon_threadsafe(self._watch, kind_name)
 
     def _watch(self, kind_name: str) -> None:
         self._taken.add(kind_name)
-        self._core.intake.writing.set()
+        self._context.ingestor.writing.set()
 
     async def _tidy(self) -> None:
         """Drop the guesses whose lease is over, and all once one is of a kind that this node has come to refuse."""
-        guesses = self._core.depot.guesses
-        if not all(map(self._core.replica.policy.receives, self._taken)):
+        guesses = self._context.blobstore.guesses
+        if not all(map(self._context.core.policy.receives, self._taken)):
             self._taken.clear()
             await asyncio.to_thread(guesses.drop_all)
         if guesses.are_overdue():
             await asyncio.to_thread(guesses.expire)
 
     async def _follow(self) -> None:
-        core = self._core
+        context = self._context
         while True:
             began = time.monotonic()
-            core.intake.writing.clear()
+            context.ingestor.writing.clear()
             files, folders = self._being_written()
-            found = await asyncio.to_thread(sightings, core.store.root, files, folders) if files or folders else []
+            found = await asyncio.to_thread(sightings, context.store.root, files, folders) if files or folders else []
             took_seconds = time.monotonic() - began
             await self.heed(found, files | folders)
             self._steer()
             await self._tidy()
             grows = any(began - file.grown_seconds < GROWING_SECONDS for file in self.files.values())
             await asyncio.sleep(LOOK_SECONDS if grows else max(IDLE_SECONDS, min(LOOK_SHARE * took_seconds, 2.0)))
-            if not (files or folders or self.files or self._lanes or core.depot.guesses.are_kept()):
-                await core.intake.writing.wait()
+            if not (files or folders or self.files or self._lanes or context.blobstore.guesses.are_kept()):
+                await context.ingestor.writing.wait()
 
     def _being_written(self) -> tuple[dict[str, str], dict[str, str]]:
         """Files and folders, with their kinds. On a shared root it is not known which member will accept them."""
-        intake, fleet = self._core.intake, self._core.fleet
-        if intake.watcher is None or self._core.store.shared:
+        ingestor, fleet = self._context.ingestor, self._context.fleet
+        if ingestor.watcher is None or self._context.store.shared:
             return {}, {}
         guessed = [
             file.seen.path for file in self.files.values() if file.seen.path == file.seen.top and not file.finished
         ]
-        paths = [*guessed, *islice((path for path in intake.watcher.being_written if not stays_open(path)), PATHS_MAX)]
-        kinds = {path: fleet.kind_of_path(path) for path in paths if path not in intake.databases}
-        files = {path: kind.name for path, kind in kinds.items() if kind and intake.watcher.watches(path, kind.name)}
-        return files, dict(islice(intake.folders.being_written(), PATHS_MAX))
+        paths = [
+            *guessed,
+            *islice((path for path in ingestor.watcher.being_written if not stays_open(path)), PATHS_MAX),
+        ]
+        kinds = {path: fleet.kind_of_path(path) for path in paths if path not in ingestor.databases}
+        files = {path: kind.name for path, kind in kinds.items() if kind and ingestor.watcher.watches(path, kind.name)}
+        return files, dict(islice(ingestor.folders.being_written(), PATHS_MAX))
 
     async def heed(self, found: list[Sighting], kinds: Mapping[str, str]) -> None:
         """Follow what a look found. `kinds`: of the files and folders that it looked at."""
@@ -174,18 +177,18 @@ class Guessing:
         return seen.is_beyond(before) if before else seen.top in self._tops and seen.filled_bytes >= SIZE_BYTES_MIN
 
     async def _begin(self, seen: Sighting, kind_name: str, now: float) -> None:
-        core, kind = self._core, self._core.fleet.kind(kind_name)
+        context, kind = self._context, self._context.fleet.kind(kind_name)
         if kind is None or kind.snapshot or len(self.files) >= FILES_MAX or not self._waste.allows_more(now):
             return
-        with suppress(NameRefused):
-            name = name_of(kind.name, seen.top, core.node, kind.namespace == "node")
-            if seen.path != seen.top and core.manifest.versions(name := folder_name(name)):
+        with suppress(InvalidNameError):
+            name = name_of(kind.name, seen.top, context.node, kind.namespace == "node")
+            if seen.path != seen.top and context.manifest.versions(name := folder_name(name)):
                 return  # only what changed in it will travel
             held = next((file.held for file in self.files.values() if not file.finished), None)
             if held is None:
-                held = await asyncio.to_thread(core.depot.some_chunks, HELD_CHUNKS_MAX)
+                held = await asyncio.to_thread(context.blobstore.some_chunks, HELD_CHUNKS_MAX)
             number = SystemRandom().getrandbits(48) + 1
-            file = Unfinished(number, core.store.root, seen, name, kind, held, now, now)
+            file = Unfinished(number, context.store.root, seen, name, kind, held, now, now)
             key, sample = await asyncio.to_thread(lambda: (_series_of(file), file.sample()))
             file.barred |= self._is_like_the_last(key, sample)
             self.files[number] = file
@@ -199,7 +202,7 @@ class Guessing:
         return are_alike(before, sample)
 
     def _is_safe(self, file: Unfinished) -> bool:
-        return bool(self._core.manifest.sharers(file.became)) and self._core.intake.is_durable(file.became)
+        return bool(self._context.manifest.sharers(file.became)) and self._context.ingestor.is_durable(file.became)
 
     def _give_up(self, file: Unfinished) -> None:
         del self.files[file.number]
@@ -220,20 +223,20 @@ class Guessing:
                 ahead_bytes += used_bytes
         if ahead_bytes:
             said = f"{ahead_bytes // MIB} MiB were sent to the receivers of {name} while it was being written"
-            self._core.report(Report("info", "sent_ahead", said))
+            self._context.report(Report("info", "sent_ahead", said))
         return ((STAND_IN, ranked_by),) if ranked_by else ()
 
     def _steer(self) -> None:
         """Tell each lane what is for its receiver now."""
-        core, wanted = self._core, dict[NodeId, list[Unfinished]]()
-        for file in () if core.replica.outbound.held else self.files.values():
-            kind = core.fleet.kind(file.kind.name)
-            for peer in receivers(core.replica.ctx, core.replica.members, kind, file.name) if kind else ():
-                if not file.barred and core.replica.abilities.is_recent(peer) and core.address_of(peer):
+        context, wanted = self._context, dict[NodeId, list[Unfinished]]()
+        for file in () if context.core.outbound.held else self.files.values():
+            kind = context.fleet.kind(file.kind.name)
+            for peer in receivers(context.core.ctx, context.core.members, kind, file.name) if kind else ():
+                if not file.barred and context.core.capabilities.is_recent(peer) and context.address_of(peer):
                     wanted.setdefault(peer, []).append(file)
         for peer in wanted.keys() - self._lanes.keys():
-            self._connections = self._connections or Connections(core.contexts, core.address_of, Patience())
-            self._lanes[peer] = Lane(peer, self._connections, core.throttle)
+            self._connections = self._connections or Connections(context.contexts, context.address_of, Patience())
+            self._lanes[peer] = Lane(peer, self._connections, context.throttle)
         for peer, lane in list(self._lanes.items()):
             lane.want(tuple(wanted.get(peer, ())))
             if not lane.running:

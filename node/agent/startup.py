@@ -112,11 +112,11 @@ class Phases:
         agent = self._agent
         if not hasattr(agent, "manifest"):
             return self._reading("reading its manifest", [agent.directory / "manifest.db"], times=1)
-        if not hasattr(agent, "replica"):
+        if not hasattr(agent, "core"):
             return self._reading("reading its log", (agent.directory / "wal").glob("*.wal"), times=2)
         if not hasattr(agent, "sessions"):
             entries = agent.wal.usage().live_entries
-            share = min(1.0, len(agent.replica.debts.open) / entries) if entries else None
+            share = min(1.0, len(agent.core.backlog.open) / entries) if entries else None
             return f"taking up {entries} artifacts that are at risk", share
         return "opening its port", None
 

@@ -22,7 +22,7 @@ from storage.blobstore.trash import Reason, Trashed
 from storage.manifest.queries import check_glob
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 NODES_AT_ONCE = 32  # connections of one listing
 PAGE_SECONDS = 30.0  # for one page of a listing, which reads 1,000 small files
@@ -59,28 +59,30 @@ def selects(pattern: str, name: str) -> bool:
 # --- this node ---
 
 
-async def local_page(core: Core, pattern: str, after: str) -> tuple[list[Trashed], str]:
+async def local_page(context: AgentContext, pattern: str, after: str) -> tuple[list[Trashed], str]:
     """One page of this node's trash, and the next cursor.
 
     The first page includes deleted versions that are not in the trash yet, so `undelete` works right after `rm`.
     """
-    deleted = () if after else await core.manifest.queries.deleted_not_dropped()
-    now_ns = core.now_ms() * 1_000_000
+    deleted = () if after else await context.manifest.queries.deleted_not_dropped()
+    now_ns = context.now_ms() * 1_000_000
     pending = [
         Trashed(record, Reason.DELETED, now_ns)
         for record in deleted
-        if selects(pattern, record.name) and core.manifest.places(record.digest)
+        if selects(pattern, record.name) and context.manifest.places(record.digest)
     ]
-    page, following = await core.in_thread(core.depot.trash.page, after)  # queued behind the moves into the trash
+    page, following = await context.in_thread(
+        context.blobstore.trash.page, after
+    )  # queued behind the moves into the trash
     return pending + [each for each in page if selects(pattern, each.record.name)], following
 
 
-async def answer(core: Core, body: bytes) -> dict[str, object]:
+async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
     """Answer another node's request for a page. Raises ValueError for a malformed request."""
     match json.loads(body):
         case {"pattern": str(pattern), "after": str(after)}:
             check_glob(pattern)
-            page, following = await local_page(core, pattern, after)
+            page, following = await local_page(context, pattern, after)
             return {"entries": [each.packed() for each in page], "after": following}
     raise ValueError("it needs pattern and after")
 
@@ -88,7 +90,7 @@ async def answer(core: Core, body: bytes) -> dict[str, object]:
 # --- all nodes ---
 
 
-async def search(core: Core, pattern: str) -> tuple[list[Found], dict[NodeId, str]]:
+async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict[NodeId, str]]:
     """The selected versions in the trash of all nodes, and the reason for each node that could not be asked."""
     found: dict[tuple[str, Digest], Found] = {}
     not_asked: dict[NodeId, str] = {}
@@ -99,7 +101,7 @@ async def search(core: Core, pattern: str) -> tuple[list[Found], dict[NodeId, st
         for _ in range(PAGES_MAX):
             try:
                 async with connections:
-                    page, after = await _page(core, node, pattern, after)
+                    page, after = await _page(context, node, pattern, after)
             except NotAsked as problem:
                 not_asked[node] = str(problem)
                 return
@@ -110,17 +112,17 @@ async def search(core: Core, pattern: str) -> tuple[list[Found], dict[NodeId, st
             if not after:
                 return
 
-    members = core.replica.members
+    members = context.core.members
     others = (node for node in {*members.peers, *members.alive} if node not in members.removed)
-    await asyncio.gather(*map(collect, {core.node, *others}))
+    await asyncio.gather(*map(collect, {context.node, *others}))
     return list(found.values()), not_asked
 
 
-async def _page(core: Core, node: NodeId, pattern: str, after: str) -> tuple[list[Trashed], str]:
-    if node == core.node:
-        return await local_page(core, pattern, after)
+async def _page(context: AgentContext, node: NodeId, pattern: str, after: str) -> tuple[list[Trashed], str]:
+    if node == context.node:
+        return await local_page(context, pattern, after)
     body, received = json.dumps({"pattern": pattern, "after": after}).encode(), bytearray()
-    async with aclosing(_remote(core, node, "POST /v1/trash", body, PAGE_SECONDS)) as pieces:
+    async with aclosing(_remote(context, node, "POST /v1/trash", body, PAGE_SECONDS)) as pieces:
         async for piece in pieces:
             received += piece
             if len(received) > ANSWER_BYTES_MAX:
@@ -133,15 +135,15 @@ async def _page(core: Core, node: NodeId, pattern: str, after: str) -> tuple[lis
         raise NotAsked(f"its answer is malformed: {problem}") from problem
 
 
-def content(core: Core, node: NodeId, digest: Digest) -> AsyncGenerator[bytes]:
+def content(context: AgentContext, node: NodeId, digest: Digest) -> AsyncGenerator[bytes]:
     """The unverified bytes that a node has in its trash. Iterating raises NotAsked or StoreError."""
-    if node == core.node:
-        return _local_content(core, digest)
-    return _remote(core, node, f"GET /v1/trash/{digest.hex()}", b"", STALL_SECONDS)
+    if node == context.node:
+        return _local_content(context, digest)
+    return _remote(context, node, f"GET /v1/trash/{digest.hex()}", b"", STALL_SECONDS)
 
 
-async def _local_content(core: Core, digest: Digest) -> AsyncGenerator[bytes]:
-    blob = await asyncio.to_thread(core.depot.open_trashed, digest)
+async def _local_content(context: AgentContext, digest: Digest) -> AsyncGenerator[bytes]:
+    blob = await asyncio.to_thread(context.blobstore.open_trashed, digest)
     if blob is None:
         raise NotAsked("its trash no longer has this version")
     with closing(blob):
@@ -151,12 +153,12 @@ async def _local_content(core: Core, digest: Digest) -> AsyncGenerator[bytes]:
             yield bytes(block)
 
 
-async def _remote(core: Core, node: NodeId, line: str, body: bytes, seconds: float) -> AsyncGenerator[bytes]:
-    if not core.replica.members.is_alive(node):
+async def _remote(context: AgentContext, node: NodeId, line: str, body: bytes, seconds: float) -> AsyncGenerator[bytes]:
+    if not context.core.members.is_alive(node):
         raise NotAsked("it is down")
-    if (address := core.address_of(node)) is None:
+    if (address := context.address_of(node)) is None:
         raise NotAsked("it only dials out; run the command on that node")
-    async with request(core.contexts, node, address, line, body, seconds) as response:
+    async with request(context.contexts, node, address, line, body, seconds) as response:
         if response.status == b"404":
             raise NotAsked("it runs an older release, which has no trash")
         if response.status != b"200":

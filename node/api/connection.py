@@ -20,7 +20,7 @@ from blake3 import blake3
 from node.api.content import Content
 from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX
 from node.ipc.folder_names import names_folder, shown
-from node.ipc.interface import EXIT_NOT_ACHIEVED, EXIT_USAGE, Door, DoorError, Facts, PutRequest, WaitRequest
+from node.ipc.interface import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentApi, ApiError, JsonObject, PutRequest, WaitRequest
 from node.ipc.requests import BadRequest, Id, Request, read_request
 
 REQUESTS_MAX = 1024  # in flight: with receipts 0.3 s away that still is 3,000 puts a second
@@ -42,13 +42,13 @@ class Connection:
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
-        door: Door,
+        api: AgentApi,
         *,
         user: int,
         halted: Callable[[], str] = str,
     ) -> None:
         self._halted = halted
-        self._reader, self._writer, self._door, self._user = reader, writer, door, user
+        self._reader, self._writer, self._api, self._user = reader, writer, api, user
         self._tasks: set[asyncio.Task[None]] = set()
         self._contents: set[Content] = set()
         self._content_bytes = 0
@@ -146,7 +146,7 @@ class Connection:
         cast(asyncio.Transport, self._writer.transport).pause_reading()
         with _Answering(self, request.id):
             sock = self._writer.get_extra_info("socket")
-            take = getattr(self._door, request.command)
+            take = getattr(self._api, request.command)
             self._answer(request.id, await take(**request.arguments, user=self._user, sock=sock))
         raise ConnectionResetError
 
@@ -203,44 +203,44 @@ class Connection:
 
     async def _put(self, request_id: Id, put: PutRequest, content: bytes | AsyncIterator[bytes]) -> None:
         with _Answering(self, request_id):
-            self._answer(request_id, await self._door.put(put, content))
+            self._answer(request_id, await self._api.put(put, content))
 
     async def _perform(self, request: Request) -> None:
         await asyncio.sleep(0)  # a small put that was sent before waits one turn for others, and is not to be overtaken
         with _Answering(self, request.id):
             # `rm` removes all that is called so; the name of a `take` stands below its kind, as that of a put does.
             if "name" in request.arguments and request.command not in ("rm", "take"):
-                name = self._door.record_name(request.arguments["name"])
+                name = self._api.record_name(request.arguments["name"])
                 request = replace(request, arguments={**request.arguments, "name": name})
             match request.command:
                 case "get":
                     await self._get(request.id, **request.arguments)
                 case "ls" | "matching" | "trash" | "undelete" as command:
-                    await self._rows(request.id, getattr(self._door, command)(**request.arguments))
+                    await self._rows(request.id, getattr(self._api, command)(**request.arguments))
                 case "contents":
-                    await self._rows(request.id, self._door.contents(**request.arguments))
+                    await self._rows(request.id, self._api.contents(**request.arguments))
                 case "find" | "page" as command:
-                    self._answer(request.id, await getattr(self._door, command)(**request.arguments, user=self._user))
+                    self._answer(request.id, await getattr(self._api, command)(**request.arguments, user=self._user))
                 case "counts":
-                    await self._rows(request.id, self._door.counts(**request.arguments, user=self._user))
+                    await self._rows(request.id, self._api.counts(**request.arguments, user=self._user))
                 case "events":
-                    await self._rows(request.id, self._door.events(**request.arguments))
+                    await self._rows(request.id, self._api.events(**request.arguments))
                 case "sync":
-                    await self._rows(request.id, self._door.sync(**request.arguments))
+                    await self._rows(request.id, self._api.sync(**request.arguments))
                 case "lend":
-                    await self._rows(request.id, self._door.lend(**request.arguments))
+                    await self._rows(request.id, self._api.lend(**request.arguments))
                 case "verify":
-                    await self._rows(request.id, self._door.verify(**request.arguments))
+                    await self._rows(request.id, self._api.verify(**request.arguments))
                 case "wait":
-                    self._answer(request.id, await self._door.wait(WaitRequest(**request.arguments)))
+                    self._answer(request.id, await self._api.wait(WaitRequest(**request.arguments)))
                 case command:
-                    self._answer(request.id, await getattr(self._door, command)(**request.arguments))
+                    self._answer(request.id, await getattr(self._api, command)(**request.arguments))
 
     async def _get(self, request_id: Id, check: bool, **asked: Any) -> None:
-        facts, blocks = await self._door.get(**asked, user=self._user)
+        facts, blocks = await self._api.get(**asked, user=self._user)
         await self._stream_out(request_id, facts, _checked(facts, blocks) if check else blocks)
 
-    async def _rows(self, request_id: Id, rows: AsyncIterator[Facts]) -> None:
+    async def _rows(self, request_id: Id, rows: AsyncIterator[JsonObject]) -> None:
         """Each row a line with `more`, and a last line without a row."""
         count = 0
         try:
@@ -256,7 +256,7 @@ class Connection:
         finally:
             await _close(rows)
 
-    async def _stream_out(self, request_id: Id, facts: Facts, blocks: AsyncIterator[bytes]) -> None:
+    async def _stream_out(self, request_id: Id, facts: JsonObject, blocks: AsyncIterator[bytes]) -> None:
         """The facts, then blocks, each behind a line that tells its bytes, and a last line."""
         try:
             self._send({"id": request_id, "more": True, "answer": facts})
@@ -269,21 +269,21 @@ class Connection:
 
     # --- answering ---
 
-    def _answer(self, request_id: Id, answer: Facts | list[Facts]) -> None:
+    def _answer(self, request_id: Id, answer: JsonObject | list[JsonObject]) -> None:
         self._require_running()
         self._send({"id": request_id, "answer": answer})
 
     def _require_running(self) -> None:
         """An answer that was computed from the state of a halted core may be wrong, so it is never sent."""
         if why := self._halted():
-            raise DoorError(why)
+            raise ApiError(why)
 
     def _refuse(self, request_id: Id, sentence: str, exit_code: int) -> None:
         self._send({"id": request_id, "error": sentence, "exit": exit_code})
 
     def refuse(self, request_id: Id, problem: BaseException) -> bool:
         """Answer with an error, if this is one; whether it was."""
-        if isinstance(problem, DoorError):
+        if isinstance(problem, ApiError):
             self._refuse(request_id, problem.sentence, problem.exit_code)
         elif isinstance(problem, Exception):
             _LOGGER.error("admin: a request failed: %r", problem, exc_info=problem)
@@ -291,7 +291,7 @@ class Connection:
             self._refuse(request_id, sentence, EXIT_NOT_ACHIEVED)
         return isinstance(problem, Exception)
 
-    def _send(self, line: Facts, block: bytes = b"") -> None:
+    def _send(self, line: JsonObject, block: bytes = b"") -> None:
         """Queue a line. Those of one turn of the event loop leave together: one system call for many puts."""
         encoded = _ENCODE(line)
         if names_folder(encoded):
@@ -363,8 +363,8 @@ class _Answering:
         return problem is not None and self._connection.refuse(self._request_id, problem)
 
 
-async def _checked(facts: Facts, blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """The bytes of a get, for a client that cannot hash them. Raises DoorError after the last if they are wrong."""
+async def _checked(facts: JsonObject, blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """The bytes of a get, for a client that cannot hash them. Raises ApiError after the last if they are wrong."""
     hasher = blake3()
     try:
         async for block in blocks:
@@ -373,7 +373,7 @@ async def _checked(facts: Facts, blocks: AsyncIterator[bytes]) -> AsyncIterator[
     finally:
         await _close(blocks)
     if hasher.hexdigest() != facts["blake3"]:
-        raise DoorError(f"the bytes of {facts['name']} came wrong; nothing was kept, run `spore verify`")
+        raise ApiError(f"the bytes of {facts['name']} came wrong; nothing was kept, run `spore verify`")
 
 
 async def _close(iterator: AsyncIterator[Any]) -> None:

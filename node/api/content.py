@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from node.ipc.interface import DoorError
+from node.ipc.interface import ApiError
 
 BLOCKS_MAX = 4  # one being written, one hashed, and two to hide the wake-ups between
 
@@ -56,7 +56,7 @@ class Content:
         while not (self._blocks or self._ended or self._cut):
             await self._wait()
         if self._cut:
-            raise DoorError(self._cut)
+            raise ApiError(self._cut)
         if not self._blocks:
             raise StopAsyncIteration
         block = self._blocks.popleft()

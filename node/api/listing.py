@@ -8,7 +8,8 @@ from storage.manifest.queries import Listed, Queries, check_glob
 
 
 async def listed_after(queries: Queries, glob: str | None, after: str, limit: int) -> list[Listed]:
-    """The first `limit` names behind `after`; a file and a folder of one name come together. Raises QueryRefused."""
+    """The first `limit` names behind `after`; a file and a folder of one name come together. Raises
+    InvalidQueryError."""
     pattern = check_glob(glob)
     folders = await queries.list_artifacts(folder_name(pattern), limit=limit, after=after and folder_name(after))
     found = sorted([*await _files(queries, pattern, after, limit), *folders], key=lambda each: called(each.record.name))

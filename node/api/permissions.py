@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import EXIT_USAGE, DoorError
+from node.ipc.interface import EXIT_USAGE, ApiError
 from protocol.names import INCOMPLETE, called, is_folder, publication_path
 from protocol.values import LINK_MARK, Digest, Record
 
@@ -19,22 +19,22 @@ CLOSED = 0o077  # a file with none of these bits is for its owner alone
 
 
 async def require_readable(agent: Agent, record: Record, user: int, path: str = "") -> None:
-    """Raises DoorError where an artifact, or the file at `path` in one that is a folder, lies here as another user's
+    """Raises ApiError where an artifact, or the file at `path` in one that is a folder, lies here as another user's
     file that is closed to all others. What the agent wrote itself, as for `spore put`, has no owner that it knows."""
-    root = agent.depot.store.root
+    root = agent.blobstore.store.root
     newest = agent.manifest.versions(record.name)[:1]  # of an older one our copy alone is left
     places = _own_files(agent, record.digest) or [each for v in newest for each in _own_files(agent, v.digest)]
     linked = _linked_folder(agent, record)
     paths = [f"{root}/{place}{path}" for place in linked or places]
     if await asyncio.to_thread(_are_closed, paths, user, bool(linked)):
-        raise DoorError(
+        raise ApiError(
             f"{called(record.name)} is, or has, a private file of another user here; its owner or root may get it",
             EXIT_USAGE,
         )
 
 
 def _own_files(agent: Agent, digest: Digest) -> list[str]:
-    return [place.path for place in agent.replica.ctx.places(digest) if not (place.private or place.published)]
+    return [place.path for place in agent.core.ctx.places(digest) if not (place.private or place.published)]
 
 
 def _linked_folder(agent: Agent, record: Record) -> list[str]:
@@ -42,7 +42,7 @@ def _linked_folder(agent: Agent, record: Record) -> list[str]:
     kind = agent.fleet.kind(record.kind)
     if kind is None or record.origin != agent.node or LINK_MARK not in record.meta or not is_folder(record.name):
         return []
-    name = record.sibling_of or record.name.removesuffix(f"~{INCOMPLETE}")
+    name = record.conflict_of or record.name.removesuffix(f"~{INCOMPLETE}")
     return [publication_path(name, record.origin, agent.node, kind.namespace == "node")]
 
 

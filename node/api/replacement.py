@@ -13,7 +13,7 @@ from hashlib import blake2b
 from pathlib import Path
 from urllib.parse import unquote_to_bytes
 
-from node.ipc.interface import Facts, PutRequest
+from node.ipc.interface import JsonObject, PutRequest
 from protocol.names import called
 from protocol.values import Record, State, text_in
 from protocol.wire.fields import as_meta
@@ -52,7 +52,7 @@ def came_from_watched_file(previous: Record, source: Path | None, watched: Path)
     return source == watched and not text_in(previous.meta, SOURCE_FIELD)
 
 
-def notice(previous: Record) -> Facts:
+def notice(previous: Record) -> JsonObject:
     """The field `replaced` in the answer to a put."""
     recorded = text_in(previous.meta, SOURCE_FIELD)
     name, version = called(previous.name), previous.digest.hex()[:DIGEST_DIGITS]

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from node.api.connection import READ_BUFFER_BYTES, Connection, close_writer
 from node.ipc.address import address_of, peer_user
-from node.ipc.interface import EXIT_NOT_ACHIEVED, Door
+from node.ipc.interface import EXIT_NOT_ACHIEVED, AgentApi
 
 CONNECTIONS_MAX = 64  # people, scripts and one per training process of a node; each may hold 16 MiB of contents
 SOCKET_MODE = 0o660  # the group of the agent's user may use the node, nobody else
@@ -27,17 +27,17 @@ ROOT = 0
 NOBODY = -1  # the kernel does not say who it is
 
 
-class AdminRefused(OSError):
+class SocketBindError(OSError):
     """The socket cannot be had; one sentence says why and what to do."""
 
 
 class AdminServer:
-    """Serves a `Door` on a UNIX socket. `start`, then `stop`."""
+    """Serves a `AgentApi` on a UNIX socket. `start`, then `stop`."""
 
     def __init__(
         self,
         path: Path,
-        door: Door,
+        api: AgentApi,
         *,
         owner: int | None = None,
         user_of: Callable[[socket.socket], int] = peer_user,
@@ -45,14 +45,14 @@ class AdminServer:
     ) -> None:
         """`halted` returns why the agent's state cannot be trusted, or "". While it cannot, every request fails."""
         self._halted = halted
-        self._path, self._door, self._user_of = path, door, user_of
+        self._path, self._api, self._user_of = path, api, user_of
         self._owner = os.geteuid() if owner is None else owner
         self._listening: socket.socket | None = None
         self._serving: dict[asyncio.Task[None], socket.socket] = {}
         self._identity: tuple[int, int] | None = None  # of the socket file, to remove no other
 
     async def start(self) -> None:
-        """Listen. Raises AdminRefused when another agent answers there, or the path holds something else."""
+        """Listen. Raises SocketBindError when another agent answers there, or the path holds something else."""
         _clear(self._path)
         self._listening = _bind(self._path)
         found = self._path.stat()
@@ -104,7 +104,7 @@ class AdminServer:
         if full:
             await _turn_away(writer)
         else:
-            await Connection(reader, writer, self._door, user=self._user(sock), halted=self._halted).serve()
+            await Connection(reader, writer, self._api, user=self._user(sock), halted=self._halted).serve()
 
     def _user(self, sock: socket.socket) -> int:
         """Who connects; the agent's own user may do what root may."""
@@ -128,7 +128,7 @@ def _clear(path: Path) -> None:
     """Remove a socket that nobody answers at: what a killed agent left. Anything else is left alone."""
     try:
         if not stat.S_ISSOCK(path.lstat().st_mode):
-            raise AdminRefused(f"{path} is no socket; move it away and start the agent again")
+            raise SocketBindError(f"{path} is no socket; move it away and start the agent again")
     except FileNotFoundError:
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, address_of(path) as address:
@@ -140,7 +140,7 @@ def _clear(path: Path) -> None:
             return
         except BlockingIOError:
             pass
-    raise AdminRefused(f"another agent answers at {path}; stop it first")
+    raise SocketBindError(f"another agent answers at {path}; stop it first")
 
 
 def _bind(path: Path) -> socket.socket:
@@ -155,7 +155,7 @@ def _bind(path: Path) -> socket.socket:
         sock.setblocking(False)
     except OSError as problem:
         sock.close()
-        raise AdminRefused(
+        raise SocketBindError(
             f"the socket {path} cannot be made ({problem.strerror or problem}); check the folder"
         ) from problem
     return sock

@@ -7,26 +7,27 @@ from collections.abc import Sequence
 from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length, root_digest
 from protocol.values import Digest, Record
 from storage.blobstore.blobs import Blob
-from storage.blobstore.blobstore import Depot
-from storage.errors import BlobChanged, WrongBytes
+from storage.blobstore.blobstore import BlobStore
+from storage.errors import BlobChangedError, WrongBytesError
 
 
 class VerifiedChunks:
     """Reads one blob. `staged` means that a fetch has just put it into staging."""
 
-    def __init__(self, depot: Depot, record: Record, blob: Blob, staged: bool) -> None:
-        self._depot, self._record, self._blob, self._staged = depot, record, blob, staged
+    def __init__(self, blobstore: BlobStore, record: Record, blob: Blob, staged: bool) -> None:
+        self._blobstore, self._record, self._blob, self._staged = blobstore, record, blob, staged
         self._leaves: Sequence[Digest] | None = None
 
     def read(self, index: int) -> bytearray:
-        """Return one chunk. Blocks. Raises BlobChanged, StorageFailed, and WrongBytes if the copy is damaged."""
+        """Return one chunk. Blocks. Raises BlobChangedError, StorageFailedError, and WrongBytesError if the copy is
+        damaged."""
         chunk = bytearray(chunk_length(self._record.size, index))
         count = self._blob.read_into(memoryview(chunk), index * CHUNK_BYTES)
         self._blob.check()
         if count < len(chunk):
-            raise BlobChanged("the file ended early; it is being checked, try once more")
+            raise BlobChangedError("the file ended early; it is being checked, try once more")
         if not self._is_right(index, chunk_digest(chunk)):
-            raise WrongBytes("this node's copy is damaged")
+            raise WrongBytesError("this node's copy is damaged")
         return chunk
 
     def _is_right(self, index: int, leaf: Digest) -> bool:
@@ -34,7 +35,7 @@ class VerifiedChunks:
         if record.size <= CHUNK_BYTES:
             return root_digest(record.size, (leaf,)) == record.digest
         if self._leaves is None:
-            self._leaves = self._depot.leaves(record.digest) or ()
+            self._leaves = self._blobstore.leaves(record.digest) or ()
         if not self._leaves:  # rebuilding the chunk list found the copy damaged, or this node holds no copy
             return self._staged
         return self._leaves[index] == leaf

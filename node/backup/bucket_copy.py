@@ -23,7 +23,7 @@ from protocol.names import is_folder
 from protocol.values import Digest, Record, State
 from storage.archive.layout import read_listing
 from storage.blobstore.blobs import Blob
-from storage.errors import BlobChanged
+from storage.errors import BlobChangedError
 
 RACES_MAX = 5  # lost in a row to other writers of one key; then the caller tries later
 STREAMS = 4  # of one large version: they fill a fast line, and a death costs 32 MiB
@@ -55,7 +55,7 @@ class CheckedBytes:
         chunk = memoryview(bytearray(chunk_length(self.size, index)))
         self._blob.read_into(chunk, index * CHUNK_BYTES)
         if chunk_digest(chunk) != self._leaves[index]:
-            raise BlobChanged("its file here has other bytes by now")
+            raise BlobChangedError("its file here has other bytes by now")
         return chunk
 
 
@@ -124,7 +124,7 @@ class BucketCopy:
         if there is not None:
             self._keep(there)
         if self.bucket.location.scheme == "gs" and source.size > WHOLE_BYTES_MAX:
-            self._by_draft(newest, record, source, there)
+            self._by_temp_file(newest, record, source, there)
         else:
             self._upload(newest, record, source, there)
 
@@ -136,14 +136,14 @@ class BucketCopy:
         if kept is None or kept.size != there.size:  # a copy that was broken off may have left an empty object
             copy(self.bucket, there, key, kept)
 
-    def _by_draft(self, key: str, record: Record, source: Source, replaces: Info | None) -> None:
+    def _by_temp_file(self, key: str, record: Record, source: Source, replaces: Info | None) -> None:
         """Google's uploads in parts take no condition (`node.objectstore.gcs`), but its copies do."""
-        draft = self._upload(self.keys.draft(version_of(record)), record, source)
+        temp_file = self._upload(self.keys.temp_file(version_of(record)), record, source)
         try:
-            copy(self.bucket, draft, key, replaces)
+            copy(self.bucket, temp_file, key, replaces)
         finally:
             with suppress(BucketError):
-                self.bucket.delete(draft.key)
+                self.bucket.delete(temp_file.key)
 
     def _upload(self, key: str, record: Record, source: Source, replaces: Info | None = None) -> Info:
         return upload(self.bucket, key, source, record.digest.hex(), replaces, metadata_of(record), STREAMS)

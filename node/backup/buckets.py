@@ -23,7 +23,7 @@ from protocol.values import OPEN_MARK, Batch, Record, State
 if TYPE_CHECKING:
     from node.backup.backlog import Item
     from node.backup.uploads import Uploads
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 POLL_SECONDS = 0.05  # between looks whether all has arrived
 AT_ONCE_MAX = 2_000  # versions that one question has under way in one bucket
@@ -41,15 +41,17 @@ class Fate(NamedTuple):
 class Buckets:
     """`each` has those of the hosts file in force."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
         self.each: dict[ExternalStorage, Uploads] = {}
         self._tasks: dict[ExternalStorage, asyncio.Task[None]] = {}
         self._ledger: Ledger | None = None
 
     def follow_fleet(self) -> None:
-        core = self._core
-        listed = [storage for storage in core.fleet.routing_for(core.node).allowed_external_storage if storage.url]
+        context = self._context
+        listed = [
+            storage for storage in context.fleet.routing_for(context.node).allowed_external_storage if storage.url
+        ]
         for storage in [storage for storage in self.each if storage not in listed]:
             gone = self.each.pop(storage)
             self._tasks.pop(storage).cancel()
@@ -59,39 +61,42 @@ class Buckets:
             from node.backup.uploads import Uploads
 
             if self._ledger is None:
-                self._ledger = Ledger(core.directory)
-            self.each[storage] = Uploads(core, storage, self._ledger)
+                self._ledger = Ledger(context.directory)
+            self.each[storage] = Uploads(context, storage, self._ledger)
             self._tasks[storage] = asyncio.create_task(self.each[storage].run())
-            core.spawn(_awaited(self._tasks[storage]), for_ever=f"copies to {storage.url}")
-        core.spawn(self._prepare())
+            context.spawn(_awaited(self._tasks[storage]), for_ever=f"copies to {storage.url}")
+        context.spawn(self._prepare())
 
     def verified(self, pending: Sequence[Entry]) -> tuple[BackupVerified, ...]:
         """Return the pending versions that the ledger lists, by bucket. The agent passes them to `Boot`."""
-        core = self._core
-        buckets = [key_of(each) for each in core.fleet.routing_for(core.node).allowed_external_storage if each.url]
-        if not (buckets and core.replica.debts.is_alone):
+        context = self._context
+        buckets = [
+            key_of(each) for each in context.fleet.routing_for(context.node).allowed_external_storage if each.url
+        ]
+        if not (buckets and context.core.backlog.is_alone):
             return ()
         keys = [entry.record.key for entry in pending]
-        with closing(Ledger(core.directory)) as ledger:
+        with closing(Ledger(context.directory)) as ledger:
             return tuple(BackupVerified(each, tuple(key for key in keys if ledger.has(each, key))) for each in buckets)
 
     async def _prepare(self) -> None:
         for why in (await self.astray()).values():
-            self._core.report(Report("error", "external_link", why))
+            self._context.report(Report("error", "external_link", why))
 
     async def astray(self) -> dict[str, str]:
         """By each `link` that does not lead to its folder, why not: what a job writes there goes nowhere."""
-        core, routing = self._core, self._core.fleet.routing_for(self._core.node)
+        context, routing = self._context, self._context.fleet.routing_for(self._context.node)
         with_folders = [storage for storage in self.each if storage.folder]
         found = [
-            (s.link, await core.in_thread(prepare, s, routing, core.directory, core.store.root)) for s in with_folders
+            (s.link, await context.in_thread(prepare, s, routing, context.directory, context.store.root))
+            for s in with_folders
         ]
         return {link: why for link, why in found if why}
 
     def on_committed(self, batches: Sequence[Batch]) -> None:
         """Nothing that goes wrong here reaches the committer."""
         if self.each:
-            self._core.loop.call_soon(self._hear, batches)
+            self._context.loop.call_soon(self._hear, batches)
 
     def on_many_records(self) -> None:
         """More were committed than are told one by one."""
@@ -100,17 +105,17 @@ class Buckets:
 
     def _hear(self, batches: Sequence[Batch]) -> None:
         """New versions, and those whose bytes have come here: who holds one may be its uploader."""
-        core = self._core
+        context = self._context
         records = [record for batch in batches for record in batch.rows.records]
-        held = [h.digest for batch in batches for h in batch.rows.holdings if h.present and h.node == core.node]
-        records += [record for digest in held for record in core.manifest.sharers(digest)]
+        held = [h.digest for batch in batches for h in batch.rows.holdings if h.present and h.node == context.node]
+        records += [record for digest in held for record in context.manifest.sharers(digest)]
         for uploads in self.each.values():
             for record in records:
                 uploads.on_record(record)
 
     async def recorded(self, seconds: float) -> bool:
         """Wait until what was taken in just now is in the manifest, by which all here goes; whether it is."""
-        ctx, until = self._core.replica.ctx, time.monotonic() + seconds
+        ctx, until = self._context.core.ctx, time.monotonic() + seconds
         coming = {*ctx.accepted_now()} if self.each else set()
         while coming := coming and coming.intersection(ctx.accepted_now()):
             if time.monotonic() >= until:
@@ -122,7 +127,7 @@ class Buckets:
         """The buckets in which this node has seen a version verified; of a file that was open, or a later state."""
         if not self.each:
             return []
-        versions = self._core.manifest.versions(record.name) if OPEN_MARK in record.meta else ()
+        versions = self._context.manifest.versions(record.name) if OPEN_MARK in record.meta else ()
         meant = [record, *(v for v in versions if v.origin == record.origin and v.order > record.order)]
         return [storage.url for storage, uploads in self.each.items() if any(map(uploads.has, meant))]
 
@@ -131,9 +136,9 @@ class Buckets:
 
     def advice(self, newest: Sequence[Record]) -> list[Advice]:
         """What it costs to bring these to the live buckets."""
-        members, found = self._core.replica.members, []
+        members, found = self._context.core.members, []
         for record in newest:
-            holders = [h.node for h in self._core.manifest.holdings(record.digest) if members.is_alive(h.node)]
+            holders = [h.node for h in self._context.manifest.holdings(record.digest) if members.is_alive(h.node)]
             for uploads in self.taking(record):
                 for first in uploads.company.uploaders_of(record)[:1] if uploads.live else ():
                     prices = {node: uploads.company.price(node) for node in (first, *holders)}
@@ -170,7 +175,7 @@ async def bring(
                 if item.url or not item.replaced:
                     fates.append(Fate(item.record, uploads.storage.url, item.url, uploads.why_not(item)))
                     continue
-                for newest in uploads.core.manifest.versions(item.record.name)[:1]:
+                for newest in uploads.context.manifest.versions(item.record.name)[:1]:
                     left += [newest] * (newest.state is State.LIVE and newest.key not in seen)
                     seen.add(newest.key)
         if waiting:

@@ -78,10 +78,10 @@ class Keys:
 
     def newest(self, path: str, record: Record) -> str:
         """The readable key of a name. A path that is too long for it is cut, and told from others by a hash."""
-        room = PREFIX_AND_PATH_BYTES_MAX - len(self.prefix.encode())
-        if len(path.encode()) > room:
+        space = PREFIX_AND_PATH_BYTES_MAX - len(self.prefix.encode())
+        if len(path.encode()) > space:
             mark = blake2b(path.encode(), digest_size=8).hexdigest()
-            path = f"{path.encode()[: room - len(mark) - 1].decode(errors='ignore')}~{mark}"
+            path = f"{path.encode()[: space - len(mark) - 1].decode(errors='ignore')}~{mark}"
         return self.prefix + path + ".tar" * is_folder(record.name)
 
     def kept(self, newest: str, version: Version) -> str:
@@ -105,7 +105,7 @@ class Keys:
     def record(self, version: Version) -> str:
         return f"{self.prefix}{OURS}/records/{version.mark}.json"
 
-    def draft(self, version: Version) -> str:
+    def temp_file(self, version: Version) -> str:
         return f"{self.prefix}{OURS}/drafts/{version.mark}"
 
     @property

@@ -15,11 +15,11 @@ from node.backup.buckets import Buckets, bring
 from node.backup.ssh_copy import ExternalCopy, Item, Outcome, missing_programs
 from node.backup.uploaders import price_of
 from node.bulk.client import Job
-from node.bulk.stream import StreamBroken, sentence_of
+from node.bulk.stream import StreamBrokenError, sentence_of
 from node.config.cron import last_due, next_due
-from node.ipc.interface import Facts
+from node.ipc.interface import JsonObject
 from node.transports.ssh import Reach, reach
-from node.transports.subprocesses import ProgramFailed
+from node.transports.subprocesses import ProgramFailedError
 from protocol import events as e
 from protocol.effects import Report
 from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
@@ -30,7 +30,7 @@ from storage.errors import StoreError
 
 if TYPE_CHECKING:
     from node.backup.uploads import Uploads
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 LOOK_SECONDS = 5.0  # between looks whether something is due: schedules are in minutes
 SETTLED_INTERVALS = 2  # of gossip after the start: what the others have done is heard of by then
@@ -42,14 +42,14 @@ EGRESS_SHARE = 2  # a run takes at most one part in two of this node's egress
 class External:
     """The scheduled copies of one running agent."""
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
+    def __init__(self, context: AgentContext) -> None:
+        self.context = context
         self.job: Job | None = None
-        self.buckets = Buckets(core)
+        self.buckets = Buckets(context)
 
     @property
     def storages(self) -> tuple[ExternalStorage, ...]:
-        return self.core.fleet.routing_for(self.core.node).allowed_external_storage
+        return self.context.fleet.routing_for(self.context.node).allowed_external_storage
 
     async def copy_outside(self) -> None:
         while True:
@@ -61,38 +61,38 @@ class External:
     # --- who and when ---
 
     async def _look_at(self, storage: ExternalStorage) -> None:
-        settled_seconds = SETTLED_INTERVALS * self.core.fleet.routing.gossip_interval_seconds
-        if time.monotonic() - self.core.started < settled_seconds:
+        settled_seconds = SETTLED_INTERVALS * self.context.fleet.routing.gossip_interval_seconds
+        if time.monotonic() - self.context.started < settled_seconds:
             return
         occurrence = last_due(storage.schedule, time.time())
-        if self.runner(storage, occurrence) == self.core.node:
+        if self.runner(storage, occurrence) == self.context.node:
             await self._run(storage, occurrence)
 
     def runner(self, storage: ExternalStorage, occurrence: int) -> NodeId | None:
         eligible, uploads = self.eligible(storage), self.buckets.each.get(storage)
-        prices = {node: price_of(self.core, node, uploads.sending.site) for node in eligible} if uploads else {}
+        prices = {node: price_of(self.context, node, uploads.sending.site) for node in eligible} if uploads else {}
         return runner(key_of(storage), occurrence, int(time.time()), eligible, self.attempts(storage), prices)
 
     def eligible(self, storage: ExternalStorage) -> list[NodeId]:
         """Nodes that are there, are not excluded, last (if any does), and may use this storage."""
-        core = self.core
-        members = [*core.replica.members.alive.values(), core.replica.members.own]
-        able = [m for m in members if not m.excluded and storage in _storages_of(core, m.node)]
+        context = self.context
+        members = [*context.core.members.alive.values(), context.core.members.own]
+        able = [m for m in members if not m.excluded and storage in _storages_of(context, m.node)]
         lasting = [member for member in able if not member.ephemeral]
         return sorted(member.node for member in lasting or able)
 
     def attempts(self, storage: ExternalStorage) -> list[Attempt]:
         """What each node says of its own."""
         names = [record_name(key_of(storage), node) for node in self.eligible(storage)]
-        newest = [versions[0] for name in names if (versions := self.core.manifest.versions(name))]
+        newest = [versions[0] for name in names if (versions := self.context.manifest.versions(name))]
         return [attempt for record in newest if (attempt := attempt_of(record)) is not None]
 
     # --- a run ---
 
     async def _run(self, storage: ExternalStorage, occurrence: int) -> None:
-        self.core.report(Report("info", "external_started", f"copies to {storage.name} begin"))
+        self.context.report(Report("info", "external_started", f"copies to {storage.name} begin"))
         outcome, left = Outcome(), 0
-        await self._tell(storage, Attempt(self.core.node, occurrence, RUNNING, int(time.time())))
+        await self._tell(storage, Attempt(self.context.node, occurrence, RUNNING, int(time.time())))
         telling = asyncio.create_task(self._go_on_telling(storage, occurrence, outcome))
         try:
             why, left = await self._copy_all(storage, outcome)
@@ -103,11 +103,13 @@ class External:
             self.job = None
         state = FAILED if why else DONE
         ended = Attempt(
-            *(self.core.node, occurrence, state, int(time.time())), outcome.files, outcome.size_bytes, left, why
+            *(self.context.node, occurrence, state, int(time.time())), outcome.files, outcome.size_bytes, left, why
         )
         await self._tell(storage, ended)
         said = f"copies to {storage.name}: {outcome.files} files sent and verified, {left} left"
-        self.core.report(Report("error" if why else "info", f"external_{state}", f"{said}{'; ' if why else ''}{why}"))
+        self.context.report(
+            Report("error" if why else "info", f"external_{state}", f"{said}{'; ' if why else ''}{why}")
+        )
 
     async def _copy_all(self, storage: ExternalStorage, outcome: Outcome) -> tuple[str, int]:
         """Why it ended early ("" when it did not), and how many artifacts could not be sent."""
@@ -118,7 +120,7 @@ class External:
         if why:
             return why, 0
         self.job = job = Job()
-        limit = self.core.replica.ctx.egress_bytes_per_second
+        limit = self.context.core.ctx.egress_bytes_per_second
         try:
             way = self._reach(storage)
             copy = ExternalCopy(way, storage.path, job, limit // EGRESS_SHARE if limit else None)
@@ -128,7 +130,7 @@ class External:
             await asyncio.to_thread(copy.note_removed, await self._removed(gone))
             wanted = [record for record in records if record.key not in notes.noted]
             return "", await self._copy(copy, wanted, outcome)
-        except (ProgramFailed, StreamBroken, StoreError, OSError, ValueError) as problem:
+        except (ProgramFailedError, StreamBrokenError, StoreError, OSError, ValueError) as problem:
             return sentence_of(problem), 0
 
     async def _copy_to_bucket(self, uploads: Uploads, outcome: Outcome) -> tuple[str, int]:
@@ -161,19 +163,19 @@ class External:
         """What is not here as a file: fetched for this, or a folder, which goes as its archive."""
         if is_folder(record.name):
             return await self._send_archive(copy, record)
-        answer = await self.core.ask(lambda number: e.Want(number, record))
-        path = self.core.depot.staged_path(record)
+        answer = await self.context.ask(lambda number: e.Want(number, record))
+        path = self.context.blobstore.staged_path(record)
         if answer.error or path is None:
             return Outcome(failed=[record.name])
         try:
             return await asyncio.to_thread(copy.send, [Item(record, path)], lambda so_far: None)
         finally:
-            await asyncio.to_thread(self.core.depot.forget_staged, record)
+            await asyncio.to_thread(self.context.blobstore.forget_staged, record)
 
     async def _send_archive(self, copy: ExternalCopy, record: Record) -> Outcome:
-        archive = await asyncio.to_thread(self.core.depot.archive_file, record)
-        if archive is None and not (await self.core.ask(lambda number: e.Want(number, record))).error:
-            archive = await asyncio.to_thread(self.core.depot.archive_file, record)
+        archive = await asyncio.to_thread(self.context.blobstore.archive_file, record)
+        if archive is None and not (await self.context.ask(lambda number: e.Want(number, record))).error:
+            archive = await asyncio.to_thread(self.context.blobstore.archive_file, record)
         if archive is None:
             return Outcome(failed=[record.name])
         try:
@@ -184,7 +186,7 @@ class External:
     async def _records(self) -> list[Record]:
         """The newest version of every name."""
         records: list[Record] = []
-        async for page in self.core.manifest.queries.all_artifacts():
+        async for page in self.context.manifest.queries.all_artifacts():
             records += [listed.record for listed in page if listed.record.kind != RESERVED_KIND]
         return records
 
@@ -194,16 +196,16 @@ class External:
         for number, name in enumerate(sorted(names)):
             if number % PAGE == 0:
                 await asyncio.sleep(0)
-            versions = self.core.manifest.versions(name)
+            versions = self.context.manifest.versions(name)
             found += [version for version in versions[:1] if version.state is not State.LIVE]
         return found
 
     async def _path(self, record: Record) -> Path | None:
-        return await asyncio.to_thread(self.core.depot.path_of, record.digest)
+        return await asyncio.to_thread(self.context.blobstore.path_of, record.digest)
 
     def _reach(self, storage: ExternalStorage) -> Reach:
         """Raises ValueError with a sentence when SSH cannot be used."""
-        return reach(Host(storage.host, f"{storage.host}:22", ssh=storage.ssh), self.core.directory)
+        return reach(Host(storage.host, f"{storage.host}:22", ssh=storage.ssh), self.context.directory)
 
     # --- what is told ---
 
@@ -211,14 +213,14 @@ class External:
         while True:
             await asyncio.sleep(TELL_SECONDS)
             now = int(time.time())
-            running = Attempt(self.core.node, occurrence, RUNNING, now, outcome.files, outcome.size_bytes)
+            running = Attempt(self.context.node, occurrence, RUNNING, now, outcome.files, outcome.size_bytes)
             await self._tell(storage, running)
 
     async def _tell(self, storage: ExternalStorage, attempt: Attempt) -> None:
         name = record_name(key_of(storage), attempt.node)
-        await self.core.ask(lambda number: e.Declare(number, name, attempt.meta))
+        await self.context.ask(lambda number: e.Declare(number, name, attempt.meta))
 
-    def facts(self) -> list[Facts]:
+    def facts(self) -> list[JsonObject]:
         """For `spore status`: what is configured, what was done last, who does what is due."""
         rows = []
         for storage in self.storages:
@@ -242,7 +244,7 @@ class External:
         return rows
 
 
-def _attempt_facts(attempt: Attempt) -> Facts:
+def _attempt_facts(attempt: Attempt) -> JsonObject:
     return {
         "node": attempt.node,
         "for": attempt.occurrence,
@@ -259,5 +261,5 @@ def _follow(outcome: Outcome, so_far: Outcome) -> None:
     outcome.files, outcome.size_bytes = so_far.files, so_far.size_bytes
 
 
-def _storages_of(core: Core, node: NodeId) -> tuple[ExternalStorage, ...]:
-    return core.fleet.routing_for(node).allowed_external_storage
+def _storages_of(context: AgentContext, node: NodeId) -> tuple[ExternalStorage, ...]:
+    return context.fleet.routing_for(node).allowed_external_storage

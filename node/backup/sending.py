@@ -20,10 +20,10 @@ from protocol.links.egress import Flow
 from protocol.placement.prices import bucket_site
 from protocol.values import Digest, Record, State
 from storage.blobstore.blobs import Blob
-from storage.errors import BlobChanged, StoreError
+from storage.errors import BlobChangedError, StoreError
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 PATIENCE_SECONDS = 5.0  # with a store that does not answer; then another node is told, and what was sent stays there
 THREADS_MAX = 32  # more than `node.backup.uploads` has workers; they are made when they are needed
@@ -31,15 +31,15 @@ THREADS_MAX = 32  # more than `node.backup.uploads` has workers; they are made w
 T = TypeVar("T")
 
 
-class NoBytes(StoreError):
+class NoBytesError(StoreError):
     """No node that can be reached has them."""
 
 
 class Sending:
     """Its methods raise BucketError and StoreError. `is_awaited` says whether somebody waits for this bucket."""
 
-    def __init__(self, core: Core, storage: ExternalStorage, is_awaited: Callable[[], bool]) -> None:
-        self._core, self._storage, self._is_awaited = core, storage, is_awaited
+    def __init__(self, context: AgentContext, storage: ExternalStorage, is_awaited: Callable[[], bool]) -> None:
+        self._context, self._storage, self._is_awaited = context, storage, is_awaited
         self.site = bucket_site(storage.url, storage.endpoint, storage.region, storage.provider)
         self.control = Control(self._pace, PATIENCE_SECONDS)
         self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="outside")
@@ -62,16 +62,16 @@ class Sending:
 
     async def put(self, record: Record, path: str, is_newest: bool) -> str:
         """What is not here is fetched for this, and not kept."""
-        core, send = self._core, partial(self._put, record, path, is_newest)
+        context, send = self._context, partial(self._put, record, path, is_newest)
         if url := await self._in_thread(send):
             return url
-        answer = await core.ask(lambda number: e.Want(number, record))
+        answer = await context.ask(lambda number: e.Want(number, record))
         try:
             if answer.error or not (url := await self._in_thread(send)):
-                raise NoBytes(answer.error or "its bytes came and went again")
+                raise NoBytesError(answer.error or "its bytes came and went again")
             return url
         finally:
-            await self._in_thread(partial(core.depot.forget_staged, record))
+            await self._in_thread(partial(context.blobstore.forget_staged, record))
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
@@ -84,32 +84,32 @@ class Sending:
             location = read_location(storage.url, storage.endpoint, storage.region, storage.profile)
         except ValueError as problem:
             raise Unusable(str(problem)) from None
-        return BucketCopy(open_bucket(location, self.control, self._core.env))
+        return BucketCopy(open_bucket(location, self.control, self._context.env))
 
     def _pace(self, wanted_bytes: int) -> int:
         """Copies within the fleet have the larger share, unless somebody waits."""
         flow = Flow(self._storage.host, self.site.provider, "normal" if self._is_awaited() else "low")
-        return self._core.throttle.allow(wanted_bytes, flow)
+        return self._context.throttle.allow(wanted_bytes, flow)
 
     def _put(self, record: Record, path: str, is_newest: bool) -> str | None:
         """None where the bytes are not here."""
         assert self._copy is not None
         if record.state is not State.LIVE:
             return self._copy.put(record, path, is_newest, InMemory(b""))
-        depot = self._core.depot
-        blob = depot.open_blob(record.digest) or depot.open_staged(record)
+        blobstore = self._context.blobstore
+        blob = blobstore.open_blob(record.digest) or blobstore.open_staged(record)
         if blob is None:
             return None
         with closing(blob):
             try:
                 return self._copy.put(record, path, is_newest, CheckedBytes(blob, self._leaves(record, blob)))
-            except BlobChanged:
-                for place in self._core.manifest.places_of(record.digest):  # damage is set aside, and fetched anew
-                    depot.verify(place)
+            except BlobChangedError:
+                for place in self._context.manifest.places_of(record.digest):  # damage is set aside, and fetched anew
+                    blobstore.verify(place)
                 raise
 
     def _leaves(self, record: Record, blob: Blob) -> tuple[Digest, ...]:
-        leaves = self._core.manifest.load_leaves(record.digest) if record.size > CHUNK_BYTES else None
+        leaves = self._context.manifest.load_leaves(record.digest) if record.size > CHUNK_BYTES else None
         if leaves is None:
             hasher, chunk = Hasher(), memoryview(bytearray(min(CHUNK_BYTES, record.size)))
             for offset in range(0, blob.size, CHUNK_BYTES):
@@ -117,5 +117,5 @@ class Sending:
                 hasher.update(chunk[: blob.read_into(chunk, offset)])
             leaves = tuple(hasher.finish()[2])
         if not list_matches(record.digest, blob.size, leaves):
-            raise BlobChanged("its file here has other bytes by now")
+            raise BlobChangedError("its file here has other bytes by now")
         return leaves

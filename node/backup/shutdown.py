@@ -22,7 +22,7 @@ from protocol.values import Record, RecordKey
 if TYPE_CHECKING:
     from node.backup.backlog import Item
     from node.backup.uploads import Uploads
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 BESIDE_BYTES_MAX = 1 << 20  # so small a version goes to a bucket while it goes to peers: it takes nothing from them
 QUICK_SECONDS, LOOK_SHARE = 0.01, 5  # where going through all that is owed takes longer, it has a fifth of the time
@@ -32,8 +32,8 @@ NAMED_MAX = 1_000  # in the log
 class LastUploads:
     """Without a bucket it does nothing."""
 
-    def __init__(self, core: Core, buckets: Buckets) -> None:
-        self._core, self._buckets = core, buckets
+    def __init__(self, context: AgentContext, buckets: Buckets) -> None:
+        self._context, self._buckets = context, buckets
         self._asked: set[tuple[str, RecordKey]] = set()
         self._stack = ExitStack()
         self._samples: list[tuple[Uploads, Item]] = []
@@ -43,7 +43,7 @@ class LastUploads:
         """Accepted here, and neither durable in the fleet nor in a bucket."""
         began, (fresh_until, known) = time.monotonic(), self._at_risk
         if began >= fresh_until:
-            known = [d.record for d in self._core.replica.debts.own_open() if not self._buckets.having(d.record)]
+            known = [d.record for d in self._context.core.backlog.own_open() if not self._buckets.having(d.record)]
             spent = time.monotonic() - began
             self._at_risk = began + spent * LOOK_SHARE * (spent > QUICK_SECONDS), known
         return known
@@ -62,24 +62,24 @@ class LastUploads:
     async def finish(self, until: float, machine_goes: bool) -> None:
         """Wait until a loop time for what is owed, and name what is missing then. A bucket that is away is waited for
         only where something would be lost."""
-        debts = self._core.replica.debts
+        backlog = self._context.core.backlog
 
         def is_worth_waiting(uploads: Uploads, record: Record) -> bool:
-            return not uploads.trouble or (machine_goes and not uploads.refuses and record.key in debts.open)
+            return not uploads.trouble or (machine_goes and not uploads.refuses and record.key in backlog.open)
 
-        await self._buckets.recorded(until - self._core.loop.time())
+        await self._buckets.recorded(until - self._context.loop.time())
         while any(not (item.url or item.replaced or uploads.trouble) for uploads, item in self._samples):
-            if self._core.loop.time() >= until:
+            if self._context.loop.time() >= until:
                 break
             await asyncio.sleep(POLL_SECONDS)
         self._at_risk = (0.0, [])
-        while any(is_worth_waiting(*each) for each in self._owed(machine_goes)):
-            if self._core.loop.time() >= until:
+        while any(is_worth_waiting(*each) for each in self._unreplicated(machine_goes)):
+            if self._context.loop.time() >= until:
                 break
             await asyncio.sleep(POLL_SECONDS)
         self._at_risk = (0.0, [])
-        for uploads, record in self._owed(True)[:NAMED_MAX]:
-            if uploads.live or record.key in debts.open:
+        for uploads, record in self._unreplicated(True)[:NAMED_MAX]:
+            if uploads.live or record.key in backlog.open:
                 self._name(uploads, record)
 
     def counted_in(self, result: Exit) -> Exit:
@@ -88,47 +88,51 @@ class LastUploads:
         if not saved:
             return result
         said = f"{len(saved)} artifacts are not durable in the fleet, and verified in a bucket"
-        self._core.report(Report("info", "external_saved", said))
+        self._context.report(Report("info", "external_saved", said))
         return replace(result, unsafe=tuple(r for r in result.unsafe if r.key not in saved), farewell=None)
 
     def _ask_again(self) -> None:
         """For the first of what is safe only by a bucket's earlier word: if that is gone, none of its word counts."""
         for uploads in self._buckets.each.values():
-            relied = (debt.record for debt in self._core.replica.debts.own_open() if uploads.has(debt.record))
+            relied = (
+                pending.record for pending in self._context.core.backlog.own_open() if uploads.has(pending.record)
+            )
             first = islice(filter(uploads.is_newest, relied), 1)
             self._samples += [(uploads, item) for item in self._stack.enter_context(uploads.asking(first))]
 
     async def _hurry(self, machine_goes: bool) -> None:
-        debts = self._core.replica.debts
+        backlog = self._context.core.backlog
         while self._buckets.each:
-            for uploads, record in sorted(self._owed(machine_goes), key=lambda each: each[1].size):
-                debt = debts.open.get(record.key)
-                peers_take_it = debt is not None and debt.asked and not debt.receipts
+            for uploads, record in sorted(self._unreplicated(machine_goes), key=lambda each: each[1].size):
+                pending = backlog.open.get(record.key)
+                peers_take_it = pending is not None and pending.asked and not pending.receipts
                 if (uploads.key, record.key) in self._asked or (peers_take_it and record.size > BESIDE_BYTES_MAX):
                     continue
                 self._asked.add((uploads.key, record.key))
                 self._stack.enter_context(uploads.asking([record]))
             await asyncio.sleep(4 * POLL_SECONDS)
 
-    def _owed(self, all_live: bool) -> list[tuple[Uploads, Record]]:
-        at_risk, owed = self.at_risk() if self._buckets.each else [], []
+    def _unreplicated(self, all_live: bool) -> list[tuple[Uploads, Record]]:
+        at_risk, unreplicated = self.at_risk() if self._buckets.each else [], []
         for uploads in self._buckets.each.values():
             records = {r.key: r for r in at_risk if uploads.path_of(r) is not None and self._stands(uploads, r)}
             if all_live and uploads.live:
-                own = (item.record for item in uploads.backlog.items.values() if item.record.origin == self._core.node)
+                own = (
+                    item.record for item in uploads.backlog.items.values() if item.record.origin == self._context.node
+                )
                 records |= {record.key: record for record in own}
-            owed += [(uploads, record) for record in records.values()]
-        return owed
+            unreplicated += [(uploads, record) for record in records.values()]
+        return unreplicated
 
     def _stands(self, uploads: Uploads, record: Record) -> bool:
         """Not one that was asked for, and has made room for a newer version."""
         return (uploads.key, record.key) not in self._asked or record.key in uploads.backlog.items
 
     def _name(self, uploads: Uploads, record: Record) -> None:
-        holders = {holding.node for holding in self._core.manifest.holdings(record.digest)} - {self._core.node}
-        others = [node for node in uploads.company.uploaders_of(record) if node != self._core.node]
+        holders = {holding.node for holding in self._context.manifest.holdings(record.digest)} - {self._context.node}
+        others = [node for node in uploads.company.uploaders_of(record) if node != self._context.node]
         item: Item | None = uploads.backlog.items.get(record.key)
         why = uploads.why_not(item) if item else uploads.trouble or "there was no time"
         then = f"; {others[0]} will upload it" if others and holders else ""
         said = f"{called(record.name)} ({record.size} bytes) is not in {uploads.storage.url}: {why}{then}"
-        self._core.report(Report("warning" if then else "error", "not_outside", said))
+        self._context.report(Report("warning" if then else "error", "not_outside", said))

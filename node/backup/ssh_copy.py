@@ -21,7 +21,7 @@ from blake3 import blake3
 from node.backup.ssh_index import FILE, Notes, note, remote_name, summed
 from node.bulk.client import Job
 from node.transports.ssh import ALIAS, CONFIG, RSYNC_ENVIRONMENT, Reach, configure, remote
-from node.transports.subprocesses import Program, ProgramFailed, lacking
+from node.transports.subprocesses import Program, ProgramFailedError, lacking
 from protocol.values import Record
 
 BATCH_FILES_MAX = 200
@@ -61,7 +61,7 @@ class Outcome:
 
 
 class ExternalCopy:
-    """Sends to one storage. Raises `ProgramFailed`, `Cancelled`, `OSError`."""
+    """Sends to one storage. Raises `ProgramFailedError`, `Cancelled`, `OSError`."""
 
     def __init__(self, reach: Reach, path: str, job: Job, rate_bytes_per_second: int | None) -> None:
         self._reach = reach
@@ -101,7 +101,7 @@ class ExternalCopy:
                 link.symlink_to(item.path)
             try:  # not the tree itself, whose mode the folder over there would get
                 self._rsync(Path(folder), *map(str, sorted(tree.iterdir())), remote(f"{self._path}/"))
-            except ProgramFailed:
+            except ProgramFailedError:
                 # Where a file has gone meanwhile, rsync sends the others and ends with 23 or 24: rsync(1), EXIT VALUES.
                 if all(item.path.exists() for item in batch):
                     raise

@@ -23,8 +23,8 @@ def remote_name(record: Record) -> str:
     """Where an artifact lies below the storage's path: its name and the beginning of its digest. A folder is a tar."""
     suffix = f".{record.digest.hex()[:DIGEST_CHARACTERS]}" + ".tar" * is_folder(record.name)
     folder, _, last = called(record.name).rpartition("/")
-    room = NAME_BYTES_MAX - len(suffix)
-    while len(last.encode()) > room:
+    space = NAME_BYTES_MAX - len(suffix)
+    while len(last.encode()) > space:
         last = last[:-1]
     return f"{folder}/{last}{suffix}"
 

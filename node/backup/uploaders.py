@@ -13,7 +13,7 @@ from protocol.placement.prices import Site, price, site_of
 from protocol.values import NodeId, Record
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 TELL_SECONDS = 60.0  # between records that only count on: each goes to every node
 
@@ -21,8 +21,8 @@ TELL_SECONDS = 60.0  # between records that only count on: each goes to every no
 class Company:
     """Of one live bucket. `attempts` and `uploaders` are as of the last `refresh`."""
 
-    def __init__(self, core: Core, storage: ExternalStorage, site: Site) -> None:
-        self._core, self._key, self._site = core, key_of(storage), site
+    def __init__(self, context: AgentContext, storage: ExternalStorage, site: Site) -> None:
+        self._context, self._key, self._site = context, key_of(storage), site
         self.prefix = record_name(self._key, "")
         self.attempts: dict[NodeId, Attempt] = {}  # of the others who are there
         self.uploaders = Uploaders(())
@@ -35,23 +35,23 @@ class Company:
 
     def refresh(self, reaches: bool) -> bool:
         """`reaches`: this node does. Returns whether one that could upload can no more."""
-        core, members = self._core, self._core.replica.members
+        context, members = self._context, self._context.core.members
         self._said = {node: self._said[node] if node in self._said else self._read(node) for node in members.alive}
         self.attempts = {node: attempt for node, attempt in self._said.items() if attempt is not None}
         rows = [members.alive[node] for node, attempt in self.attempts.items() if can_upload(attempt)]
         rows += [members.own] * reaches
         able = [Uploader(row.node, self.price(row.node), row.ephemeral or row.excluded) for row in rows]
-        lost = {each.node for each in self.able}.difference([core.node], (each.node for each in able))
+        lost = {each.node for each in self.able}.difference([context.node], (each.node for each in able))
         if able != self.able:
             self.able, self.uploaders = able, Uploaders(able)
         return bool(lost)
 
     def price(self, node: NodeId) -> float | None:
-        return price_of(self._core, node, self._site)
+        return price_of(self._context, node, self._site)
 
     def uploaders_of(self, record: Record) -> list[NodeId]:
         """What only its origin's log has is held by nobody yet."""
-        holders = [holding.node for holding in self._core.manifest.holdings(record.digest)]
+        holders = [holding.node for holding in self._context.manifest.holdings(record.digest)]
         return self.uploaders.of(record, holders or [record.origin])
 
     def tell(self, attempt: Attempt) -> None:
@@ -63,27 +63,29 @@ class Company:
             if same or not (begins or abs(time.time() - told.at) >= TELL_SECONDS):
                 return
         self._told = attempt
-        self._core.post(e.Declare(0, self.prefix + attempt.node, attempt.meta))
+        self._context.post(e.Declare(0, self.prefix + attempt.node, attempt.meta))
 
     def _read(self, node: NodeId) -> Attempt | None:
         """Of a node whose hosts file has this bucket no more, the last record stays."""
-        listed = any(key_of(each) == self._key for each in self._core.fleet.routing_for(node).allowed_external_storage)
-        versions = self._core.manifest.versions(self.prefix + node) if listed else ()
+        listed = any(
+            key_of(each) == self._key for each in self._context.fleet.routing_for(node).allowed_external_storage
+        )
+        versions = self._context.manifest.versions(self.prefix + node) if listed else ()
         return attempt_of(versions[0]) if versions else None
 
 
-def price_of(core: Core, node: NodeId, to: Site) -> float | None:
+def price_of(context: AgentContext, node: NodeId, to: Site) -> float | None:
     """Of a gigabyte."""
-    return price(core.fleet, _host(core, node), to)
+    return price(context.fleet, _host(context, node), to)
 
 
-def price_between(core: Core, source: NodeId, target: NodeId) -> float | None:
-    return price_of(core, source, site_of(_host(core, target)))
+def price_between(context: AgentContext, source: NodeId, target: NodeId) -> float | None:
+    return price_of(context, source, site_of(_host(context, target)))
 
 
-def _host(core: Core, node: NodeId) -> Host:
+def _host(context: AgentContext, node: NodeId) -> Host:
     """Where the hosts file names no provider, the node's own word counts."""
-    host, row = core.fleet.host(node), core.replica.members.row(node)
+    host, row = context.fleet.host(node), context.core.members.row(node)
     if host.provider or row is None:
         return host
     return replace(host, provider=row.provider, region=row.domain.partition(f"{row.provider}/")[2])

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 
 from node.backup.backlog import Backlog, Item, Lane
 from node.backup.objects import is_aside
-from node.backup.sending import NoBytes, Sending
+from node.backup.sending import NoBytesError, Sending
 from node.backup.uploaders import TELL_SECONDS, Company
 from node.backup.verified_cache import LAST, Ledger
-from node.ipc.interface import Facts
+from node.ipc.interface import JsonObject
 from node.objectstore.values import BucketError, Denied, Unavailable, Unusable
 from protocol.effects import Report
 from protocol.events import BackupLost, BackupVerified
@@ -31,7 +31,7 @@ from storage.errors import StoreError
 from storage.manifest.manifest import START
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 # Small uploads wait for round trips, large ones for the line.
 WORKERS: dict[Lane, int] = {(False, False): 8, (False, True): 2, (True, False): 16, (True, True): 2}
@@ -49,13 +49,13 @@ NAMED_MAX = 10  # of the nodes that cannot reach it: one reason usually holds fo
 class Uploads:
     """`run` is all its work. `trouble` says why the bucket cannot be used from here."""
 
-    def __init__(self, core: Core, storage: ExternalStorage, ledger: Ledger) -> None:
-        self.core, self.storage, self.ledger = core, storage, ledger
+    def __init__(self, context: AgentContext, storage: ExternalStorage, ledger: Ledger) -> None:
+        self.context, self.storage, self.ledger = context, storage, ledger
         self.key, self.live = backup.key_of(storage), storage.schedule == LIVE
         self._aside_key = f"{self.key} aside"  # in the ledger
         self.backlog = Backlog()
-        self.sending = Sending(core, storage, lambda: self._awaited > 0)
-        self.company = Company(core, storage, self.sending.site)
+        self.sending = Sending(context, storage, lambda: self._awaited > 0)
+        self.company = Company(context, storage, self.sending.site)
         self.trouble = ""
         self.refuses = False  # and waiting will not help: there is no such bucket, or no right to it
         self.refused = False  # the same as of the last probe, even while the next one is awaited
@@ -70,9 +70,11 @@ class Uploads:
     async def run(self) -> None:
         try:
             async with asyncio.TaskGroup() as group:
-                workers = [self.core.persist(self._work, lane) for lane, count in WORKERS.items() for _ in range(count)]
+                workers = [
+                    self.context.persist(self._work, lane) for lane, count in WORKERS.items() for _ in range(count)
+                ]
                 watchers = (self._probe, self._survey, *[self._tick] * self.live)
-                for work in (*workers, *map(self.core.persist, watchers)):
+                for work in (*workers, *map(self.context.persist, watchers)):
                     group.create_task(work)
         finally:
             self.trouble, self.refuses = "its entry in the hosts file has changed; ask again", True
@@ -83,7 +85,7 @@ class Uploads:
 
     def path_of(self, record: Record) -> str | None:
         """None where this bucket does not take it."""
-        kind = self.core.fleet.kind(record.kind)
+        kind = self.context.fleet.kind(record.kind)
         return backup.path_in(self.storage, record, kind.namespace == "node") if kind else None
 
     def has(self, record: Record) -> bool:
@@ -98,7 +100,7 @@ class Uploads:
         """All that was seen there."""
         self.ledger.forget_all(self.key)
         self.ledger.forget_all(self._aside_key)
-        self.core.post(BackupLost(self.key))
+        self.context.post(BackupLost(self.key))
 
     def survey_soon(self) -> None:
         self._unsurveyed.set()
@@ -148,20 +150,20 @@ class Uploads:
         after, last = RecordKey(*START), False
         while not last:
             began = time.monotonic()
-            page, last = await self.core.manifest.scan(after, PAGE)
+            page, last = await self.context.manifest.scan(after, PAGE)
             until = LAST if last else page[-1][0].key
             keys = {record.key for record, _ in page}
             known = self.ledger.keep_only(self.key, after, until, keys)
             self.ledger.keep_only(self._aside_key, after, until, keys)
-            self.core.post(BackupVerified(self.key, tuple(sorted(known))))
+            self.context.post(BackupVerified(self.key, tuple(sorted(known))))
             rest_seconds, after = time.monotonic() - began, until
             yield [record for record, _ in page if record.key not in known and self.path_of(record) is not None]
             await asyncio.sleep(rest_seconds)  # others have half of the time
 
     def is_newest(self, record: Record) -> bool:
-        return all(version.order <= record.order for version in self.core.manifest.versions(record.name)[:1])
+        return all(version.order <= record.order for version in self.context.manifest.versions(record.name)[:1])
 
-    def facts(self) -> Facts:
+    def facts(self) -> JsonObject:
         """For `spore status`."""
         waiting = [item.record.size for item in self.backlog.items.values()]
         failing = {node: each.why for node, each in sorted(self.company.attempts.items()) if each.state == FAILED}
@@ -186,7 +188,7 @@ class Uploads:
         """How this node's part stands."""
         working = self._under_way or time.monotonic() - self._sent_at < TELL_SECONDS
         return Attempt(
-            *(self.core.node, AT_ONCE, FAILED if self.trouble else RUNNING if working else DONE, int(time.time())),
+            *(self.context.node, AT_ONCE, FAILED if self.trouble else RUNNING if working else DONE, int(time.time())),
             *(self.files, self.size_bytes, 0, self.trouble),
             tuple(sorted(mark_of(item.record) for item in self._under_way.values() if item.is_large)),
         )
@@ -212,10 +214,12 @@ class Uploads:
     async def _attend(self, item: Item) -> float | None:
         """The next step; how long until the one after it, None when there is none."""
         record = item.record
-        if self.core.manifest.record(record.key) is None or (OPEN_MARK in record.meta and not self.is_newest(record)):
+        if self.context.manifest.record(record.key) is None or (
+            OPEN_MARK in record.meta and not self.is_newest(record)
+        ):
             await self._pass_over(item)
             return None
-        if OPEN_MARK in record.meta and record.origin == self.core.node:
+        if OPEN_MARK in record.meta and record.origin == self.context.node:
             self._behind.setdefault(item.path, item.since)
         if self._under_way.get(item.path, item) is not item:
             return SOON_SECONDS
@@ -236,7 +240,7 @@ class Uploads:
         item.url = url
         self._behind.pop(item.path, None)
         self.ledger.add(self.key, record.key)
-        self.core.post(BackupVerified(self.key, (record.key,)))
+        self.context.post(BackupVerified(self.key, (record.key,)))
         if is_newest and is_aside(url) and self.is_newest(record):
             self.ledger.add(self._aside_key, record.key)
         return None
@@ -244,17 +248,17 @@ class Uploads:
     async def _pass_over(self, item: Item) -> None:
         """Retention waits for no bucket. Its origin says so of a version that was to go there and has not."""
         record, item.replaced = item.record, True
-        owed = self.live and record.origin == self.core.node and record.state is State.LIVE
-        if owed and OPEN_MARK not in record.meta and not await self.sending.find(record, item.path, False):
+        unreplicated = self.live and record.origin == self.context.node and record.state is State.LIVE
+        if unreplicated and OPEN_MARK not in record.meta and not await self.sending.find(record, item.path, False):
             said = f"the fleet dropped {called(record.name)} ({record.digest.hex()[:12]}) before it was in"
-            self.core.report(Report("warning", "external_passed_over", f"{said} {self.storage.url}"))
+            self.context.report(Report("warning", "external_passed_over", f"{said} {self.storage.url}"))
 
     def _step(self, item: Item) -> Step:
-        record, node, now = item.record, self.core.node, time.monotonic()
+        record, node, now = item.record, self.context.node, time.monotonic()
         if not self.live:
             return Step.FORGET if item.asked_at is None else Step.UPLOAD
-        debts, uploaders = self.core.replica.debts, self.company.uploaders_of(record)
-        settled = record.state is not State.LIVE or debts.enough(record, 0, 0) or not debts.pool_of(record).enough
+        backlog, uploaders = self.context.core.backlog, self.company.uploaders_of(record)
+        settled = record.state is not State.LIVE or backlog.enough(record, 0, 0) or not backlog.pool_of(record).enough
         due = Due(
             *(mark_of(record), uploaders, now - item.since, record.origin == node, settled),
             still_open=OPEN_MARK in record.meta,
@@ -278,11 +282,11 @@ class Uploads:
         self.files, self.size_bytes, self._sent_at = self.files + 1, self.size_bytes + record.size, time.monotonic()
         if is_newest and is_aside(url) and self.is_newest(record):
             said = f"{called(record.name)} lies at {url}: what has its name there ranks above it"
-            self.core.report(Report("warning", "external_older", said))
+            self.context.report(Report("warning", "external_older", said))
         if is_newest and not self.is_newest(record):  # S3 gives equal bytes one ETag, so a condition may have missed it
-            for newest in self.core.manifest.versions(record.name)[:1]:
+            for newest in self.context.manifest.versions(record.name)[:1]:
                 self.ledger.forget(self.key, newest.key)
-                self.core.post(BackupLost(self.key, newest.key))
+                self.context.post(BackupLost(self.key, newest.key))
                 self.on_record(newest)
         return url
 
@@ -291,19 +295,19 @@ class Uploads:
         name, url = called(item.record.name), self.storage.url
         if isinstance(problem, Unavailable | Unusable):
             self._away(problem)
-        elif isinstance(problem, NoBytes) and not self.is_newest(item.record):
+        elif isinstance(problem, NoBytesError) and not self.is_newest(item.record):
             item.replaced = True
             return None
         elif item.failures == FAILURES_MAX:
-            self.core.report(Report("error", "external_failed", f"{name} is not in {url}: {problem}"))
+            self.context.report(Report("error", "external_failed", f"{name} is not in {url}: {problem}"))
         if isinstance(problem, BucketError):
             self._doubted.set()
-        given_up = isinstance(problem, NoBytes) and item.failures >= FAILURES_MAX and not item.waiters
+        given_up = isinstance(problem, NoBytesError) and item.failures >= FAILURES_MAX and not item.waiters
         return None if given_up else self._pause(item, item.failures + 1)
 
     def _pause(self, item: Item, count: int) -> float:
         """Its origin wants to know soon; for the other uploaders there is time until their turn."""
-        first = SOON_SECONDS if item.asked_at or item.record.origin == self.core.node else 2 * TICK_SECONDS
+        first = SOON_SECONDS if item.asked_at or item.record.origin == self.context.node else 2 * TICK_SECONDS
         return float(
             min(first * 2 ** min(count, 16), AWAITED_PAUSE_SECONDS_MAX if item.asked_at else PAUSE_SECONDS_MAX)
         )
@@ -314,7 +318,7 @@ class Uploads:
         self.forget()
         self._unsurveyed.set()
         said = f"{called(record.name)} was in {self.storage.url} and is there no more; all is looked for again"
-        self.core.report(Report("warning", "external_missing", said))
+        self.context.report(Report("warning", "external_missing", said))
 
     # --- the bucket as a whole ---
 
@@ -325,7 +329,7 @@ class Uploads:
             try:
                 if not await self.sending.probe() and not warned:
                     said = "ignores conditions: of two versions of one name that come at one moment, one may be lost"
-                    self.core.report(Report("warning", "external_unconditional", f"{self.storage.url} {said}"))
+                    self.context.report(Report("warning", "external_unconditional", f"{self.storage.url} {said}"))
                     warned = True
                 self._back()
                 pause_seconds = TICK_SECONDS
@@ -341,13 +345,13 @@ class Uploads:
 
     def _away(self, problem: Exception) -> None:
         if not self.trouble:
-            self.core.report(Report("error", "external_failed", f"{problem}; it is tried again and again"))
+            self.context.report(Report("error", "external_failed", f"{problem}; it is tried again and again"))
         self.trouble = str(problem)
         self._usable.clear()
 
     def _back(self) -> None:
         if self.trouble:
-            self.core.report(Report("info", "external_back", f"{self.storage.url} can be used again"))
+            self.context.report(Report("info", "external_back", f"{self.storage.url} can be used again"))
             self.trouble, self.refuses, self.refused = "", False, False
             self.backlog.wake()
             self._unsurveyed.set()
@@ -381,7 +385,7 @@ class Uploads:
             await _within(self._unsurveyed, SURVEY_SECONDS)
 
     def _concerns(self, record: Record) -> bool:
-        return record.origin == self.core.node or self.core.node in self.company.uploaders_of(record)
+        return record.origin == self.context.node or self.context.node in self.company.uploaders_of(record)
 
 
 async def _within(event: asyncio.Event, seconds: float | None) -> None:

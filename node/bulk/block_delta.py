@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from node.bulk.client import Connection
-from node.bulk.http1 import BadHead
+from node.bulk.http1 import BadHeadError
 from node.bulk.store import read_checked
-from node.bulk.stream import Stream, StreamBroken
+from node.bulk.stream import Stream, StreamBrokenError
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
 from protocol.links.block_delta import (
     BLOCK_BYTES,
@@ -36,7 +36,7 @@ RUNS_BYTES_MAX = BLOCK_RUNS_MAX * _RUN.size
 BlockRun = tuple[int, int]  # first block of the artifact, count
 
 
-class NoDelta(Exception):
+class NoDeltaError(Exception):
     """This peer does not tell the blocks of this artifact: whole chunks, then."""
 
 
@@ -44,9 +44,11 @@ class NoDelta(Exception):
 
 
 def hints_length(size: int, first: int, count: int) -> int:
-    """Bytes of the hints of `count` chunks from `first` on. Raises BadHead when there are no such chunks."""
+    """Bytes of the hints of `count` chunks from `first` on. Raises BadHeadError when there are no such chunks."""
     if not 0 < count <= HINTS_CHUNKS_MAX or first + count > chunk_count(size):
-        raise BadHead(f"there are no chunks {first} to {first + count - 1}, or more than {HINTS_CHUNKS_MAX} of them")
+        raise BadHeadError(
+            f"there are no chunks {first} to {first + count - 1}, or more than {HINTS_CHUNKS_MAX} of them"
+        )
     return HINT_BYTES * sum(block_count(chunk_length(size, index)) for index in range(first, first + count))
 
 
@@ -58,19 +60,22 @@ def send_hints(stream: Stream, blob: Blob, first: int, count: int, buffer: memor
 
 
 def read_runs(stream: Stream, length: int, size: int) -> list[BlockRun]:
-    """The runs in a request's body. Raises BadHead unless they are runs of this artifact, in order, without overlap."""
+    """The runs in a request's body. Raises BadHeadError unless they are runs of this artifact, in order, without
+    overlap."""
     if length > RUNS_BYTES_MAX or length % _RUN.size or not length:
-        raise BadHead(f"a list of block runs has {_RUN.size} bytes each and {RUNS_BYTES_MAX} at most, not {length}")
+        raise BadHeadError(
+            f"a list of block runs has {_RUN.size} bytes each and {RUNS_BYTES_MAX} at most, not {length}"
+        )
     packed = bytearray(length)
     stream.read_into(memoryview(packed))
     runs = list(_RUN.iter_unpack(packed))
     reached = 0
     for first, count in runs:
         if not count or first < reached:
-            raise BadHead("block runs come in order, without overlap, and none is empty")
+            raise BadHeadError("block runs come in order, without overlap, and none is empty")
         reached = first + count
     if reached > block_count(size):
-        raise BadHead("a block run lies outside the artifact")
+        raise BadHeadError("a block run lies outside the artifact")
     return runs
 
 
@@ -117,7 +122,7 @@ class Delta:
     def ask(self, run: ChunkRange, buffer: memoryview, headers: dict[str, str]) -> dict[int, list[BlockRun]]:
         """Learn what differs in these chunks (64 at most) and ask for it: for each chunk its runs, within the chunk.
 
-        The bytes follow on the connection, chunk by chunk, in order. Raises NoDelta.
+        The bytes follow on the connection, chunk by chunk, in order. Raises NoDeltaError.
         """
         theirs = self._hints(run)
         runs: dict[int, list[BlockRun]] = {}
@@ -150,9 +155,11 @@ class Delta:
         length = hints_length(self._size, run.first, run.count)
         head = self._connection.get(f"{self._path}?from={run.first}&count={run.count}", {})
         if head.status != 200:
-            raise NoDelta(self._connection.read_sentence(head))
+            raise NoDeltaError(self._connection.read_sentence(head))
         if head.length != length:
-            raise StreamBroken(f"{self._connection.peer} announces {head.length} bytes of hints instead of {length}")
+            raise StreamBrokenError(
+                f"{self._connection.peer} announces {head.length} bytes of hints instead of {length}"
+            )
         theirs = bytearray(length)
         self._connection.stream.read_into(memoryview(theirs))
         return bytes(theirs)
@@ -171,7 +178,7 @@ class Delta:
         self._connection.stream.send(body)
         head = self._connection.read_answer(self._connection.stream.patience.stall_seconds)
         if head.status != 200:
-            raise StreamBroken(self._connection.read_sentence(head))
+            raise StreamBrokenError(self._connection.read_sentence(head))
         if head.length != self.asked_bytes:
             sentence = f"{self._connection.peer} announces {head.length} bytes of blocks instead of {self.asked_bytes}"
-            raise StreamBroken(sentence)
+            raise StreamBrokenError(sentence)

@@ -17,7 +17,7 @@ from protocol.values import NodeId
 P2P_HTTP = "p2p_http"  # our own bulk path
 
 
-class Guards:
+class CircuitBreakers:
     """One breaker for each (peer, transport)."""
 
     def __init__(self, clock_seconds: Callable[[], float] = time.monotonic, chance: Random | None = None) -> None:

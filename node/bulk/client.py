@@ -14,10 +14,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
 
-from node.bulk.breakers import P2P_HTTP, Guards
-from node.bulk.http1 import BULK_ALPN, SENTENCE_BYTES_MAX, BadHead, Head, read_head, request_head
+from node.bulk.breakers import P2P_HTTP, CircuitBreakers
+from node.bulk.http1 import BULK_ALPN, SENTENCE_BYTES_MAX, BadHeadError, Head, read_head, request_head
 from node.bulk.speeds import SPEEDS_MAX, Speeds
-from node.bulk.stream import Patience, Stream, StreamBroken, sentence_of
+from node.bulk.stream import Patience, Stream, StreamBrokenError, sentence_of
 from node.bulk.tls_socket import TlsSocket
 from node.pki.admission import explain_handshake_error
 from node.pki.tls import IdentityContexts
@@ -32,11 +32,11 @@ KEPT_SECONDS_SPARE = 5.0  # a kept connection is not used in its last seconds: t
 _ADDRESS = re.compile(r"\[?([^\[\]]+)\]?:(\d{1,5})")
 
 
-class Cancelled(StreamBroken):
+class Cancelled(StreamBrokenError):
     """The transfer was given up on this side."""
 
 
-class Unreached(StreamBroken):
+class Unreached(StreamBrokenError):
     """No connection to the peer was had; it was never asked for anything."""
 
 
@@ -103,12 +103,12 @@ class Connection:
         try:
             head = read_head(self.stream)
             if head.status < 100:
-                raise BadHead("the answer has no valid status")
+                raise BadHeadError("the answer has no valid status")
             self.stream.flow()
             self.stream.expect_acknowledged(0)  # a receiver whose disk is busy takes nothing for longer
             return head
-        except BadHead as problem:
-            raise StreamBroken(f"{self.peer} answered in a way that is not understood: {problem}") from problem
+        except BadHeadError as problem:
+            raise StreamBrokenError(f"{self.peer} answered in a way that is not understood: {problem}") from problem
 
     def get(self, path: str, headers: dict[str, str]) -> Head:
         self.send_request("GET", path, headers)
@@ -119,11 +119,11 @@ class Connection:
         try:
             length = head.length
             if length > SENTENCE_BYTES_MAX:
-                raise StreamBroken(f"{self.peer} answered {head.status} with {length} bytes")
+                raise StreamBrokenError(f"{self.peer} answered {head.status} with {length} bytes")
             body = bytearray(length)
             self.stream.read_into(memoryview(body))
             return f"{self.peer}: {sentence_of(json.loads(body)['error'])}"
-        except (BadHead, ValueError, KeyError, TypeError):
+        except (BadHeadError, ValueError, KeyError, TypeError):
             return f"{self.peer} answered {head.status}"
 
 
@@ -135,10 +135,10 @@ class Connections:
         contexts: IdentityContexts,
         address_of: Callable[[NodeId], str | None],
         patience: Patience,
-        guards: Guards | None = None,
+        guards: CircuitBreakers | None = None,
     ) -> None:
         self.patience = patience
-        self.guards = guards or Guards()
+        self.guards = guards or CircuitBreakers()
         self._contexts = contexts
         self._context = contexts.client([BULK_ALPN])  # made here: contexts are not made from threads
         self._address_of = address_of
@@ -149,7 +149,7 @@ class Connections:
         self._closed = False
 
     def take(self, peer: NodeId, job: Job, fresh: bool = False) -> Connection:
-        """A connection for this job, kept or new. Raises StreamBroken with the reason why there is none.
+        """A connection for this job, kept or new. Raises StreamBrokenError with the reason why there is none.
 
         Whoever takes one tells `succeeded` or `failed` how it went; `fresh` repeats a try that the breaker admitted.
         """
@@ -172,8 +172,8 @@ class Connections:
         connection.reused, connection.idle_since = True, time.monotonic()
         with self._lock:
             kept = self._kept.setdefault(connection.peer, [])
-            room = len(kept) < KEPT_PER_PEER_MAX and sum(map(len, self._kept.values())) < KEPT_MAX
-            if room and not self._closed and not job.cancelled:
+            space = len(kept) < KEPT_PER_PEER_MAX and sum(map(len, self._kept.values())) < KEPT_MAX
+            if space and not self._closed and not job.cancelled:
                 kept.append(connection)
                 return
         connection.stream.close()
@@ -234,7 +234,7 @@ class Connections:
             raise Unreached(f"no address is known for {peer}")
         match = _ADDRESS.fullmatch(address)
         if not match:
-            raise StreamBroken(f"the address {address!r} of {peer} is not host:port")
+            raise StreamBrokenError(f"the address {address!r} of {peer} is not host:port")
         began = time.monotonic()
         try:
             sock = socket.create_connection((match[1], int(match[2])), CONNECT_SECONDS)
@@ -257,7 +257,7 @@ class Connections:
         except (OSError, ValueError) as problem:
             with suppress(OSError):
                 sock.close()
-            raise StreamBroken(f"{peer} at {address} closed the connection at once: {problem}") from problem
+            raise StreamBrokenError(f"{peer} at {address} closed the connection at once: {problem}") from problem
         stream = Stream(tls, peer, self.patience)
         try:
             job.adopt(stream)
@@ -266,7 +266,7 @@ class Connections:
             return stream
         except OSError as problem:
             stream.close()
-            raise StreamBroken(f"{peer} at {address}: {explain_handshake_error(problem).sentence}") from problem
+            raise StreamBrokenError(f"{peer} at {address}: {explain_handshake_error(problem).sentence}") from problem
         except Cancelled:
             stream.close()
             raise

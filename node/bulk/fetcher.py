@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 from node.bulk.client import Avoided, Connection, Connections, Job
 from node.bulk.progress import CONNECTING, DISK, NETWORK, Meter
-from node.bulk.range_reader import RUN_CHUNKS, Lied, RunReader, SourceFailed, require
-from node.bulk.store import BulkDepot
-from node.bulk.stream import StreamBroken, sentence_of
+from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, require
+from node.bulk.store import BulkBlobStore
+from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import (
     CHUNK_BYTES,
     LIST_PAGE_CHUNKS,
@@ -28,7 +28,7 @@ from protocol.chunks import (
 )
 from protocol.values import DIGEST_BYTES, ChunkRange, Digest, NodeId, Record
 from storage.blobstore.partials import Partial
-from storage.errors import StoreError, WrongBytes
+from storage.errors import StoreError, WrongBytesError
 
 STREAMS_MAX = 4  # connections of one fetch: one slow source does not hold it up, and a long fat link is filled
 
@@ -42,7 +42,7 @@ class Fetcher:
         self,
         record: Record,
         sources: Sequence[NodeId],
-        depot: BulkDepot,
+        blobstore: BulkBlobStore,
         connections: Connections,
         meter: Meter,
         job: Job,
@@ -51,7 +51,7 @@ class Fetcher:
     ) -> None:
         """`headers` go with every request for bytes."""
         self._record = record
-        self._depot = depot
+        self._blobstore = blobstore
         self._connections = connections
         self._meter = meter
         self._job = job
@@ -72,7 +72,7 @@ class Fetcher:
             return self._fetch_large()
         except (StoreError, OSError) as problem:
             return sentence_of(problem)
-        except StreamBroken as problem:  # cancelled
+        except StreamBrokenError as problem:  # cancelled
             return sentence_of(problem)
 
     # One source at a time
@@ -88,9 +88,9 @@ class Fetcher:
         content = memoryview(bytearray(record.size))
         self._get(connection, f"/v1/blob/{record.digest.hex()}", self._headers, content)
         if not list_matches(record.digest, record.size, [chunk_digest(content)] if record.size else []):
-            raise WrongBytes(f"{connection.peer} sent wrong bytes for {record.name}; they were dropped")
+            raise WrongBytesError(f"{connection.peer} sent wrong bytes for {record.name}; they were dropped")
         self._meter.enter(DISK)
-        for _, why in self._depot.arrive_small([(record, content)]):
+        for _, why in self._blobstore.arrive_small([(record, content)]):
             raise StoreError(why or "it could not be written")
         self._meter.moved(record.size)
 
@@ -103,13 +103,13 @@ class Fetcher:
             self._get(connection, path, {}, packed[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES])
         try:
             partial.set_leaves(split_leaves(bytes(packed)))
-        except WrongBytes as problem:
-            raise WrongBytes(f"{connection.peer} sent a wrong chunk list: {problem}") from problem
+        except WrongBytesError as problem:
+            raise WrongBytesError(f"{connection.peer} sent a wrong chunk list: {problem}") from problem
 
     # Several streams at a time
 
     def _fetch_large(self) -> str:
-        partial = self._depot.partial(self._record)
+        partial = self._blobstore.partial(self._record)
         try:
             if why := self._learn(partial):
                 return why
@@ -128,7 +128,7 @@ class Fetcher:
         if chunk_count(self._record.size) <= 1:
             return ""
         try:
-            partial = self._depot.partial(self._record)
+            partial = self._blobstore.partial(self._record)
             try:
                 return self._learn(partial)
             finally:
@@ -167,7 +167,7 @@ class Fetcher:
     def _work(self, partial: Partial) -> None:
         """One stream: runs from one source after the other, until there are no runs, or no sources."""
         reader = RunReader(
-            self._record, partial, self._depot, self._meter, self._job, self._connections.speeds, self._headers
+            self._record, partial, self._blobstore, self._meter, self._job, self._connections.speeds, self._headers
         )
         try:
             while self._runs and not self._disk_problem and (source := self._next_slot()):
@@ -177,7 +177,7 @@ class Fetcher:
                     self._sources = deque(other for other in self._sources if other != source)
         except (StoreError, OSError) as problem:
             self._disk_problem = sentence_of(problem)
-        except StreamBroken:
+        except StreamBrokenError:
             return  # cancelled: `_round` says so
         finally:
             reader.close()
@@ -197,7 +197,7 @@ class Fetcher:
         """Put a question to a source; False, with the reason noted, when it fails and another is to be asked.
 
         A kept connection may have been closed by the peer meanwhile: then, once, a fresh one is tried. Raises what our
-        own disk raises, and StreamBroken when the fetch was cancelled.
+        own disk raises, and StreamBrokenError when the fetch was cancelled.
         """
         for fresh in (False, True):
             self._meter.enter(CONNECTING)
@@ -209,7 +209,7 @@ class Fetcher:
                 kept = True
                 self._connections.succeeded(source)
                 return True
-            except (WrongBytes, Lied) as problem:
+            except (WrongBytesError, BadDataError) as problem:
                 self._blame(source, sentence_of(problem))
                 self._connections.failed(source, sentence_of(problem))
                 return False
@@ -218,7 +218,7 @@ class Fetcher:
                 if connection is not None:
                     self._connections.succeeded(source)
                 return False
-            except StreamBroken as problem:
+            except StreamBrokenError as problem:
                 self._job.go_on()
                 if fresh or connection is None or not connection.reused:
                     self._note(sentence_of(problem))

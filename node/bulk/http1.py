@@ -1,7 +1,7 @@
 """The little of HTTP/1.1 that bulk connections need: heads both ways, one byte range, chunked bodies.
 
 Used by server and client alike, over `bulk_stream.Stream`. Everything a peer sends is bounded here; what is out of
-bounds raises `BadHead` (answer 400 and close) or breaks the stream.
+bounds raises `BadHeadError` (answer 400 and close) or breaks the stream.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass
 from http import HTTPStatus
 
-from node.bulk.stream import Stream, StreamBroken
+from node.bulk.stream import Stream, StreamBrokenError
 
 BULK_ALPN = "spore-bulk"
 MIRROR_PATH = "/v1/mirror"
@@ -25,11 +25,11 @@ _RANGE = re.compile(r"bytes=(\d{0,18})-(\d{0,18})")
 _CHUNK_SIZE = re.compile(rb"[0-9A-Fa-f]{1,8}")
 
 
-class BadHead(Exception):
+class BadHeadError(Exception):
     """A request or answer that is not understood, in a sentence."""
 
 
-class UnsatisfiableRange(Exception):
+class UnsatisfiableRangeError(Exception):
     """A range that lies outside the artifact, or more than one range."""
 
 
@@ -45,7 +45,7 @@ class Head:
         """Content-Length; 0 when there is none."""
         text = self.headers.get("content-length", "0")
         if not re.fullmatch(r"\d{1,18}", text):
-            raise BadHead(f"Content-Length {text[:40]!r} is not a number")
+            raise BadHeadError(f"Content-Length {text[:40]!r} is not a number")
         return int(text)
 
     @property
@@ -56,7 +56,7 @@ class Head:
     def status(self) -> int:
         match = _STATUS_LINE.fullmatch(self.line)
         if not match:
-            raise BadHead(f"the answer begins with {self.line[:40]!r}, which is not HTTP/1.1")
+            raise BadHeadError(f"the answer begins with {self.line[:40]!r}, which is not HTTP/1.1")
         return int(match[1])
 
 
@@ -70,7 +70,7 @@ def read_head(stream: Stream) -> Head:
         name, colon, value = raw.partition(":")
         name = name.lower()
         if not colon or not name or name in headers or len(headers) >= HEADERS_MAX:
-            raise BadHead(f"the header line {raw[:60]!r} is malformed, repeated or one of too many")
+            raise BadHeadError(f"the header line {raw[:60]!r} is malformed, repeated or one of too many")
         headers[name] = value.strip()
 
 
@@ -91,19 +91,19 @@ def json_body(content: object) -> bytes:
 def byte_range(header: str | None, size: int) -> tuple[int, int] | None:
     """(first byte, byte after the last) of a Range header; None when there is none and all is wanted.
 
-    Raises UnsatisfiableRange, for several ranges too: no client of ours asks for them.
+    Raises UnsatisfiableRangeError, for several ranges too: no client of ours asks for them.
     """
     if header is None:
         return None
     match = _RANGE.fullmatch(header.replace(" ", ""))
     if not match or not (match[1] or match[2]):
-        raise UnsatisfiableRange
+        raise UnsatisfiableRangeError
     if not match[1]:
         first, end = max(0, size - int(match[2])), size
     else:
         first, end = int(match[1]), min(size, int(match[2]) + 1) if match[2] else size
     if first >= end:
-        raise UnsatisfiableRange
+        raise UnsatisfiableRangeError
     return first, end
 
 
@@ -120,7 +120,7 @@ class ChunkedBody:
             if not self._left_bytes:
                 self._left_bytes = self._next_size()
                 if not self._left_bytes:
-                    raise StreamBroken(f"{self._stream.peer} ended its body in the middle of a frame: closed")
+                    raise StreamBrokenError(f"{self._stream.peer} ended its body in the middle of a frame: closed")
             taken = min(len(view) - at, self._left_bytes)
             self._stream.read_into(view[at : at + taken])
             at += taken
@@ -141,4 +141,4 @@ class ChunkedBody:
 
     def _expect(self, understood: bool) -> None:
         if not understood:
-            raise StreamBroken(f"{self._stream.peer} sent a malformed chunked body: closed")
+            raise StreamBrokenError(f"{self._stream.peer} sent a malformed chunked body: closed")

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from node.bulk.progress import Meter, Progress
 from protocol.chunks import CHUNK_BYTES, chunk_count
 from protocol.events import Arrived
-from protocol.values import ChunkRange, Digest, NodeId, Parcel, Record
+from protocol.values import ChunkRange, Digest, NodeId, OfferItem, Record
 
 EXPECTED_MAX = 256  # the core takes 64 at once; those it has given up may linger until `forget`
 
@@ -77,7 +77,7 @@ class Inbox:
         self,
         peer: NodeId,
         transfer: int,
-        parcels: Sequence[Parcel],
+        parcels: Sequence[OfferItem],
         missing: Sequence[tuple[ChunkRange, ...]] = (),
     ) -> None:
         """Let `peer` push these. `missing` is aligned with `parcels` (see `Reserved`); empty: what the parcels say."""

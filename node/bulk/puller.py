@@ -14,16 +14,16 @@ from dataclasses import dataclass, field, replace
 
 from node.bulk.client import Avoided, Connection, Connections, Job, Unreached
 from node.bulk.progress import DISK, LOGGED_BYTES_MIN, Meter, Progress
-from node.bulk.range_reader import RUN_CHUNKS, Lied, RunReader, SourceFailed, get_leaves
-from node.bulk.store import BulkDepot
-from node.bulk.stream import StreamBroken, sentence_of
+from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, get_leaves
+from node.bulk.store import BulkBlobStore
+from node.bulk.stream import StreamBrokenError, sentence_of
 from node.bulk.workers import Workers
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Pull, Report
 from protocol.events import Pulled
 from protocol.values import ChunkRange, Digest, NodeId, Record
 from storage.blobstore.partials import Partial
-from storage.errors import StoreError, WrongBytes
+from storage.errors import StoreError, WrongBytesError
 
 THREADS = 24  # two swarms at full speed (see ASKS_MAX in protocol/transfers/swarm.py); each holds 1 MiB
 HEADING_SECONDS = 5.0  # for a listing that another source brings: without it, files that only moved travel again
@@ -62,13 +62,13 @@ class Puller:
 
     def __init__(
         self,
-        depot: BulkDepot,
+        blobstore: BulkBlobStore,
         connections: Connections,
         on_pulled: Callable[[Pulled], None],
         on_wrong_bytes: OnWrongBytes,
         on_report: Callable[[Report], None],
     ) -> None:
-        self._depot = depot
+        self._blobstore = blobstore
         self._connections = connections
         self._on_pulled = on_pulled
         self._on_wrong_bytes = on_wrong_bytes
@@ -191,7 +191,7 @@ class Puller:
                 kept = True
                 self._connections.succeeded(source)
                 return Pulled(number, missing=missing)
-            except (WrongBytes, Lied) as problem:
+            except (WrongBytesError, BadDataError) as problem:
                 self._on_wrong_bytes(source, task.effect.record.digest, sentence_of(problem))
                 self._connections.failed(source, sentence_of(problem))
                 return Pulled(number, sentence_of(problem), lied=True)
@@ -201,7 +201,7 @@ class Puller:
                 return Pulled(number, sentence_of(problem))
             except Avoided as problem:
                 return Pulled(number, sentence_of(problem), unreached=True)
-            except StreamBroken as problem:
+            except StreamBrokenError as problem:
                 if fresh or connection is None or not connection.reused or task.job.cancelled:
                     if not task.job.cancelled:
                         self._connections.failed(source, sentence_of(problem))
@@ -245,8 +245,8 @@ class Puller:
     def _partial(self, target: _Target) -> Partial:
         with target.lock:
             if target.partial is None:
-                target.partial = self._depot.partial(target.record)
-                self._depot.unpack(target.partial)
+                target.partial = self._blobstore.partial(target.record)
+                self._blobstore.unpack(target.partial)
                 if target.spare:
                     target.partial.spare_cache()
                 target.meter.start()
@@ -265,7 +265,7 @@ class Puller:
         """A reader that no other thread uses now; each keeps its buffers for the next piece."""
         with suppress(IndexError):
             return target.readers.pop()
-        return RunReader(target.record, partial, self._depot, target.meter, Job(), self._connections.speeds)
+        return RunReader(target.record, partial, self._blobstore, target.meter, Job(), self._connections.speeds)
 
 
 def _without(missing: tuple[ChunkRange, ...], run: ChunkRange) -> tuple[ChunkRange, ...]:

@@ -15,12 +15,12 @@ import threading
 import time
 from collections.abc import Callable
 
-from node.bulk.block_delta import Delta, NoDelta
+from node.bulk.block_delta import Delta, NoDeltaError
 from node.bulk.client import Connection, Job
-from node.bulk.http1 import BadHead, Head
+from node.bulk.http1 import BadHeadError, Head
 from node.bulk.progress import DISK, NETWORK, Meter
 from node.bulk.speeds import Speeds
-from node.bulk.store import BulkDepot
+from node.bulk.store import BulkBlobStore
 from node.bulk.xor_delta import DifferenceReader, ask_difference
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_length, split_leaves
 from protocol.links.block_delta import COMPARED_BYTES_MIN, HINTS_CHUNKS_MAX, SAVED_SHARE_MIN, worth_comparing
@@ -29,7 +29,7 @@ from protocol.values import DIGEST_BYTES, ChunkRange, Digest, NodeId, Record
 from storage.blobstore.blobs import Blob
 from storage.blobstore.direct_writes import chunk_buffer
 from storage.blobstore.partials import Partial
-from storage.errors import StoreError, WrongBytes
+from storage.errors import StoreError, WrongBytesError
 
 WAITED_SHARE_MAX = 0.2  # of a run's time, for the disk: what it says of the link is true until then
 RUN_CHUNKS = HINTS_CHUNKS_MAX  # chunks asked for at once: a round trip every 64 MiB costs little
@@ -42,7 +42,7 @@ class SourceFailed(Exception):
     """This source cannot serve the artifact; the sentence names it. The next one may."""
 
 
-class Lied(SourceFailed):
+class BadDataError(SourceFailed):
     """It announced something else than what the record says."""
 
 
@@ -53,7 +53,7 @@ class RunReader:
         self,
         record: Record,
         partial: Partial,
-        depot: BulkDepot,
+        blobstore: BulkBlobStore,
         meter: Meter,
         job: Job,
         speeds: Speeds,
@@ -65,15 +65,16 @@ class RunReader:
         self._job = job
         self._speeds = speeds
         self._headers = headers or {}
-        self._older: Blob | None = depot.older(partial)
+        self._older: Blob | None = blobstore.older(partial)
         self._shares = True  # what was compared so far had enough in common
         self._compared_bytes = self._saved_bytes = 0
-        self._predecessor = depot.predecessors.of(partial)
+        self._predecessor = blobstore.predecessors.of(partial)
         self._differences = DifferenceReader(self._predecessor.blob) if self._predecessor else None
         self._writer = _Writer(partial, meter)
 
     def get(self, connection: Connection, run: ChunkRange) -> None:
-        """Bring a run of at most RUN_CHUNKS chunks. Raises SourceFailed, StreamBroken, WrongBytes, StorageFailed; what
+        """Bring a run of at most RUN_CHUNKS chunks. Raises SourceFailed, StreamBrokenError, WrongBytesError,
+        StorageFailedError; what
         came before is in the partial."""
         self._writer.take_wrong()  # of a run that broke off: they are missing, and asked for like any other
         self._writer.overlaps = run.count > 1
@@ -181,7 +182,7 @@ class RunReader:
         buffer = self._writer.buffer()
         try:
             runs = delta.ask(run, buffer, self._headers)
-        except (NoDelta, StoreError):
+        except (NoDeltaError, StoreError):
             self._shares = False  # it tells no blocks, or our older version was changed or cannot be read
             return False
         finally:
@@ -280,7 +281,7 @@ class _Writer:
         try:
             self._partial.write_chunk(index, view)
             self._meter.moved(len(view))
-        except WrongBytes:
+        except WrongBytesError:
             if not blocks:
                 raise
             self._wrong.append(index)
@@ -294,14 +295,14 @@ def require(connection: Connection, record: Record, head: Head, length: int, con
         raise SourceFailed(connection.read_sentence(head))
     try:
         announced = head.length
-    except BadHead as problem:
+    except BadHeadError as problem:
         raise SourceFailed(f"{connection.peer}: {problem}") from problem
     if announced != length or (content_range and head.headers.get("content-range") != content_range):
-        raise Lied(f"{connection.peer} announces {announced} bytes of {record.name} instead of {length}")
+        raise BadDataError(f"{connection.peer} announces {announced} bytes of {record.name} instead of {length}")
 
 
 def get_leaves(connection: Connection, record: Record) -> tuple[Digest, ...]:
-    """The chunk list, which nobody has verified. Raises SourceFailed, Lied, StreamBroken."""
+    """The chunk list, which nobody has verified. Raises SourceFailed, Lied, StreamBrokenError."""
     total = chunk_count(record.size)
     packed = memoryview(bytearray(total * DIGEST_BYTES))
     for first in range(0, total, LIST_PAGE_CHUNKS):

@@ -12,14 +12,14 @@ from collections.abc import Callable
 
 from node.bulk.inbox import Expected, Item
 from node.bulk.progress import DISK, NETWORK
-from node.bulk.store import BulkDepot
-from node.bulk.stream import StreamBroken, sentence_of
+from node.bulk.store import BulkBlobStore
+from node.bulk.stream import StreamBrokenError, sentence_of
 from node.bulk.upload_frames import Chunk, Close, End, Frame, FrameReader, Gone, Large, ListPage, Small
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, chunk_length, list_matches
 from protocol.values import DIGEST_BYTES, Digest, Record
 from storage.blobstore.partials import Chunk as ChunkBytes
 from storage.blobstore.partials import Partial
-from storage.errors import StoreError, WrongBytes
+from storage.errors import StoreError, WrongBytesError
 
 BATCH_BYTES = 8 << 20  # small artifacts handed to the store at once: one offer's worth (see transfers/outbound.py)
 BATCH_COUNT = 1_000  # as many as an offer holds
@@ -44,13 +44,13 @@ class _Open:
 
 
 class Receiver:
-    """Reads one stream to its end. `receive` raises StreamBroken; in any case `close` must follow."""
+    """Reads one stream to its end. `receive` raises StreamBrokenError; in any case `close` must follow."""
 
     def __init__(
-        self, expected: Expected, depot: BulkDepot, frames: FrameReader, on_wrong_bytes: WrongBytesHook
+        self, expected: Expected, blobstore: BulkBlobStore, frames: FrameReader, on_wrong_bytes: WrongBytesHook
     ) -> None:
         self._expected = expected
-        self._depot = depot
+        self._blobstore = blobstore
         self._frames = frames
         self._on_wrong_bytes = on_wrong_bytes
         self._open: _Open | None = None
@@ -76,7 +76,7 @@ class Receiver:
 
     def close(self) -> None:
         """Hand over what came whole and close what is open; never raises for what the store or the peer did."""
-        with contextlib.suppress(StreamBroken):
+        with contextlib.suppress(StreamBrokenError):
             self._deliver()
         opened, self._open = self._open, None
         if opened is not None:
@@ -102,7 +102,7 @@ class Receiver:
         self._seen.add(item.record.digest)
         opened = _Open(item)
         try:
-            opened.partial = self._depot.partial(item.record)
+            opened.partial = self._blobstore.partial(item.record)
         except (StoreError, OSError) as problem:
             opened.error = sentence_of(problem)
         self._close_partial(opened, interrupted=False)
@@ -112,7 +112,7 @@ class Receiver:
     def _small(self, frame: Small) -> None:
         item = self._begin(frame.digest)
         self._require(frame.size <= CHUNK_BYTES, f"announced a small artifact of {frame.size} bytes")
-        view = self._room(frame.size)
+        view = self._space(frame.size)
         self._frames.read_into(view)
         if frame.size != item.record.size:
             self._expected.settle(item, self._blame(frame.digest, _lie(self._peer, item.record, frame.size)))
@@ -124,7 +124,7 @@ class Receiver:
         if len(self._batch) >= BATCH_COUNT:
             self._deliver()
 
-    def _room(self, size: int) -> memoryview:
+    def _space(self, size: int) -> memoryview:
         if self._arena_end + size > len(self._arena):
             self._deliver()
         if size > len(self._arena):  # no larger than the upload needs: all of it is cleared first
@@ -138,7 +138,7 @@ class Receiver:
             return
         self._expected.meter.enter(DISK)
         try:
-            failed = {record.digest: sentence_of(why) for record, why in self._depot.arrive_small(batch) if why}
+            failed = {record.digest: sentence_of(why) for record, why in self._blobstore.arrive_small(batch) if why}
         except (StoreError, OSError) as problem:
             failed = {record.digest: sentence_of(problem) for record, _ in batch}
         wrong_bytes = 0
@@ -160,7 +160,7 @@ class Receiver:
             opened.error = self._blame(frame.digest, _lie(self._peer, item.record, frame.size))
             return
         try:
-            opened.partial = self._depot.partial(item.record)
+            opened.partial = self._blobstore.partial(item.record)
         except (StoreError, OSError) as problem:
             opened.error = sentence_of(problem)
 
@@ -198,7 +198,7 @@ class Receiver:
         self._expected.meter.enter(DISK)
         try:
             act(opened.partial)
-        except WrongBytes as problem:
+        except WrongBytesError as problem:
             opened.error = opened.error or self._blame(opened.record.digest, sentence_of(problem))
             self._waste(size)
             return False
@@ -249,7 +249,7 @@ class Receiver:
 
     def _require(self, kept: bool, did: str) -> None:
         if not kept:
-            raise StreamBroken(f"{self._peer} {did}: closed")
+            raise StreamBrokenError(f"{self._peer} {did}: closed")
 
     def _blame(self, digest: Digest, sentence: str) -> str:
         self._on_wrong_bytes(self._peer, digest, sentence)

@@ -10,11 +10,11 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
 from node.bulk.client import Avoided, Connection, Connections, Job
-from node.bulk.range_reader import RUN_CHUNKS, Lied, SourceFailed, get_leaves, require
-from node.bulk.stream import StreamBroken, sentence_of
+from node.bulk.range_reader import RUN_CHUNKS, BadDataError, SourceFailed, get_leaves, require
+from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, chunk_digest, chunk_length, list_matches
 from protocol.values import Digest, NodeId, Record
-from storage.errors import WrongBytes
+from storage.errors import WrongBytesError
 
 
 class Elsewhere:
@@ -65,7 +65,7 @@ class Elsewhere:
             yield from self._get(connection, first, count)
             whole = True
             self._connections.succeeded(source)
-        except (StreamBroken, SourceFailed, WrongBytes) as problem:
+        except (StreamBrokenError, SourceFailed, WrongBytesError) as problem:
             self._failed(source, problem, kept=connection is not None and connection.reused and not self._fresh)
         finally:
             if connection is not None:
@@ -76,7 +76,7 @@ class Elsewhere:
         if not self._leaves:
             leaves = get_leaves(connection, record)
             if not list_matches(record.digest, record.size, leaves):
-                raise WrongBytes(f"{connection.peer} sent a wrong chunk list for {record.name}")
+                raise WrongBytesError(f"{connection.peer} sent a wrong chunk list for {record.name}")
             self._leaves = leaves
         begin, end = first * CHUNK_BYTES, min((first + count) * CHUNK_BYTES, record.size)
         head = connection.get(f"/v1/blob/{record.digest.hex()}", {"Range": f"bytes={begin}-{end - 1}"})
@@ -85,18 +85,18 @@ class Elsewhere:
             chunk = bytearray(chunk_length(record.size, index))
             connection.stream.read_into(memoryview(chunk))
             if chunk_digest(chunk) != self._leaves[index]:
-                raise WrongBytes(f"{connection.peer} sent wrong bytes for {record.name}; they were dropped")
+                raise WrongBytesError(f"{connection.peer} sent wrong bytes for {record.name}; they were dropped")
             self._last = (index, bytes(chunk))
             yield self._last[1]
 
     def _failed(self, source: NodeId, problem: Exception, kept: bool) -> None:
         self._why = sentence_of(problem)
-        if kept and isinstance(problem, StreamBroken):
+        if kept and isinstance(problem, StreamBrokenError):
             self._fresh = True
             return
-        if isinstance(problem, WrongBytes | Lied):
+        if isinstance(problem, WrongBytesError | BadDataError):
             self._on_wrong_bytes(source, self._record.digest, self._why)
-        if isinstance(problem, SourceFailed) and not isinstance(problem, Lied):
+        if isinstance(problem, SourceFailed) and not isinstance(problem, BadDataError):
             self._connections.succeeded(source)
         elif not isinstance(problem, Avoided):
             self._connections.failed(source, self._why)

@@ -28,10 +28,10 @@ from node.bulk.block_delta import hints_length, read_runs, runs_length, send_hin
 from node.bulk.http1 import (
     BULK_ALPN,
     MIRROR_PATH,
-    BadHead,
+    BadHeadError,
     ChunkedBody,
     Head,
-    UnsatisfiableRange,
+    UnsatisfiableRangeError,
     answer_head,
     byte_range,
     json_body,
@@ -41,15 +41,15 @@ from node.bulk.inbox import Expected, Inbox
 from node.bulk.progress import Progress
 from node.bulk.receiver import Receiver, WrongBytesHook
 from node.bulk.speculative_receiver import GUESS_PATH
-from node.bulk.store import BulkDepot, read_checked
-from node.bulk.stream import HungUp, Patience, Stream, StreamBroken, sentence_of
+from node.bulk.store import BulkBlobStore, read_checked
+from node.bulk.stream import HungUp, Patience, Stream, StreamBrokenError, sentence_of
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
 from node.bulk.tls_socket import TlsSocket
 from node.bulk.upload_frames import FrameReader
 from node.bulk.xor_delta import DifferenceWriter
-from node.pki.admission import PeerRefused, explain_handshake_error
+from node.pki.admission import PeerRejectedError, explain_handshake_error
 from node.pki.tls import IdentityContexts
-from node.transports.relay_server import RelayDesk
+from node.transports.relay_server import RelayServer
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count
 from protocol.effects import Report
 from protocol.events import Arrived
@@ -92,17 +92,17 @@ class BulkServer:
     def __init__(
         self,
         contexts: IdentityContexts,
-        depot: BulkDepot,
+        blobstore: BulkBlobStore,
         throttle: Throttle,
         hooks: Hooks,
         patience: Patience | None = None,
     ) -> None:
         self.contexts = contexts
-        self.depot = depot
+        self.blobstore = blobstore
         self.throttle = throttle
         self.hooks = hooks
         self.inbox = Inbox(hooks.on_arrived)
-        self.desk: RelayDesk | None = None  # none: this node carries nothing for others
+        self.desk: RelayServer | None = None  # none: this node carries nothing for others
         self.tunnel: Callable[[Stream, Head], str] | None = None  # returns when it has ended, or why there is none
         self.guesses: Callable[[Stream, Head], dict[str, object]] | None = None  # none: it takes none
         self.patience = patience or Patience()
@@ -176,9 +176,9 @@ class BulkServer:
             _Connection(self, stream).run()
         except HungUp:
             pass  # so a fetcher takes back a request, as when another source was faster; trouble is its to tell
-        except StreamBroken as problem:
+        except StreamBrokenError as problem:
             self.report("info", "bulk_closed", sentence_of(problem))
-        except PeerRefused as problem:  # its certificate was good when it came, and is not any more
+        except PeerRejectedError as problem:  # its certificate was good when it came, and is not any more
             self.hooks.refused(problem.reason, stream.peer, problem.message)
 
 
@@ -196,7 +196,7 @@ class _Connection:
             self._stream.expect_within(self._stream.patience.head_seconds)
             try:
                 keep = self._answer(read_head(self._stream))
-            except BadHead as problem:
+            except BadHeadError as problem:
                 keep = self._refuse(400, sentence_of(problem), keep=False)
             if not keep:
                 return
@@ -206,7 +206,7 @@ class _Connection:
         self._server.contexts.check(self._stream.certificate)
         request = _REQUEST.fullmatch(head.line)
         if not request:
-            raise BadHead(f"{head.line[:60]!r} is not a request this port answers")
+            raise BadHeadError(f"{head.line[:60]!r} is not a request this port answers")
         method, path = request[1], request[2]
         keep = not head.closes and self._server.keeps()
         blocks = _BLOCKS.fullmatch(path)
@@ -227,7 +227,7 @@ class _Connection:
             push = _PUSH.fullmatch(path)
             return self._push(int(push[1]), head, keep) if push else self._refuse(404, "no such resource", keep=False)
         if head.length or "transfer-encoding" in head.headers:
-            raise BadHead("a GET request has no body")
+            raise BadHeadError("a GET request has no body")
         if blob := _BLOB.fullmatch(path):
             digest = bytes.fromhex(blob[1])
             return self._with_blob(digest, keep, lambda blob: self._send_blob(digest, blob, head, keep), coming=True)
@@ -248,16 +248,16 @@ class _Connection:
     def _with_blob(self, digest: Digest, keep: bool, answer: Callable[[Blob], bool], coming: bool = False) -> bool:
         """Answer from what is held; with `coming`, also from what is on its way in."""
         try:
-            blob = self._server.depot.open_blob(digest) or self._carried(digest)
+            blob = self._server.blobstore.open_blob(digest) or self._carried(digest)
             if blob is None and coming:
-                blob = self._server.depot.open_partial(digest)
+                blob = self._server.blobstore.open_partial(digest)
         except (StoreError, OSError) as problem:
             return self._refuse(500, sentence_of(problem), keep=keep)
         if blob is None:
             return self._refuse(404, f"{self._server.contexts.identity.node} does not hold {digest.hex()}", keep=keep)
         try:
             return answer(blob)
-        except UnsatisfiableRange:
+        except UnsatisfiableRangeError:
             return self._refuse(
                 416, "the range lies outside the artifact", keep, {"Content-Range": f"bytes */{blob.size}"}
             )
@@ -288,10 +288,10 @@ class _Connection:
         run, node = ChunkRange(int(asked["first"]), int(asked["count"])), self._server.contexts.identity.node
         first, end = run.first * CHUNK_BYTES, min(blob.size, (run.first + run.count) * CHUNK_BYTES)
         if not run.count or run.first + run.count > chunk_count(blob.size):
-            raise BadHead(f"there are no {run.count} chunks from {run.first} on")
+            raise BadHeadError(f"there are no {run.count} chunks from {run.first} on")
         if isinstance(blob, PartialBlob) and not blob.covers(first, end):
             return self._refuse(404, f"{node} does not have these bytes yet", keep=keep)
-        older = self._server.depot.predecessors.beside(blob, bytes.fromhex(asked["older"]), asked["by"] == "path")
+        older = self._server.blobstore.predecessors.beside(blob, bytes.fromhex(asked["older"]), asked["by"] == "path")
         if older is None:  # however many connections there are: the request for whole chunks follows at once
             return self._refuse(404, f"{node} does not hold {asked['older']}", keep=not head.closes)
         with closing(older):
@@ -323,7 +323,7 @@ class _Connection:
 
     def _chunks(self, digest: Digest, first: int, count: int, keep: bool) -> bool:
         try:
-            leaves = self._server.depot.leaves(digest)
+            leaves = self._server.blobstore.leaves(digest)
             if leaves is None and self._server.desk is not None:
                 leaves = self._server.desk.leaves(self._stream.peer, digest)
         except (StoreError, OSError) as problem:
@@ -343,7 +343,7 @@ class _Connection:
         """A peer asks us to carry, or says that it has what we carried."""
         desk = self._server.desk
         if head.length or "transfer-encoding" in head.headers:
-            raise BadHead("this request has no body")
+            raise BadHeadError("this request has no body")
         if desk is None:
             return self._refuse(404, "this node carries nothing for others", keep=keep)
         status, answer = (desk.finish if done else desk.ask)(self._stream.peer, digest)
@@ -375,7 +375,7 @@ class _Connection:
     def _receive(self, expected: Expected, waits: bool) -> bool:
         """Take the upload in; it ends as `Arrived`, once, however it ends. Whether the stream came to its end."""
         frames = FrameReader(ChunkedBody(self._stream), self._stream.peer)
-        receiver = Receiver(expected, self._server.depot, frames, self._server.hooks.on_wrong_bytes)
+        receiver = Receiver(expected, self._server.blobstore, frames, self._server.hooks.on_wrong_bytes)
         why = "the upload broke off"
         try:
             if waits:
@@ -384,7 +384,7 @@ class _Connection:
             receiver.receive()
             why = f"{self._stream.peer} did not send it"
             return True
-        except StreamBroken as problem:
+        except StreamBrokenError as problem:
             why = sentence_of(problem)
             self._server.report("warning", "upload_broken", why)
             return False

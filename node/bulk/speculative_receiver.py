@@ -17,14 +17,14 @@ from contextlib import closing, suppress
 from itertools import islice
 from urllib.parse import unquote
 
-from node.bulk.http1 import BadHead, ChunkedBody, Head
-from node.bulk.stream import Stream, StreamBroken
+from node.bulk.http1 import BadHeadError, ChunkedBody, Head
+from node.bulk.stream import Stream, StreamBrokenError
 from node.bulk.upload_frames import Chunk, End, FrameReader
 from protocol.chunks import CHUNK_BYTES
 from protocol.names import is_folder, kind_in
 from protocol.replication.speculative import SAMPLE_BYTES, are_alike
 from protocol.values import NodeId
-from storage.blobstore.blobstore import Depot
+from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.delta_base import TRIED_MAX
 from storage.blobstore.direct_writes import chunk_buffer
 from storage.errors import StoreError
@@ -36,17 +36,17 @@ PROBED_CHUNKS = 8  # of the first request with chunks, compared with the older v
 _NUMBERS = re.compile(r"(?:\d{1,19}(?:,\d{1,19})*)?")
 
 
-class GuessDesk:
+class SpeculativeReceiver:
     """`begin(origin, number, kind)` makes a guess, if this node would hold such an artifact now. It is called from the
     server's threads, and may raise StoreError, OSError."""
 
-    def __init__(self, depot: Depot, begin: Callable[[NodeId, int, str], None]) -> None:
-        self._depot = depot
+    def __init__(self, blobstore: BlobStore, begin: Callable[[NodeId, int, str], None]) -> None:
+        self._blobstore = blobstore
         self._begin = begin
 
     def answer(self, stream: Stream, head: Head) -> dict[str, object]:
-        """Take one request in. Raises BadHead, StreamBroken."""
-        guesses, origin = self._depot.guesses, stream.peer
+        """Take one request in. Raises BadHeadError, StreamBrokenError."""
+        guesses, origin = self._blobstore.guesses, stream.peer
         keep, (number, *_) = _numbers(head, KEEP), _numbers(head, GUESS) or [0]
         guesses.keep(origin, keep)
         name = unquote(head.headers.get(NAME, ""))
@@ -56,7 +56,7 @@ class GuessDesk:
         stream.flow()
         if self._receive(stream, number, name):
             keep = [each for each in keep if each != number]
-        return {"kept": guesses.keep(origin, keep), "wait": self._depot.is_receiving()}
+        return {"kept": guesses.keep(origin, keep), "wait": self._blobstore.is_receiving()}
 
     def _receive(self, stream: Stream, number: int, name: str) -> bool:
         """Whether it is much like a version that lies here: then a fetch brings only what changed, for far less."""
@@ -64,10 +64,10 @@ class GuessDesk:
         chunk = memoryview(b"")
         while not isinstance(frame := frames.next(), End):
             if not isinstance(frame, Chunk) or frame.length != CHUNK_BYTES:
-                raise StreamBroken(f"{stream.peer} sent something other than whole chunks as a guess: closed")
+                raise StreamBrokenError(f"{stream.peer} sent something other than whole chunks as a guess: closed")
             chunk = chunk or chunk_buffer()
             frames.read_into(chunk)
-            self._depot.guesses.write(stream.peer, number, frame.index, chunk)
+            self._blobstore.guesses.write(stream.peer, number, frame.index, chunk)
             if name and not is_folder(name) and len(alike) < PROBED_CHUNKS:
                 alike.append(self._is_as_before(name, frame.index, chunk))
         return 2 * sum(alike) > len(alike)
@@ -75,8 +75,8 @@ class GuessDesk:
     def _is_as_before(self, name: str, index: int, chunk: memoryview) -> bool:
         before, middle = memoryview(bytearray(SAMPLE_BYTES)), CHUNK_BYTES // 2
         with suppress(StoreError, OSError):
-            digests = islice(self._depot.predecessors.digests(name), TRIED_MAX)
-            older = next((blob for digest in digests if (blob := self._depot.open_blob(digest))), None)
+            digests = islice(self._blobstore.predecessors.digests(name), TRIED_MAX)
+            older = next((blob for digest in digests if (blob := self._blobstore.open_blob(digest))), None)
             if older is not None:
                 with closing(older):
                     count = older.read_into(before, index * CHUNK_BYTES + middle)
@@ -87,5 +87,5 @@ class GuessDesk:
 def _numbers(head: Head, header: str) -> list[int]:
     said = head.headers.get(header, "")
     if not _NUMBERS.fullmatch(said):
-        raise BadHead(f"{header} is not a list of numbers")
+        raise BadHeadError(f"{header} is not a list of numbers")
     return [int(number) for number in said.split(",") if number]

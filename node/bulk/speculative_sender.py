@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from node.bulk.client import Connection, Connections, Job
-from node.bulk.http1 import SENTENCE_BYTES_MAX, BadHead
+from node.bulk.http1 import SENTENCE_BYTES_MAX, BadHeadError
 from node.bulk.speculative_receiver import GUESS, GUESS_PATH, KEEP, NAME, PROBED_CHUNKS
-from node.bulk.stream import StreamBroken
+from node.bulk.stream import StreamBrokenError
 from node.bulk.throttle import GUESSING, Throttle
 from node.bulk.upload_frames import FrameWriter
 from node.ingest.open_files import Unfinished
@@ -86,7 +86,7 @@ class Lane:
             try:
                 said, wait = self._request(live, due)
                 said_seconds, failures = time.monotonic(), 0
-            except StreamBroken:
+            except StreamBrokenError:
                 failures += 1
             if failures >= FAILURES_MAX:
                 said, failures = [], 0
@@ -111,7 +111,7 @@ class Lane:
         return self._real_bytes != before
 
     def _request(self, live: list[_Sent], due: _Sent | None) -> tuple[list[int], bool]:
-        """What the receiver keeps, and whether it asks to wait. Raises StreamBroken."""
+        """What the receiver keeps, and whether it asks to wait. Raises StreamBrokenError."""
         headers = {"Transfer-Encoding": "chunked", KEEP: ",".join(str(sent.file.number) for sent in live)}
         if due is not None:
             headers[GUESS] = str(due.file.number)
@@ -165,7 +165,7 @@ class Lane:
             began = time.monotonic()
             while wanted_bytes > FRAMING_BYTES and self._gave_way():
                 if time.monotonic() - began > left_seconds or self._job.cancelled:
-                    raise StreamBroken("real work goes first")
+                    raise StreamBrokenError("real work goes first")
             left_seconds -= time.monotonic() - began
             return allow(wanted_bytes)
 
@@ -182,5 +182,5 @@ def _answer(connection: Connection) -> tuple[list[int], bool, bool]:
         connection.stream.read_into(memoryview(body))
         answer = json.loads(body)
         return [int(number) for number in answer["kept"]], bool(answer["wait"]), not head.closes
-    except (BadHead, ValueError, KeyError, TypeError) as problem:
-        raise StreamBroken(f"{connection.peer} answered a guess in a way that is not understood") from problem
+    except (BadHeadError, ValueError, KeyError, TypeError) as problem:
+        raise StreamBrokenError(f"{connection.peer} answered a guess in a way that is not understood") from problem

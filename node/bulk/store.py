@@ -1,4 +1,4 @@
-"""What the bulk path needs of the store: the part of `storage.blobstore.blobstore.Depot` that moves bytes, as a
+"""What the bulk path needs of the store: the part of `storage.blobstore.blobstore.BlobStore` that moves bytes, as a
 protocol.
 
 Every method blocks and is called from bulk threads, several at once. Whatever fails raises a `StoreError` (or an
@@ -11,14 +11,14 @@ from typing import Protocol
 
 from protocol.values import Digest, Record
 from storage.blobstore.blobs import Blob, PartialBlob
-from storage.blobstore.delta_base import Predecessors
+from storage.blobstore.delta_base import DeltaBases
 from storage.blobstore.partials import Chunk, Partial
-from storage.errors import BlobChanged
+from storage.errors import BlobChangedError
 
 
-class BulkDepot(Protocol):
+class BulkBlobStore(Protocol):
     @property
-    def predecessors(self) -> Predecessors:
+    def predecessors(self) -> DeltaBases:
         """The older versions against which differences are made."""
         ...
 
@@ -52,7 +52,8 @@ class BulkDepot(Protocol):
 
 
 def read_checked(blob: Blob, view: memoryview, offset: int) -> None:
-    """Fill the view from the blob, or raise BlobChanged (or what the disk says): what is in the view may be sent."""
+    """Fill the view from the blob, or raise BlobChangedError (or what the disk says): what is in the view may be
+    sent."""
     at = 0
     while at < len(view):
         count = blob.read_into(view[at:], offset + at)
@@ -61,4 +62,4 @@ def read_checked(blob: Blob, view: memoryview, offset: int) -> None:
         at += count
     blob.check()
     if at < len(view):
-        raise BlobChanged(f"the file ends {len(view) - at} bytes early")
+        raise BlobChangedError(f"the file ends {len(view) - at} bytes early")

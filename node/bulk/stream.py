@@ -1,7 +1,7 @@
 """A bulk connection: a blocking socket with TLS, read through a small buffer and watched for peers that stop or crawl.
 
 Both ends of the bulk path use it, each from one thread; only `abort` may be called from another. Whatever goes wrong
-with the network surfaces as `StreamBroken` with a sentence, never as an `OSError`: those are the disk's.
+with the network surfaces as `StreamBrokenError` with a sentence, never as an `OSError`: those are the disk's.
 
 Socket buffers are left to the kernel: setting SO_RCVBUF or SO_SNDBUF turns its autotuning off and is capped by
 net.core.*mem_max, which on most hosts is far below what autotuning reaches.
@@ -29,11 +29,11 @@ def sentence_of(problem: object) -> str:
     return "".join(c if c.isprintable() else " " for c in text[:SENTENCE_CHARACTERS_MAX])
 
 
-class StreamBroken(Exception):
+class StreamBrokenError(Exception):
     """The connection cannot go on; the message is a sentence that names the peer."""
 
 
-class HungUp(StreamBroken):
+class HungUp(StreamBrokenError):
     """The peer closed the connection while it was sent something."""
 
 
@@ -71,7 +71,7 @@ class Stream:
         return self._tls.certificate
 
     def handshake(self) -> None:
-        """Complete the TLS handshake within `head_seconds`. Raises OSError, of which PeerRefused is one."""
+        """Complete the TLS handshake within `head_seconds`. Raises OSError, of which PeerRejectedError is one."""
         self._tls.handshake(self.patience.head_seconds)
 
     # Modes
@@ -107,7 +107,7 @@ class Stream:
         self.expect_within(seconds)
         try:
             self._fill()
-        except StreamBroken:
+        except StreamBrokenError:
             return False
         return True
 
@@ -122,7 +122,7 @@ class Stream:
                 self._start += at + 1
                 return window[:at].removesuffix(b"\r")
             if len(window) == bytes_max + 2:
-                raise StreamBroken(f"{self.peer} sent a line of more than {bytes_max} bytes: closed")
+                raise StreamBrokenError(f"{self.peer} sent a line of more than {bytes_max} bytes: closed")
             self._fill()
 
     def read_into(self, view: memoryview) -> None:
@@ -151,7 +151,7 @@ class Stream:
             while count := self._tls.read_into(self._buffer):
                 yield self._buffer[:count]
         except EOFError:
-            raise StreamBroken(f"{self.peer} closed the connection") from None
+            raise StreamBrokenError(f"{self.peer} closed the connection") from None
 
     def _fill(self) -> None:
         if self._start == self._end:
@@ -168,11 +168,11 @@ class Stream:
             while not (count := self._tls.read_into(view)):
                 self._take(due_bytes)
         except TimeoutError:
-            raise StreamBroken(f"{self.peer} stopped sending: closed, what it sent is kept") from None
+            raise StreamBrokenError(f"{self.peer} stopped sending: closed, what it sent is kept") from None
         except EOFError:
-            raise StreamBroken(f"{self.peer} closed the connection") from None
+            raise StreamBrokenError(f"{self.peer} closed the connection") from None
         except (OSError, ValueError) as problem:
-            raise StreamBroken(f"the connection with {self.peer} broke: {problem}") from problem
+            raise StreamBrokenError(f"the connection with {self.peer} broke: {problem}") from problem
         self.received_bytes += count
         return count
 
@@ -190,7 +190,7 @@ class Stream:
         if self._came_bytes >= self.patience.stall_bytes:
             self._waited_seconds, self._came_bytes = 0.0, 0
         elif self._waited_seconds > self.patience.stall_seconds:
-            raise StreamBroken(
+            raise StreamBrokenError(
                 f"{self.peer} crawls ({self._came_bytes} bytes in {self._waited_seconds:.0f} s): "
                 "closed, what it sent is kept"
             )
@@ -208,11 +208,11 @@ class Stream:
             try:
                 self._tls.send(view[:piece_bytes])
             except TimeoutError:
-                raise StreamBroken(f"{self.peer} stopped receiving: closed") from None
+                raise StreamBrokenError(f"{self.peer} stopped receiving: closed") from None
             except (BrokenPipeError, ConnectionResetError) as problem:
                 raise HungUp(f"the connection with {self.peer} broke: {problem}") from problem
             except (OSError, ValueError) as problem:
-                raise StreamBroken(f"the connection with {self.peer} broke: {problem}") from problem
+                raise StreamBrokenError(f"the connection with {self.peer} broke: {problem}") from problem
             self.sent_bytes += piece_bytes
             view = view[piece_bytes:]
 
@@ -231,7 +231,7 @@ class Stream:
     # Ends
 
     def abort(self) -> None:
-        """End it from any thread: the one that reads or writes wakes up with `StreamBroken` at once."""
+        """End it from any thread: the one that reads or writes wakes up with `StreamBrokenError` at once."""
         with self._ending, contextlib.suppress(OSError):
             if not self._closed:
                 self._tls.abort()

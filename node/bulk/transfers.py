@@ -12,23 +12,23 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from node.bulk.breakers import Guards
+from node.bulk.breakers import CircuitBreakers
 from node.bulk.client import Avoided, Connections, Job, Unreached
 from node.bulk.fetcher import Fetcher
 from node.bulk.inbox import asked_bytes
 from node.bulk.progress import LOGGED_BYTES_MIN, Meter, Progress
 from node.bulk.puller import Puller
 from node.bulk.remote_ranges import Elsewhere
-from node.bulk.store import BulkDepot
-from node.bulk.stream import Patience, StreamBroken, sentence_of
+from node.bulk.store import BulkBlobStore
+from node.bulk.stream import Patience, StreamBrokenError, sentence_of
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
 from node.bulk.uploader import Refused, Uploader, begin_push, end_push
 from node.bulk.workers import Workers
 from node.pki.tls import IdentityContexts
-from node.transports.failover import Carrier
+from node.transports.failover import Failover
 from protocol.effects import Fetch, Report, Upload
 from protocol.events import Arrived, Pulled, Uploaded
-from protocol.values import Digest, NodeId, Parcel, Record
+from protocol.values import Digest, NodeId, OfferItem, Record
 
 THREADS = 16  # four uploads to each of four peers; each holds 1.3 MiB while it sends
 STOPPED = "the agent stops"
@@ -58,21 +58,21 @@ class Transfers:
     def __init__(
         self,
         contexts: IdentityContexts,
-        depot: BulkDepot,
+        blobstore: BulkBlobStore,
         throttle: Throttle,
         address_of: Callable[[NodeId], str | None],
         hooks: TransferHooks,
         patience: Patience | None = None,
         threads: int = THREADS,
-        guards: Guards | None = None,
+        guards: CircuitBreakers | None = None,
     ) -> None:
         self._node = contexts.identity.node
-        self._depot = depot
+        self._blobstore = blobstore
         self._throttle = throttle
         self._hooks = hooks
         self.connections = self._connections = Connections(contexts, address_of, patience or Patience(), guards)
-        self.carrier: Carrier | None = None  # none: fetches go over our own protocol alone
-        self.pulling = Puller(depot, self._connections, hooks.on_pulled, hooks.on_wrong_bytes, hooks.on_report)
+        self.carrier: Failover | None = None  # none: fetches go over our own protocol alone
+        self.pulling = Puller(blobstore, self._connections, hooks.on_pulled, hooks.on_wrong_bytes, hooks.on_report)
         self._lock = threading.Lock()
         self._tasks: set[_Task] = set()  # bounded by the core: it has a few transfers under way for each peer
         self._workers = Workers("bulk-transfer", threads, self._perform)
@@ -156,7 +156,7 @@ class Transfers:
         task.meter.start()
         try:
             error = self._upload(task, task.effect) if isinstance(task.effect, Upload) else self._fetch(task)
-        except StreamBroken as problem:
+        except StreamBrokenError as problem:
             error = task.job.why or sentence_of(problem)
             unreached = isinstance(problem, Unreached) and not task.job.cancelled
         except Exception as problem:  # a fault of ours fails one transfer, is seen, and the agent goes on
@@ -187,7 +187,7 @@ class Transfers:
             return self.carrier.fetch(task.effect, task.meter, task.job)
         hook = self._hooks.on_wrong_bytes
         headers = {PRIORITY_HEADER: task.effect.priority}
-        return Fetcher(record, sources, self._depot, self._connections, task.meter, task.job, hook, headers).run()
+        return Fetcher(record, sources, self._blobstore, self._connections, task.meter, task.job, hook, headers).run()
 
     def _upload(self, task: _Task, effect: Upload) -> str:
         try:
@@ -196,7 +196,7 @@ class Transfers:
             return refusal
         except Avoided:
             raise
-        except StreamBroken as problem:
+        except StreamBrokenError as problem:
             if not task.job.cancelled:
                 self._connections.failed(effect.peer, sentence_of(problem))
             raise
@@ -213,7 +213,7 @@ class Transfers:
                 begin_push(connection, effect.transfer)
                 welcome = True
                 uploader = Uploader(
-                    self._depot, allow, connection, task.meter, task.job, partial(self._left_out, effect.peer)
+                    self._blobstore, allow, connection, task.meter, task.job, partial(self._left_out, effect.peer)
                 )
                 uploader.send(effect.parcels)
                 keep = end_push(connection)
@@ -221,14 +221,14 @@ class Transfers:
             except Refused as refusal:
                 keep = True
                 return str(refusal)
-            except StreamBroken:
+            except StreamBrokenError:
                 if welcome or fresh or not connection.reused:
                     raise
             finally:
                 (self._connections.give_back if keep else self._connections.drop)(connection, task.job)
         raise AssertionError("a fresh connection returns or raises")
 
-    def _left_out(self, peer: NodeId, parcel: Parcel, why: str) -> None:
+    def _left_out(self, peer: NodeId, parcel: OfferItem, why: str) -> None:
         self._hooks.on_report(
             Report("warning", "parcel_left_out", f"{parcel.record.name} was not sent to {peer}: {why}")
         )

@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from node.bulk.http1 import ChunkedBody
-from node.bulk.stream import Stream, StreamBroken, sentence_of
+from node.bulk.stream import Stream, StreamBrokenError, sentence_of
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS
 from protocol.values import DIGEST_BYTES, Digest
 
@@ -114,11 +114,11 @@ class FrameReader:
         if kind == _END:
             self._body.finish()
             return End()
-        raise StreamBroken(f"{self._peer} sent a frame of the unknown kind {kind}: closed")
+        raise StreamBrokenError(f"{self._peer} sent a frame of the unknown kind {kind}: closed")
 
     def _list_page(self, count: int) -> ListPage:
         if not 0 < count <= LIST_PAGE_CHUNKS:
-            raise StreamBroken(f"{self._peer} sent a list page of {count} chunks: closed")
+            raise StreamBrokenError(f"{self._peer} sent a list page of {count} chunks: closed")
         packed = bytearray(count * DIGEST_BYTES)
         self._body.read_into(memoryview(packed))
         steps = range(0, len(packed), DIGEST_BYTES)
@@ -126,7 +126,7 @@ class FrameReader:
 
     def _gone(self, digest: Digest, length: int) -> Gone:
         if length > SENTENCE_BYTES_MAX:
-            raise StreamBroken(f"{self._peer} sent a reason of {length} bytes: closed")
+            raise StreamBrokenError(f"{self._peer} sent a reason of {length} bytes: closed")
         why = bytearray(length)
         self._body.read_into(memoryview(why))
         return Gone(digest, sentence_of(why.decode(errors="replace") or "it is gone"))
@@ -144,7 +144,7 @@ class FrameWriter:
     """
 
     _SIZE_LINE_BYTES = 10  # eight hexadecimal digits and a line end
-    _ROOM_BYTES = CHUNK_BYTES + _GATHER_BYTES + 1024
+    _SPACE_BYTES = CHUNK_BYTES + _GATHER_BYTES + 1024
     _FIRST_BYTES = 80 << 10  # until more is needed: many uploads are of one small file, and new memory is cleared
 
     def __init__(self, stream: Stream, pace: Callable[[int], int] | None = None) -> None:
@@ -204,7 +204,7 @@ class FrameWriter:
     def _put(self, frame: bytes, following_bytes: int = 0) -> None:
         if self._end + len(frame) + following_bytes + 2 > len(self._buffer):
             gathered = self._buffer[: self._end]
-            self._buffer = memoryview(bytearray(self._SIZE_LINE_BYTES + self._ROOM_BYTES + 2))
+            self._buffer = memoryview(bytearray(self._SIZE_LINE_BYTES + self._SPACE_BYTES + 2))
             self._buffer[: self._end] = gathered
         self._buffer[self._end : self._end + len(frame)] = frame
         self._end += len(frame)

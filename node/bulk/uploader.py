@@ -10,38 +10,38 @@ from collections.abc import Callable, Iterable, Sequence
 
 from node.bulk.client import Connection, Job
 from node.bulk.progress import DISK, LIMIT, LINK, PEER, Meter
-from node.bulk.store import BulkDepot, read_checked
-from node.bulk.stream import StreamBroken, sentence_of
+from node.bulk.store import BulkBlobStore, read_checked
+from node.bulk.stream import StreamBrokenError, sentence_of
 from node.bulk.upload_frames import FrameWriter
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
-from protocol.values import ChunkRange, Digest, Parcel
+from protocol.values import ChunkRange, Digest, OfferItem
 from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
 
 _ANSWER_BYTES_MAX = 1 << 20  # the receiver's list of failures: 1,000 sentences
 
 
-class Refused(StreamBroken):
+class Refused(StreamBrokenError):
     """The receiver does not take this upload; the connection is still good."""
 
 
 def begin_push(connection: Connection, transfer: int) -> None:
-    """Ask whether the upload is welcome before a byte of it is sent. Raises Refused, StreamBroken."""
+    """Ask whether the upload is welcome before a byte of it is sent. Raises Refused, StreamBrokenError."""
     headers = {"Transfer-Encoding": "chunked", "Expect": "100-continue", "Content-Type": "application/x-spore-parcels"}
     connection.send_request("POST", f"/v1/push/{transfer}", headers)
     head = connection.read_answer(connection.stream.patience.stall_seconds)
     if head.status != 100:
         sentence = connection.read_sentence(head)
-        raise StreamBroken(sentence) if head.closes else Refused(sentence)
+        raise StreamBrokenError(sentence) if head.closes else Refused(sentence)
 
 
 def end_push(connection: Connection) -> bool:
     """Read the receiver's answer; whether the connection can be kept. What failed there comes with its receipt."""
     head = connection.read_answer(connection.stream.patience.answer_seconds)
     if head.status != 200:
-        raise StreamBroken(connection.read_sentence(head))
+        raise StreamBrokenError(connection.read_sentence(head))
     if head.length > _ANSWER_BYTES_MAX:
-        raise StreamBroken(f"{connection.peer} answered with {head.length} bytes")
+        raise StreamBrokenError(f"{connection.peer} answered with {head.length} bytes")
     connection.stream.read_into(memoryview(bytearray(head.length)))
     return not head.closes
 
@@ -51,14 +51,14 @@ class Uploader:
 
     def __init__(
         self,
-        depot: BulkDepot,
+        blobstore: BulkBlobStore,
         allow: Callable[[int], int],
         connection: Connection,
         meter: Meter,
         job: Job,
-        on_left_out: Callable[[Parcel, str], None],
+        on_left_out: Callable[[OfferItem, str], None],
     ) -> None:
-        self._depot = depot
+        self._blobstore = blobstore
         self._allow = allow
         self._meter = meter
         self._job = job
@@ -68,8 +68,8 @@ class Uploader:
         self._reading = False  # many small artifacts are read before anything is sent
         self._frames = FrameWriter(connection.stream, self._wait_for_turn)
 
-    def send(self, parcels: Sequence[Parcel]) -> None:
-        """Send every parcel, bytes named twice once. To be called once. Raises StreamBroken."""
+    def send(self, parcels: Sequence[OfferItem]) -> None:
+        """Send every parcel, bytes named twice once. To be called once. Raises StreamBrokenError."""
         sent: set[Digest] = set()
         try:
             for parcel in parcels:
@@ -82,13 +82,13 @@ class Uploader:
         finally:
             self._frames.free()
 
-    def _send_one(self, parcel: Parcel) -> None:
+    def _send_one(self, parcel: OfferItem) -> None:
         if not self._reading:
             self._meter.enter(DISK)
             self._reading = True
         blob = None
         try:
-            blob = self._depot.open_blob(parcel.record.digest)
+            blob = self._blobstore.open_blob(parcel.record.digest)
             if blob is None:
                 raise StoreError("its bytes are no longer here")
             if blob.size != parcel.record.size:
@@ -104,7 +104,7 @@ class Uploader:
             if blob is not None:
                 blob.close()
 
-    def _small(self, parcel: Parcel, blob: Blob) -> None:
+    def _small(self, parcel: OfferItem, blob: Blob) -> None:
         size = parcel.record.size
         view = self._frames.small(parcel.record.digest, size)
         try:
@@ -114,8 +114,8 @@ class Uploader:
             raise
         self._frames.keep(size)
 
-    def _large(self, parcel: Parcel, blob: Blob) -> None:
-        leaves = self._depot.leaves(parcel.record.digest)
+    def _large(self, parcel: OfferItem, blob: Blob) -> None:
+        leaves = self._blobstore.leaves(parcel.record.digest)
         if leaves is None:
             raise StoreError("its chunk list is not here")
         self._meter.enter(self._network)
@@ -144,12 +144,12 @@ class Uploader:
         return piece_bytes
 
 
-def has_nothing_missing(parcel: Parcel) -> bool:
+def has_nothing_missing(parcel: OfferItem) -> bool:
     """The receiver has every chunk in staging: it said so with stripes of no chunks (no stripes would mean all)."""
     return bool(parcel.stripes) and not any(stripe.count for stripe in parcel.stripes)
 
 
-def wanted_chunks(parcel: Parcel) -> Iterable[int]:
+def wanted_chunks(parcel: OfferItem) -> Iterable[int]:
     """Indices of the chunks a parcel asks for, within the artifact, each once."""
     total = chunk_count(parcel.record.size)
     reached = 0

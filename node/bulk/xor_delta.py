@@ -16,7 +16,7 @@ from contextlib import suppress
 from node.bulk.client import Connection
 from node.bulk.http1 import ChunkedBody
 from node.bulk.store import read_checked
-from node.bulk.stream import Stream, StreamBroken
+from node.bulk.stream import Stream, StreamBrokenError
 from protocol.chunks import CHUNK_BYTES, chunk_length
 from protocol.links.xor_delta import sample_spans
 from protocol.values import ChunkRange, Digest
@@ -108,7 +108,7 @@ class DifferenceReader:
             body.read_into(view)
             return False
         if packed != 1 or not 0 < length < len(view):
-            raise StreamBroken(f"{peer} announces {length} bytes for a chunk of {len(view)}: closed")
+            raise StreamBrokenError(f"{peer} announces {length} bytes for a chunk of {len(view)}: closed")
         self._spare = self._spare or memoryview(bytearray(CHUNK_BYTES))
         body.read_into(self._spare[:length])
         unpack_into(view, self._spare[:length])

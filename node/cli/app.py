@@ -34,7 +34,7 @@ from node.cli.cmd.ui import ui
 from node.cli.cmd.undelete import undelete
 from node.cli.cmd.wait import flush, verify, wait
 from node.cli.options import FOLDER_VARIABLE, default_folder, wide_option
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 
 GROUPS = {
     "Every day": (status, ui, put, get, ls, where, versions, find, wait, risk, safe, rm),
@@ -69,10 +69,10 @@ class Spore(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         longest = max(map(len, self.commands))
-        room = formatter.width - longest - 4  # behind the name, and the spaces around it
+        space = formatter.width - longest - 4  # behind the name, and the spaces around it
         for title, commands in GROUPS.items():
             with formatter.section(title):
-                formatter.write_dl([(f"{each.name:{longest}}", each.get_short_help_str(room)) for each in commands])
+                formatter.write_dl([(f"{each.name:{longest}}", each.get_short_help_str(space)) for each in commands])
 
     def main(self, args: Sequence[str] | None = None, prog_name: str | None = None, **extra: Any) -> NoReturn:  # type: ignore[override]  # click's own `main` has four overloads; we only ever exit
         extra["standalone_mode"] = False
@@ -92,7 +92,7 @@ class Spore(click.Group):
             return _tell(f"{problem.format_message().rstrip('.?')}; see `{command} --help`", EXIT_USAGE)
         except click.ClickException as problem:
             return _tell(problem.format_message(), problem.exit_code)
-        except CommandFailed as problem:
+        except CommandError as problem:
             return _tell(_sentence_of(problem), problem.exit_code)
         except BrokenPipeError:
             # Whoever read our output has seen enough (`spore ls | head`); nothing may be flushed into it at exit.
@@ -127,7 +127,7 @@ def _tell_alone(ctx: click.Context) -> None:
     click.echo(formatter.getvalue(), err=True, nl=False)
 
 
-def _sentence_of(problem: CommandFailed) -> str:
+def _sentence_of(problem: CommandError) -> str:
     if older := re.match(OLDER, problem.sentence):
         return f"the agent that runs is too old for this ({older[0]}); upgrade it, and restart it"
     return problem.sentence

@@ -7,10 +7,10 @@ from typing import Any
 
 from node.api.handlers.policy import plan_facts
 from node.config import ConfigError, load_fleet
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.chunks import digest_of
 from protocol.fleet import Fleet, Kind
-from protocol.names import NameRefused, check_name
+from protocol.names import InvalidNameError, check_name
 from protocol.placement.explanation import candidates_of, hypothetical, plan
 from protocol.values import NodeId
 
@@ -21,12 +21,12 @@ def plan_offline(name: str, hosts_file: Path, origin: str | None) -> dict[str, A
     try:
         fleet = load_fleet(hosts_file)
         check_name(name)
-    except (ConfigError, NameRefused) as refused:
-        raise CommandFailed(str(refused), EXIT_USAGE) from refused
+    except (ConfigError, InvalidNameError) as refused:
+        raise CommandError(str(refused), EXIT_USAGE) from refused
     kind = fleet.kind_of(name)
     if kind is None:
         kinds = ", ".join(known.name for known in fleet.kinds)
-        raise CommandFailed(f"{hosts_file} has no kind {name.partition('/')[0]!r}; use one of {kinds}", EXIT_USAGE)
+        raise CommandError(f"{hosts_file} has no kind {name.partition('/')[0]!r}; use one of {kinds}", EXIT_USAGE)
     writer = _origin(fleet, kind, name, origin)
     members = hypothetical(fleet)
     store = next((member.store for member in members if member.node == writer), b"")
@@ -40,5 +40,5 @@ def _origin(fleet: Fleet, kind: Kind, name: str, stated: str | None) -> NodeId:
     named = name.split("/")[1] if kind.namespace == "node" else None
     origin = stated or (named if named in fleet.hosts else None)
     if stated and stated not in fleet.hosts:
-        raise CommandFailed(f"{stated} is no host of this file; name one with --origin", EXIT_USAGE)
+        raise CommandError(f"{stated} is no host of this file; name one with --origin", EXIT_USAGE)
     return origin or ""

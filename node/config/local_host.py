@@ -12,7 +12,7 @@ from pathlib import Path
 
 from node.config import apply_environment, apply_host_environment
 from node.host.cloud_detection import Machine
-from node.pki.load_node import StartRefused
+from node.pki.load_node import StartupError
 from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Fleet, Host
 from protocol.names import OWN_FOLDER
 
@@ -73,7 +73,7 @@ def root_of(host: Host, directory: Path) -> Path:
     """A relative root lies in the node's folder. The first release took it from the working directory: a store that it
     made there stays in use. So does a store in a directory named `~`, made by a release that did not expand it.
 
-    Raises StartRefused if the root names the home directory of an unknown user.
+    Raises StartupError if the root names the home directory of an unknown user.
     """
     stated = host.root or "files"
     expanded = os.path.expanduser(stated)
@@ -82,7 +82,7 @@ def root_of(host: Host, directory: Path) -> Path:
         if not os.path.exists(root / OWN_FOLDER) and os.path.exists(earlier / OWN_FOLDER / "store"):
             return earlier
     if expanded.startswith("~") and not os.path.exists(root / OWN_FOLDER):
-        raise StartRefused(f"the root {stated} cannot be expanded: there is no such user here; write an absolute path")
+        raise StartupError(f"the root {stated} cannot be expanded: there is no such user here; write an absolute path")
     return root
 
 

@@ -1,6 +1,7 @@
 """The page that `spore ui` opens: one node and its fleet in a browser, on loopback.
 
-It has no answers of its own. All that it shows and does comes from `node.ipc.interface.Door`, as for the local socket.
+It has no answers of its own. All that it shows and does comes from `node.ipc.interface.AgentApi`, as for the local
+socket.
 
 | module | what it does |
 |---|---|

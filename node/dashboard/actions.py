@@ -10,7 +10,7 @@ import socket
 from collections.abc import AsyncGenerator
 
 from node.api.connection import Connection
-from node.ipc.interface import EXIT_USAGE, Door, DoorError
+from node.ipc.interface import EXIT_USAGE, AgentApi, ApiError
 from node.ipc.requests import BadRequest, read_request
 
 # What the page has a button for. An address that got into wrong hands reads no content and deletes nothing.
@@ -19,26 +19,24 @@ BLOCK_BYTES = 64 << 10
 
 
 def checked(body: bytes) -> bytes:
-    """The line of a request that the page offers. Raises DoorError."""
+    """The line of a request that the page offers. Raises ApiError."""
     line = body.replace(b"\n", b" ")  # one request, whatever it holds
     try:
         command = read_request(line).command
     except BadRequest as problem:
-        raise DoorError(str(problem), EXIT_USAGE) from problem
+        raise ApiError(str(problem), EXIT_USAGE) from problem
     if command not in OFFERED:
-        raise DoorError(f"the page does not offer {command}; use the command line", EXIT_USAGE)
+        raise ApiError(f"the page does not offer {command}; use the command line", EXIT_USAGE)
     return line + b"\n"
 
 
-async def answers(door: Door, user: int, line: bytes) -> AsyncGenerator[bytes, None]:
+async def answers(api: AgentApi, user: int, line: bytes) -> AsyncGenerator[bytes, None]:
     """The lines that the socket would give this user, in blocks."""
     ours, theirs = socket.socketpair()
     loop = asyncio.get_running_loop()
     with ours:
         ours.setblocking(False)
-        serving = loop.create_task(
-            Connection(*await asyncio.open_unix_connection(sock=theirs), door, user=user).serve()
-        )
+        serving = loop.create_task(Connection(*await asyncio.open_unix_connection(sock=theirs), api, user=user).serve())
         try:
             await loop.sock_sendall(ours, line)
             ours.shutdown(socket.SHUT_WR)

@@ -18,7 +18,7 @@ from node.dashboard import fleet_map
 from node.dashboard.poll_rate import Pace
 from node.dashboard.safety import ROWS_MAX, Check, Evidence, grounds
 from node.ipc.folder_names import shown
-from node.ipc.interface import Door, DoorError, Facts
+from node.ipc.interface import AgentApi, ApiError, JsonObject
 from node.render import charts
 
 LINGER_SECONDS = 10.0  # after the last tab: a reload finds all as it was
@@ -47,15 +47,15 @@ def frame(name: str, facts: object) -> bytes:
 class Feed:
     """Use it on the event loop; `stop` at the end."""
 
-    def __init__(self, door: Door) -> None:
-        self._door = door
+    def __init__(self, api: AgentApi) -> None:
+        self._api = api
         self._parts: dict[str, bytes] = {}
         self._seen: dict[str, float] = {}
         self._readers: set[asyncio.Event] = set()
         self._looked_at = asyncio.Event()  # by a tab, since the asking began
         self._running: asyncio.Task[None] | None = None
         self._evidence = Evidence()
-        self._events: deque[Facts] = deque(maxlen=EVENTS_MAX)
+        self._events: deque[JsonObject] = deque(maxlen=EVENTS_MAX)
         self._sent: deque[tuple[float, int]] = deque()
         self._doubts = 0  # events so far that a check under way may have missed
         self._checking = asyncio.Lock()
@@ -98,9 +98,9 @@ class Feed:
             self._running.cancel()
             await asyncio.gather(self._running, return_exceptions=True)
 
-    async def nodes(self) -> list[Facts]:
-        status = self._evidence.status or await self._door.status(False, brief=True)
-        return fleet_map.nodes(status, await self._door.peers())
+    async def nodes(self) -> list[JsonObject]:
+        status = self._evidence.status or await self._api.status(False, brief=True)
+        return fleet_map.nodes(status, await self._api.peers())
 
     async def check_now(self) -> bool:
         """What `spore safe` does."""
@@ -166,10 +166,10 @@ class Feed:
 
     # --- the parts ---
 
-    async def _status(self) -> Facts:
+    async def _status(self) -> JsonObject:
         async with self._looking:  # an earlier answer must not come after a later one
             began, before = time.time(), self._evidence.status
-            status = await self._door.status(False, brief=True)
+            status = await self._api.status(False, brief=True)
             if self._evidence.take_status(status):
                 self._hurry(self._own_check, self._risk, self._ages)
         for key, question in (("members", self._fleet), ("unprotected", self._unprotected), ("bytes", self._ages)):
@@ -182,7 +182,7 @@ class Feed:
         self._judge()
         return status
 
-    def _moving(self, status: Facts) -> Facts:
+    def _moving(self, status: JsonObject) -> JsonObject:
         now, sent = time.monotonic(), self._sent
         if not sent or now - sent[-1][0] > 0.9:  # a rate over less than a second is noise
             sent.append((now, status["sent_bytes"]))
@@ -206,24 +206,24 @@ class Feed:
     async def _risk(self) -> None:
         status = self._evidence.status
         some = status["at_risk"]["artifacts"] or status["databases"]
-        self._evidence.risk = await self._door.risk(False, limit=RISKS_MAX) if some else []
+        self._evidence.risk = await self._api.risk(False, limit=RISKS_MAX) if some else []
         pushes = []
         for row in sorted(self._evidence.risk, key=lambda row: -row["size"])[:PUSHES_MAX]:
-            with suppress(DoorError):  # it is no artifact yet, or no more
-                far = await self._door.progress(row["name"])
+            with suppress(ApiError):  # it is no artifact yet, or no more
+                far = await self._api.progress(row["name"])
                 pushes.append({key: far[key] for key in ("name", "why", "bytes_done", "bytes_total")})
         self._publish("pushes", [push for push in pushes if push["bytes_total"]])
         self._judge()
 
     async def _unprotected(self) -> None:
         some = self._evidence.status["unprotected"]["files"]
-        self._evidence.groups = (await self._door.unprotected())["groups"] if some else []
+        self._evidence.groups = (await self._api.unprotected())["groups"] if some else []
         self._judge()
 
     async def _conflicts(self) -> None:
         if self._evidence.status["artifacts"] > MANY_ARTIFACTS and "conflicts" not in self._parts:
             await asyncio.sleep(1.0)  # it reads every record, and what a tab needs first would wait behind it
-        status = await self._door.status(False)
+        status = await self._api.status(False)
         self._publish("conflicts", {key: status[key] for key in ("set_apart", "behind")})
 
     async def _own_check(self) -> None:
@@ -235,7 +235,7 @@ class Feed:
     async def _check(self, seconds: float) -> bool:
         async with self._checking:
             doubts = self._doubts
-            answer, at = await self._door.safe(seconds, brief=seconds == OWN_CHECK_SECONDS), time.time()
+            answer, at = await self._api.safe(seconds, brief=seconds == OWN_CHECK_SECONDS), time.time()
             status = await self._status()
             if doubts == self._doubts or not answer["safe"]:
                 self._evidence.check = Check(answer, at, grounds(status))
@@ -247,7 +247,7 @@ class Feed:
         if members["alive"] + members["down"] > AGES_NODES_MAX:
             self._publish("ages", {"too_many": True})
             return
-        rows = await self._door.age(None)
+        rows = await self._api.age(None)
         kinds = [row for row in rows if row["prefix"].count("/") == 1]
         drawn = [row for row in rows if row not in kinds or sum(each["kind"] == row["kind"] for each in rows) == 1]
         drawn = (drawn if len(drawn) <= AGES_MAX else kinds)[:AGES_MAX]
@@ -255,10 +255,10 @@ class Feed:
         newest = await self._newest(max(kinds, key=lambda row: row["version_at"])) if kinds else None
         self._publish("ages", {"rows": ages, "picture": charts.ages(shown(drawn)) if drawn else "", "newest": newest})
 
-    async def _newest(self, row: Facts) -> Facts | None:
+    async def _newest(self, row: JsonObject) -> JsonObject | None:
         """The artifact that was written last, and the other stores that have it and are there."""
-        with suppress(DoorError):  # it was deleted
-            holders = (await self._door.where(self._door.record_name(row["name"])))["holders"]
+        with suppress(ApiError):  # it was deleted
+            holders = (await self._api.where(self._api.record_name(row["name"])))["holders"]
             own = self._evidence.status["store"]["uuid"]
             others = {each["store"]: each["node"] for each in holders if each["state"] == "alive"}
             return {"name": row["name"], "at": row["version_at"], "others": [n for s, n in others.items() if s != own]}
@@ -266,7 +266,7 @@ class Feed:
 
     async def _follow_events(self) -> None:
         began = time.time()
-        async for event in self._door.events(True):
+        async for event in self._api.events(True):
             self._events.append({**event, "message": event["message"][:MESSAGE_CHARACTERS_MAX]})
             self._hurry(self._tell_events)
             if event["at"] >= began and (event["event"] in OF_NODES or event["level"] == "error"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 
 NAMED_MAX = 48  # in a larger fleet a domain shows its sums, and names only nodes in trouble
 TROUBLED_MAX = 3  # named of a domain then
@@ -17,8 +17,8 @@ STATES = (*AWAY, "alive", "left", "removed")  # the worst first
 SHOWN = ("node", "state", "role", "ephemeral", "used_bytes", "capacity_bytes", "at_risk_bytes")
 
 
-def nodes(status: Facts, peers: list[Facts]) -> list[Facts]:
-    """The rows of `Door.peers` and one for this node, each with the state that the page shows."""
+def nodes(status: JsonObject, peers: list[JsonObject]) -> list[JsonObject]:
+    """The rows of `AgentApi.peers` and one for this node, each with the state that the page shows."""
     disk = status["disk"]
     own = {
         **{key: status[key] for key in ("node", "role", "provider", "domain", "ephemeral")},
@@ -35,10 +35,10 @@ def nodes(status: Facts, peers: list[Facts]) -> list[Facts]:
     return [own, *peers]
 
 
-def drawn(rows: list[Facts]) -> Facts:
+def drawn(rows: list[JsonObject]) -> JsonObject:
     """Of a size that does not grow with the fleet."""
     rows = sorted((row for row in rows if row["state"] != "removed"), key=_worst_first)
-    places: dict[tuple[str, str], list[Facts]] = {}
+    places: dict[tuple[str, str], list[JsonObject]] = {}
     for row in rows:
         places.setdefault((row["provider"], row["domain"]), []).append(row)
     shown = sorted(list(places)[:DOMAINS_MAX])
@@ -53,7 +53,7 @@ def drawn(rows: list[Facts]) -> Facts:
     }
 
 
-def _domain(provider: str, domain: str, rows: list[Facts], named: bool) -> Facts:
+def _domain(provider: str, domain: str, rows: list[JsonObject], named: bool) -> JsonObject:
     troubled = [row for row in rows if row["state"] in AWAY][:TROUBLED_MAX]
     there = [row for row in rows if row["state"] == "alive"]
     return {
@@ -66,18 +66,18 @@ def _domain(provider: str, domain: str, rows: list[Facts], named: bool) -> Facts
     }
 
 
-def _tile(row: Facts) -> Facts:
+def _tile(row: JsonObject) -> JsonObject:
     """In whole percents: the map is sent anew when anything in it changes."""
     kept = {key: row[key] for key in (*SHOWN, "accepting") if key != "used_bytes"}
     return {**kept, "used_percent": _percent(row["used_bytes"], row["capacity_bytes"])}
 
 
-def listed(rows: list[Facts], query: Mapping[str, str]) -> Facts:
+def listed(rows: list[JsonObject], query: Mapping[str, str]) -> JsonObject:
     """A page of the nodes: one `node`, those of a `domain`, or those that have `text` in what is shown of them; after
-    the `first` so many. Raises DoorError."""
+    the `first` so many. Raises ApiError."""
     first, text = query.get("first", "0"), query.get("text", "").strip().lower()
     if not (first.isascii() and first.isdigit() and len(first) < 10):
-        raise DoorError("first must be a whole number", EXIT_USAGE)
+        raise ApiError("first must be a whole number", EXIT_USAGE)
     exact = {key: query[key] for key in ("node", "provider", "domain") if key in query}
     found = [
         row
@@ -89,7 +89,7 @@ def listed(rows: list[Facts], query: Mapping[str, str]) -> Facts:
     return {"count": len(found), "page_rows": PAGE_ROWS, "nodes": [{**row, **_tile(row)} for row in page]}
 
 
-def _worst_first(row: Facts) -> tuple[int, bool, str]:
+def _worst_first(row: JsonObject) -> tuple[int, bool, str]:
     return STATES.index(row["state"]), not row["at_risk_bytes"], row["node"]
 
 

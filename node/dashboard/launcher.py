@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import Door, DoorError, Facts
+from node.ipc.interface import AgentApi, ApiError, JsonObject
 from protocol.effects import Report
 
 if TYPE_CHECKING:
@@ -27,11 +27,11 @@ PORTS = range(61_000, 65_000)  # above those that Linux gives to outgoing connec
 PORTS_TRIED = 20  # then any that the kernel has
 
 
-class Entrance:
+class DashboardLauncher:
     """One for an agent: `resume`, any number of `ask`, then `stop`."""
 
-    def __init__(self, door: Door, directory: Path, node: str, report: Callable[[Report], None]) -> None:
-        self._door, self._path, self._report = door, directory / TOKENS_FILE, report
+    def __init__(self, api: AgentApi, directory: Path, node: str, report: Callable[[Report], None]) -> None:
+        self._api, self._path, self._report = api, directory / TOKENS_FILE, report
         # A node keeps its port, and other nodes have others: several tunnels end on one laptop.
         self._usual_port = PORTS[zlib.crc32(node.encode()) % len(PORTS)]
         self._server: PageServer | None = None
@@ -52,8 +52,8 @@ class Entrance:
                     self._report(Report("warning", "page_closed", why))
                 self._path.unlink()
 
-    async def ask(self, close: bool, user: int) -> Facts:
-        """As `Door.page`."""
+    async def ask(self, close: bool, user: int) -> JsonObject:
+        """As `AgentApi.page`."""
         async with self._changing:
             return await (self._close(user) if close else self._open(user))
 
@@ -62,7 +62,7 @@ class Entrance:
         if server is not None:
             await server.stop()
 
-    async def _open(self, user: int) -> Facts:
+    async def _open(self, user: int) -> JsonObject:
         server = self._server or await self._begin()
         server.feed.begin()  # the answers are there by the time that a browser is
         tokens = server.tokens
@@ -75,12 +75,12 @@ class Entrance:
     async def _begin(self) -> PageServer:
         sock = _bound([*range(self._usual_port, self._usual_port + PORTS_TRIED), 0])
         if sock is None:
-            raise DoorError(f"no port on {LOOPBACK} can be had for the page; see whether loopback is up")
+            raise ApiError(f"no port on {LOOPBACK} can be had for the page; see whether loopback is up")
         tokens = self._tokens()
         tokens.port, tokens.grants = sock.getsockname()[1], []
         return await self._serve(tokens, sock)
 
-    async def _close(self, user: int) -> Facts:
+    async def _close(self, user: int) -> JsonObject:
         if self._server is None:
             return {"closed": 0}
         tokens = self._server.tokens
@@ -90,7 +90,7 @@ class Entrance:
         try:
             await asyncio.to_thread(tokens.save)
         except OSError as problem:
-            raise DoorError(
+            raise ApiError(
                 f"{self._path} cannot be written ({problem.strerror}); remove it before the agent starts again"
             ) from problem
         return {"closed": closed}
@@ -103,7 +103,7 @@ class Entrance:
     async def _serve(self, tokens: Tokens, sock: socket.socket) -> PageServer:
         from node.dashboard.server import PageServer
 
-        self._server = PageServer(self._door, tokens)
+        self._server = PageServer(self._api, tokens)
         await self._server.start(sock)
         return self._server
 

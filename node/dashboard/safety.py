@@ -1,6 +1,7 @@
 """Whether this machine may end, as the page says it.
 
-*Yes* is only ever an answer of `Door.safe`, shown with its time. It is taken back after some seconds, and at once when
+*Yes* is only ever an answer of `AgentApi.safe`, shown with its time. It is taken back after some seconds, and at
+once when
 anything changes that it rests on. *No* needs no such answer: one artifact at risk is enough. All else is *unknown*.
 """
 
@@ -8,19 +9,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from node.ipc.interface import Facts
+from node.ipc.interface import JsonObject
 
 YES_SECONDS = 10.0  # a file that no kind takes is seen by nothing but the next check
 ROWS_MAX = 20  # of each list; the sums are of all
 BEING_WRITTEN = ("open", "waiting", "incomplete")
-UNCHECKED: Facts = {"safe": False, "lost": [], "unprotected": [], "complete": True}
+UNCHECKED: JsonObject = {"safe": False, "lost": [], "unprotected": [], "complete": True}
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """An answer of `Door.safe`, when it was given, and the `grounds` of the status that followed."""
+    """An answer of `AgentApi.safe`, when it was given, and the `grounds` of the status that followed."""
 
-    answer: Facts
+    answer: JsonObject
     at: float
     grounds: tuple[object, ...]
 
@@ -29,12 +30,12 @@ class Check:
 class Evidence:
     """What the door said last: `status`, `risk`, the groups of `unprotected`, and a check that still stands."""
 
-    status: Facts = field(default_factory=dict)
-    risk: list[Facts] = field(default_factory=list)
-    groups: list[Facts] = field(default_factory=list)
+    status: JsonObject = field(default_factory=dict)
+    risk: list[JsonObject] = field(default_factory=list)
+    groups: list[JsonObject] = field(default_factory=list)
     check: Check | None = None
 
-    def take_status(self, status: Facts) -> bool:
+    def take_status(self, status: JsonObject) -> bool:
         """Returns whether something has changed that a check rests on."""
         changed = bool(self.status) and grounds(status) != grounds(self.status)
         self.status = status
@@ -47,26 +48,27 @@ class Evidence:
         is for a person to ask for."""
         writing = self._open_files() or any(group["reason"] in BEING_WRITTEN for group in self.groups)
         unnamed = self.status["unprotected"]["files"] and not self.groups
-        return not (self._owed()[0] or writing or unnamed)
+        return not (self._unreplicated()[0] or writing or unnamed)
 
     def _open_files(self) -> int:
         return int(self.status.get("watcher", {}).get("open", 0))
 
-    def _owed(self) -> tuple[int, int]:
-        """How many artifacts are not safe elsewhere, and their bytes. What a bucket has is safe, as for `Door.safe`."""
+    def _unreplicated(self) -> tuple[int, int]:
+        """How many artifacts are not safe elsewhere, and their bytes. What a bucket has is safe, as for
+        `AgentApi.safe`."""
         at_risk, outside = self.status["at_risk"], [row["size"] for row in self.risk if row.get("outside")]
         count = max(0, at_risk["artifacts"] - len(outside)) + len(self.status["databases"])
         return count, max(0, at_risk["bytes"] - sum(outside))
 
-    def verdict(self, now: float) -> Facts:
-        status, check, (owed, owed_bytes) = self.status, self.check, self._owed()
+    def verdict(self, now: float) -> JsonObject:
+        status, check, (unreplicated, unreplicated_bytes) = self.status, self.check, self._unreplicated()
         checked = check.answer if check else UNCHECKED
-        at_risk = [row for row in self.risk if owed and not row.get("outside")]
+        at_risk = [row for row in self.risk if unreplicated and not row.get("outside")]
         lost = list({row["name"]: row for row in (*checked["lost"], *at_risk)}.values())
         groups = self._unprotected(checked["unprotected"])
         files = max(status["unprotected"]["files"], sum(group["files"] for group in groups))
         was_safe = checked["safe"] and not status.get("watcher", {}).get("taking_in")
-        if owed or lost or files:
+        if unreplicated or lost or files:
             state = "no"
         else:
             state = "yes" if check and was_safe and 0 <= now - check.at < YES_SECONDS else "unknown"
@@ -80,21 +82,21 @@ class Evidence:
             "holds_seconds": YES_SECONDS,
             "complete": checked["complete"] and status["unprotected"]["complete"],
             "lost": [{key: row[key] for key in ("name", "size", "why")} for row in lost[:ROWS_MAX]],
-            "lost_count": max(owed, len(lost)),
-            "lost_bytes": max(owed_bytes, sum(row["size"] for row in lost)),
+            "lost_count": max(unreplicated, len(lost)),
+            "lost_bytes": max(unreplicated_bytes, sum(row["size"] for row in lost)),
             "groups": groups[:ROWS_MAX],
             "files": files,
             "bytes": max(status["unprotected"]["bytes"], sum(group["bytes"] for group in groups)),
         }
 
-    def _unprotected(self, checked: list[Facts]) -> list[Facts]:
+    def _unprotected(self, checked: list[JsonObject]) -> list[JsonObject]:
         """Those of the root, and those that only a check finds: what was made in mirrored folders."""
         in_root = self.groups if self.status["unprotected"]["files"] else []
         groups = {(group["folder"], group["whole"], group["reason"]): group for group in (*checked, *in_root)}
         return sorted(groups.values(), key=lambda group: -group["bytes"])
 
 
-def grounds(status: Facts) -> tuple[object, ...]:
+def grounds(status: JsonObject) -> tuple[object, ...]:
     """What of a status can make an earlier check wrong."""
     taking_in = [status.get("watcher", {}).get(key) for key in ("taking_in", "open")]
     return (status["at_risk"], sorted(status["databases"]), status["unprotected"], status["members"], taking_in)

@@ -20,7 +20,7 @@ from node.dashboard.document import document
 from node.dashboard.feed import Feed, frame
 from node.dashboard.tokens import Grant, Tokens
 from node.ipc.address import LINE_BYTES_MAX
-from node.ipc.interface import EXIT_USAGE, Door, DoorError
+from node.ipc.interface import EXIT_USAGE, AgentApi, ApiError
 
 CONNECTIONS_MAX = 64  # a browser opens six; every local user can connect, and must not use up the agent's descriptors
 IDLE_SECONDS = 15.0  # of a connection that asks nothing
@@ -41,9 +41,9 @@ HEADERS = {
 class PageServer:
     """`start`, then `stop`."""
 
-    def __init__(self, door: Door, tokens: Tokens) -> None:
+    def __init__(self, api: AgentApi, tokens: Tokens) -> None:
         self.tokens = tokens
-        self._door, self.feed = door, Feed(door)
+        self._api, self.feed = api, Feed(api)
         html, self._policy = document(tokens.life)
         self._packed = gzip.compress(html)
         self._listening: asyncio.Server | None = None
@@ -89,7 +89,7 @@ class PageServer:
             return web.json_response(refusal, status=401, headers={"WWW-Authenticate": "Bearer"})
         try:
             return await handler(request)
-        except DoorError as problem:
+        except ApiError as problem:
             return _refusal(400 if problem.exit_code == EXIT_USAGE else 503, problem.sentence)
 
     def _grant(self, request: web.Request) -> Grant | None:
@@ -98,7 +98,7 @@ class PageServer:
     def _user(self, request: web.Request) -> int:
         grant = self._grant(request)
         if grant is None:
-            raise DoorError("this address has just ended; `spore ui` gives another")
+            raise ApiError("this address has just ended; `spore ui` gives another")
         return grant.user
 
     # --- answers ---
@@ -137,7 +137,7 @@ class PageServer:
         response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
         with suppress(ConnectionError):
             await response.prepare(request)
-            async with aclosing(actions.answers(self._door, user, line)) as blocks:
+            async with aclosing(actions.answers(self._api, user, line)) as blocks:
                 async for block in blocks:
                     await response.write(block)
         return response

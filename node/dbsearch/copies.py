@@ -22,7 +22,7 @@ from node.ingest.sqlite.snapshot import connect_at_rest
 from node.ingest.stability import DATABASE_MAGIC, has_log
 from protocol.values import Digest
 from storage.blobstore.blobs import Blob, FileBlob, InlineBlob, whole
-from storage.blobstore.blobstore import Depot
+from storage.blobstore.blobstore import BlobStore
 from storage.errors import StoreError
 
 AT_ONCE = 2  # databases that are read here at a time: the disk is there for artifacts first
@@ -62,8 +62,8 @@ class _NotAtRest(Exception):
 class Copies:
     """Of one agent. `look` and `look_into` run on the event loop, and read in threads of their own."""
 
-    def __init__(self, depot: Depot, stopping: Callable[[], bool]) -> None:
-        self._depot = depot
+    def __init__(self, blobstore: BlobStore, stopping: Callable[[], bool]) -> None:
+        self._blobstore = blobstore
         self._stopping = stopping
         self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="rows")
         self._counts: dict[tuple[Digest, Question], Looked] = {}
@@ -109,7 +109,7 @@ class Copies:
 
     def _look(self, digest: Digest, question: Question, stop: Callable[[], bool]) -> Looked:
         try:
-            blob = self._depot.open_blob(digest)
+            blob = self._blobstore.open_blob(digest)
         except StoreError as problem:
             return Looked("failed", why=str(problem))
         if blob is None:
@@ -139,7 +139,7 @@ class Copies:
                 with closing(connect_at_rest(Path(file.name), stop)) as connection:
                     yield connection
             return
-        path = self._depot.store.root / blob.place.path if isinstance(blob, FileBlob) else None
+        path = self._blobstore.store.root / blob.place.path if isinstance(blob, FileBlob) else None
         if path is None or has_log(str(path)):
             raise _NotAtRest("a program has it open")
         with closing(connect_at_rest(path, stop)) as connection:

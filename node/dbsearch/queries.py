@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from node.dbsearch.copies import KEY_CHARACTERS_MAX, Copies, Looked, Question
 from node.network.dialer import explain_dial_error
 from node.network.listener import WEB_ALPN
-from node.pki.admission import PeerRefused
+from node.pki.admission import PeerRejectedError
 from node.pki.tls import IdentityContexts, shown_certificate
 from protocol.fleet import split_address
 from protocol.values import DIGEST_BYTES, Digest, NodeId
@@ -115,7 +115,7 @@ async def request(
         raise NotAsked("it hung up") from None
     except TimeoutError:
         raise NotAsked("it did not answer in time") from None
-    except PeerRefused as refusal:
+    except PeerRejectedError as refusal:
         raise NotAsked(refusal.message) from refusal
     except OSError as problem:
         raise NotAsked(f"{address}: {explain_dial_error(problem).sentence}") from problem

@@ -20,7 +20,7 @@ from protocol.replication.removals import standing
 from protocol.values import NodeId, Record
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 NODES_AT_ONCE = 32  # connections of one search
 FETCHES_AT_ONCE = 2  # each takes room in staging
@@ -44,8 +44,8 @@ class Database:
 class Search:
     """On the event loop. `fetch` brings a version here and looks into it; without it no database is moved."""
 
-    def __init__(self, core: Core, copies: Copies, seconds: float, fetch: Fetch | None) -> None:
-        self._core = core
+    def __init__(self, context: AgentContext, copies: Copies, seconds: float, fetch: Fetch | None) -> None:
+        self._context = context
         self._copies = copies
         self._until = time.monotonic() + seconds if seconds else math.inf
         self._fetch = fetch
@@ -71,8 +71,8 @@ class Search:
 
     def holders(self, record: Record) -> list[NodeId]:
         """Who has its bytes, those that are alive first."""
-        nodes = {held.node for held in self._core.manifest.holdings(record.digest)}
-        return sorted(nodes, key=lambda node: (not self._core.replica.members.is_alive(node), node))
+        nodes = {held.node for held in self._context.manifest.holdings(record.digest)}
+        return sorted(nodes, key=lambda node: (not self._context.core.members.is_alive(node), node))
 
     async def _versions(self, databases: Sequence[Database]) -> list[Database]:
         """Look into the `record` of each; returns those at which all failed."""
@@ -89,7 +89,7 @@ class Search:
         load = Counter[NodeId]()
         for database in databases:
             if database.looked is None and (nodes := self._candidates(database)):
-                node = self._core.node if self._core.node in nodes else min(nodes, key=load.__getitem__)
+                node = self._context.node if self._context.node in nodes else min(nodes, key=load.__getitem__)
                 load[node] += database.record.size
                 turns[node, database.question].append(database)
         return turns
@@ -97,7 +97,7 @@ class Search:
     def _candidates(self, database: Database) -> list[NodeId]:
         """The holders that are left, and after them the origin: what stands in its log is no holding."""
         holders, origin = self.holders(database.record), database.record.origin
-        may_have_it = not holders or self._core.replica.members.is_alive(origin)
+        may_have_it = not holders or self._context.core.members.is_alive(origin)
         return self._left(database, holders) or self._left(database, [origin] * may_have_it)
 
     def _left(self, database: Database, nodes: list[NodeId]) -> list[NodeId]:
@@ -107,11 +107,11 @@ class Search:
         return [node for node in nodes if node not in database.tried]
 
     def _hindrance(self, node: NodeId) -> str:
-        if node == self._core.node:
+        if node == self._context.node:
             return ""
-        if not self._core.replica.members.is_alive(node):
+        if not self._context.core.members.is_alive(node):
             return "it is down"
-        return "" if self._core.address_of(node) else "it only dials out"
+        return "" if self._context.address_of(node) else "it only dials out"
 
     async def _ask(self, node: NodeId, question: Question, databases: list[Database]) -> None:
         async with self._connections:
@@ -128,12 +128,12 @@ class Search:
                     self._take(database, node, looked)
 
     async def _answers(self, node: NodeId, question: Question, page: list[Database]) -> list[Looked]:
-        core, digests = self._core, [database.record.digest for database in page]
-        if node == core.node:
+        context, digests = self._context, [database.record.digest for database in page]
+        if node == context.node:
             return await self._copies.look(digests, question, self._seconds)
-        if (address := core.address_of(node)) is None:
+        if (address := context.address_of(node)) is None:
             raise NotAsked("it only dials out")
-        return await ask(core.contexts, node, address, digests, question, max(0.0, self._seconds))
+        return await ask(context.contexts, node, address, digests, question, max(0.0, self._seconds))
 
     def _take(self, database: Database, node: NodeId, looked: Looked) -> None:
         if looked.state == "failed":
@@ -143,12 +143,12 @@ class Search:
             self._copies.remember(database.record.digest, database.question, looked)
 
     async def _fetched(self, database: Database) -> None:
-        if self._fetch is None or not any(map(self._core.replica.members.is_alive, database.tried)):
+        if self._fetch is None or not any(map(self._context.core.members.is_alive, database.tried)):
             return
         async with self._fetches:
             if self._seconds > 0:
                 self._take(
-                    database, self._core.node, await self._fetch(database.record, database.question, self._seconds)
+                    database, self._context.node, await self._fetch(database.record, database.question, self._seconds)
                 )
 
     def _why(self, database: Database) -> str:
@@ -159,7 +159,7 @@ class Search:
 
     def _go_back(self, database: Database) -> bool:
         """Take the version before this one, if there is any: a node that died may have delivered all but its last."""
-        versions = standing(self._core.manifest.versions(database.record.name))
+        versions = standing(self._context.manifest.versions(database.record.name))
         older = next((version for version in versions if version.order < database.record.order), None)
         if older is not None:
             database.record, database.tried = older, {}

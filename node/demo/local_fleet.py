@@ -22,7 +22,7 @@ from typing import Any, ClassVar
 
 from node.config import HOSTS_FILE_NAME, parse_fleet
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.pki.identity import Identity, begin_join, init_identity, install_identity
 
 START_SECONDS_MAX = 60.0  # importing takes a second; six agents at once on two busy cores take their time
@@ -43,7 +43,7 @@ ROUTING: Mapping[str, Any] = {
 }
 
 
-class FleetTrouble(Exception):
+class LocalFleetError(Exception):
     """An agent did not start, or did not do something in time; the message says which, and what its log ends with."""
 
 
@@ -151,8 +151,8 @@ class LocalFleet:
     def _answers(self, name: str) -> bool:
         node = self.nodes[name]
         if not node.running:
-            raise FleetTrouble(f"{name} ended at its start: {self.last_lines(name)}")
-        with suppress(CommandFailed, OSError):
+            raise LocalFleetError(f"{name} ended at its start: {self.last_lines(name)}")
+        with suppress(CommandError, OSError):
             return bool(self.ask(name, "status")["node"] == name)
         return False
 
@@ -202,7 +202,7 @@ class LocalFleet:
         """Run the command line against one agent."""
         done = self.run(self.command(name, *arguments))
         if check and done.returncode:
-            raise FleetTrouble(f"spore {' '.join(arguments)} on {name} ended with {done.returncode}: {done.stderr}")
+            raise LocalFleetError(f"spore {' '.join(arguments)} on {name} ended with {done.returncode}: {done.stderr}")
         return done
 
     @classmethod
@@ -226,14 +226,14 @@ class LocalFleet:
         return [sys.executable, "-m", "node.cli", *arguments, "--dir", str(self.nodes[name].folder)]
 
     def until(self, condition: Callable[[], Any], what: str, seconds: float = 60.0) -> Any:
-        """Wait for a condition; its value. Raises FleetTrouble when it does not come."""
+        """Wait for a condition; its value. Raises LocalFleetError when it does not come."""
         deadline = time.monotonic() + seconds
         while True:
             value = condition()
             if value:
                 return value
             if time.monotonic() > deadline:
-                raise FleetTrouble(f"{what}: not within {seconds:g} s")
+                raise LocalFleetError(f"{what}: not within {seconds:g} s")
             time.sleep(POLL_SECONDS)
 
     def meshed(self) -> bool:
@@ -245,7 +245,7 @@ class LocalFleet:
         """Where an artifact is, as one agent sees it; None when it does not know it (yet)."""
         try:
             found: dict[str, Any] = self.ask(asked, "where", name=name)
-        except CommandFailed:
+        except CommandError:
             return None
         return found
 

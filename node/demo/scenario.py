@@ -21,7 +21,7 @@ from typing import Any
 from blake3 import blake3
 
 from node.demo.game import SelfPlay, count_games
-from node.demo.local_fleet import FleetTrouble, LocalFleet
+from node.demo.local_fleet import LocalFleet, LocalFleetError
 from node.demo.screen import Screen
 from node.demo.trainer import read_checkpoint, save_checkpoint
 
@@ -173,9 +173,9 @@ class Demo:
 
     def _rename_into(self, target: Path, content: bytes) -> None:
         target.parent.mkdir(parents=True, exist_ok=True)
-        draft = target.with_name(f".{target.name}.part")
-        draft.write_bytes(content)
-        draft.rename(target)
+        temp_file = target.with_name(f".{target.name}.part")
+        temp_file.write_bytes(content)
+        temp_file.rename(target)
 
     # --- watching ---
 
@@ -340,7 +340,7 @@ def run(keep: bool = False, folder: Path | None = None) -> int:
         demo = Demo(fleet, screen, started)
         broken = demo.play()
         screen.close(demo.artifacts.values())
-    except FleetTrouble as trouble:
+    except LocalFleetError as trouble:
         broken = [str(trouble)]
     finally:
         if not (keep and not broken):

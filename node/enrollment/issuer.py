@@ -24,14 +24,14 @@ from dataclasses import dataclass
 from aiohttp import web
 
 from node.network.app_server import AppServer
-from node.network.web import RenewalRefused, hung_up
+from node.network.web import RenewalRejectedError, hung_up
 from node.pki.certificates import CertificateError, CertificateFacts, csr_key_sha256
 from node.pki.identity import Identity, IdentityError
 from node.pki.rejection_log import RefusalLog
 from node.pki.tls import JOIN_ALPN, told_by
-from node.pki.tokens import TokenBook, TokenBookDamaged, TokenRefused
+from node.pki.tokens import TokenRejectedError, TokenStore, TokenStoreDamagedError
 from protocol.effects import Report
-from protocol.names import NameRefused, check_node
+from protocol.names import InvalidNameError, check_node
 
 BODY_BYTES_MAX = 64 << 10  # a request is 1 kB; this leaves room for what later versions add
 REQUEST_SECONDS = 10.0  # for the whole request to arrive: it is one packet
@@ -42,7 +42,7 @@ FAILURES_MAX = 100  # in a minute, from everywhere: secrets have 256 bits, this 
 FAILURE_SECONDS = 60.0
 
 
-class JoinRefused(Exception):
+class JoinRejectedError(Exception):
     """A join that is not granted; the message goes to the joiner. `reason` is a stable word."""
 
     def __init__(self, reason: str, message: str) -> None:
@@ -75,7 +75,7 @@ class Issuer:
     def __init__(
         self,
         identity: Callable[[], Identity],
-        book: TokenBook,
+        book: TokenStore,
         *,
         standing: Callable[[str], Standing],
         revocations: Mapping[str, int],
@@ -97,7 +97,7 @@ class Issuer:
         return self._identity().cluster
 
     def join(self, request: JoinRequest) -> bytes:
-        """The certificate for a joiner. Raises JoinRefused; OSError when the book cannot be written."""
+        """The certificate for a joiner. Raises JoinRejectedError; OSError when the book cannot be written."""
         try:
             check_node(request.node)
             key_sha256 = csr_key_sha256(request.csr_pem)
@@ -115,17 +115,17 @@ class Issuer:
                     joined_at=max(int(now), self._revocations.get(request.node, 0) + 1),
                 )
             return certificate
-        except TokenRefused as problem:
-            raise JoinRefused(problem.reason, str(problem)) from problem
-        except (NameRefused, CertificateError) as problem:
-            raise JoinRefused("unusable", str(problem)) from problem
-        except (IdentityError, TokenBookDamaged) as problem:
-            raise JoinRefused("issuer", f"the issuer cannot grant joins: {problem}") from problem
+        except TokenRejectedError as problem:
+            raise JoinRejectedError(problem.reason, str(problem)) from problem
+        except (InvalidNameError, CertificateError) as problem:
+            raise JoinRejectedError("unusable", str(problem)) from problem
+        except (IdentityError, TokenStoreDamagedError) as problem:
+            raise JoinRejectedError("issuer", f"the issuer cannot grant joins: {problem}") from problem
 
     def renew(self, facts: CertificateFacts, csr_pem: bytes) -> bytes:
         """The next certificate of a node whose current one was just checked, and the authorities trusted here.
 
-        Raises RenewalRefused.
+        Raises RenewalRejectedError.
         """
         standing = self._standing(facts.node)
         identity = self._identity()
@@ -139,12 +139,12 @@ class Issuer:
             )
             return renewed + identity.ca_pem
         except (CertificateError, IdentityError) as problem:
-            raise RenewalRefused(str(problem)) from problem
+            raise RenewalRejectedError(str(problem)) from problem
 
     def _refuse_taken_name(self, node: str, standing: Standing) -> None:
         """Two machines under one name would end each other's sessions for ever. Told only to who knows a secret."""
         if node == self._identity().node or standing.alive:
-            raise JoinRefused(
+            raise JoinRejectedError(
                 "alive",
                 f"node {node!r} is alive in the cluster: give this machine another name, or stop that one first",
             )
@@ -213,7 +213,7 @@ class JoinServer(AppServer):
             loop = asyncio.get_running_loop()
             hosts_file = (await loop.run_in_executor(self._thread, self._hosts_file)).decode()
             certificate = await loop.run_in_executor(self._thread, self._issuer.join, asked)
-        except JoinRefused as refusal:
+        except JoinRejectedError as refusal:
             self._failures.append((asyncio.get_running_loop().time(), address))
             self._refusals.refused(f"join-{refusal.reason}", address, f"a join was refused: {refusal}")
             return _refusal(403, refusal.reason, str(refusal))
@@ -252,4 +252,6 @@ def _read_request(body: bytes) -> JoinRequest:
             raise TypeError
         return JoinRequest(texts["token_id"], bytes.fromhex(texts["secret"]), texts["node"], texts["csr"].encode())
     except (ValueError, TypeError, KeyError, RecursionError) as problem:
-        raise JoinRefused("unusable", "the join request cannot be read: use the same version of spore") from problem
+        raise JoinRejectedError(
+            "unusable", "the join request cannot be read: use the same version of spore"
+        ) from problem

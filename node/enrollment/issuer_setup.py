@@ -14,39 +14,39 @@ from protocol.events import Declare
 from protocol.gossip.removed_nodes import removed_name
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 
-def issuer_of(core: Core) -> Issuer:
+def issuer_of(context: AgentContext) -> Issuer:
     """The issuer of a running agent."""
     return Issuer(
-        lambda: core.contexts.identity,
-        core.token_book,
-        standing=lambda node: _standing(core, node),
-        revocations=core.revocations,
+        lambda: context.contexts.identity,
+        context.token_book,
+        standing=lambda node: _standing(context, node),
+        revocations=context.revocations,
         clock=time.time,
     )
 
 
-def join_server_of(core: Core, issuer: Issuer) -> JoinServer:
+def join_server_of(context: AgentContext, issuer: Issuer) -> JoinServer:
     return JoinServer(
         issuer,
-        hosts_file=(core.directory / HOSTS_FILE_NAME).read_bytes,
-        seeds=lambda: [m.address for m in core.replica.members.alive.values() if m.address],
-        report=core.report,
-        refusals=core.refusals,
-        admitted=lambda node: _readmit(core, node),
+        hosts_file=(context.directory / HOSTS_FILE_NAME).read_bytes,
+        seeds=lambda: [m.address for m in context.core.members.alive.values() if m.address],
+        report=context.report,
+        refusals=context.refusals,
+        admitted=lambda node: _readmit(context, node),
     )
 
 
-def _standing(core: Core, node: str) -> Standing:
+def _standing(context: AgentContext, node: str) -> Standing:
     """Whoever was revoked is out, though it may count as alive until nobody has reached it for a while."""
-    listed = node in core.fleet.hosts
-    alive = core.replica.members.is_alive(node) and node not in core.revocations
-    return Standing(listed, core.fleet.host(node).ephemeral, alive)
+    listed = node in context.fleet.hosts
+    alive = context.core.members.is_alive(node) and node not in context.revocations
+    return Standing(listed, context.fleet.host(node).ephemeral, alive)
 
 
-def _readmit(core: Core, node: str) -> None:
+def _readmit(context: AgentContext, node: str) -> None:
     """A node that was gone for good has joined anew."""
-    if node in core.replica.members.removed:
-        core.post(Declare(0, removed_name(node), (("removed", 0),)))
+    if node in context.core.members.removed:
+        context.post(Declare(0, removed_name(node), (("removed", 0),)))

@@ -24,13 +24,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from node.host.atomic_files import open_lock, replace_file
-from node.pki.admission import PeerRefused
+from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateError
 from node.pki.identity import Identity, IdentityError, begin_join, install_identity
 from node.pki.issuer_client import Answered, AskError, ask
 from node.pki.tls import pinned_join_context, unverified_join_context
 from node.pki.tokens import Token, TokenError, parse_token
-from storage.manifest.migrations import SchemaTooNew
+from storage.manifest.migrations import SchemaTooNewError
 from storage.manifest.rejoining import forget_cluster
 
 HOSTS_FILE, MANIFEST, LOCK = "distributed_hosts.yaml", "manifest.db", "lock"
@@ -85,7 +85,7 @@ def join_cluster(token: str, directory: Path, node: str, *, clock: Callable[[], 
             )
     except sqlite3.Error as problem:
         raise JoinError(f"{directory / MANIFEST} cannot be used ({problem}): move it aside and join again") from problem
-    except (TokenError, IdentityError, SchemaTooNew, ValueError) as problem:
+    except (TokenError, IdentityError, SchemaTooNewError, ValueError) as problem:
         raise JoinError(str(problem)) from problem
     except OSError as problem:
         raise JoinError(
@@ -122,7 +122,7 @@ def _ask_at(address: str, token: Token, node: str, csr: bytes, clock: Callable[[
         raise AskError(f"{address} is no issuer: it answered {fetched.status}")
     try:
         context = pinned_join_context(fetched.body, token.ca_pin, token.issuer, clock)
-    except PeerRefused as refusal:
+    except PeerRejectedError as refusal:
         raise AskError(f"{address}: {refusal.message}", distrusted=True) from refusal
     except (CertificateError, UnicodeDecodeError) as problem:
         raise AskError(f"{address} is no issuer: {problem}") from problem

@@ -92,7 +92,7 @@ class Candidates:
         self._taken.set()
         return batch
 
-    async def room(self) -> None:
+    async def space(self) -> None:
         """Wait until a scan may add more."""
         while len(self._now) > SCAN_AHEAD_MAX:
             self._taken.clear()

@@ -1,4 +1,4 @@
-"""What the parts of the intake need to know of each other, and of the node around them; `Intake` is it."""
+"""What the parts of the intake need to know of each other, and of the node around them; `Ingestor` is it."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from node.ingest.found import Found
-from node.ingest.preexisting import Latecomers
+from node.ingest.preexisting import PreexistingFiles
 from node.ingest.sqlite.reset_detection import Judged
 from node.ingest.watcher import Watcher
 from protocol.effects import Report
 from protocol.events import Event
 from protocol.fleet import Fleet
 from protocol.values import Digest, NodeId
-from storage.blobstore.blobstore import Depot
+from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.ingest import Accepted
 from storage.manifest.manifest import Manifest
 
@@ -33,14 +33,14 @@ class Taken:
     saved_ns: int = 0  # when a checkpoint directory was saved; 0 stands for the modification time
 
 
-class Surroundings(Protocol):
+class IngestContext(Protocol):
     node: NodeId
     root: Path
-    depot: Depot
+    blobstore: BlobStore
     manifest: Manifest
     threads: Executor
     watcher: Watcher | None
-    latecomers: Latecomers
+    preexisting: PreexistingFiles
     stopping: bool
     writing: asyncio.Event
 
@@ -66,6 +66,6 @@ class Surroundings(Protocol):
 
     def is_new(self, name: str, found: Found, accepted: Accepted) -> bool: ...
 
-    async def wait_for_room(self) -> None: ...
+    async def wait_for_space(self) -> None: ...
 
     def put(self, name: str, taken: Taken, known: bool) -> None: ...

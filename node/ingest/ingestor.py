@@ -23,7 +23,7 @@ from node.ingest.checkpoints.ingest import WholeFolders
 from node.ingest.context import Taken
 from node.ingest.failures import Failures
 from node.ingest.found import Found
-from node.ingest.preexisting import FACT, Latecomers
+from node.ingest.preexisting import FACT, PreexistingFiles
 from node.ingest.sqlite.scheduler import Databases
 from node.ingest.stability import has_log
 from node.ingest.symlinks import file_of, named_by_link
@@ -32,13 +32,13 @@ from node.ingest.watcher import Watcher
 from protocol.effects import Answer, PrivateCopy, Referenced, Report
 from protocol.events import Event, Put, Withdrawn
 from protocol.fleet import Fleet
-from protocol.names import NameRefused, is_folder_path, is_held, name_of
+from protocol.names import InvalidNameError, is_folder_path, is_held, name_of
 from protocol.values import Digest, NodeId, Place, Record
-from storage.blobstore.blobstore import Depot
+from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import UNHEARD_SECONDS, Claims
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
 from storage.blobstore.safe_paths import Stamp, stamp_of
-from storage.errors import ClaimedElsewhere, FileChanging, FileGone, StoreError, sentences
+from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError, sentences
 from storage.files import FileLayer
 from storage.manifest.manifest import Manifest
 
@@ -70,18 +70,18 @@ class FileRequest:
 
 
 @dataclass(slots=True)
-class Intake:
+class Ingestor:
     """Feeds the core with `Put` and `Withdrawn`. All methods run on the event loop."""
 
     node: NodeId
     root: Path
     fleet: Callable[[], Fleet]
-    depot: Depot
+    blobstore: BlobStore
     manifest: Manifest
     threads: Executor
     post: Callable[[Event], None]
     report: Callable[[Report], None]
-    room: Callable[[], bool]
+    space: Callable[[], bool]
     request: Callable[[], tuple[int, asyncio.Future[Answer]]]
     without_folders: Callable[[], Sequence[NodeId]] = tuple  # members that would refuse a folder as one artifact
     is_durable: Callable[[Digest], bool] = lambda digest: True
@@ -99,7 +99,9 @@ class Intake:
     watching: asyncio.Lock = field(default_factory=asyncio.Lock)
     stopping: bool = False
     began_seconds: float = field(default_factory=time.monotonic)  # a new member hears of what others recorded only now
-    latecomers: Latecomers = field(default_factory=Latecomers)  # here before our first look: below all known versions
+    preexisting: PreexistingFiles = field(
+        default_factory=PreexistingFiles
+    )  # here before our first look: below all known versions
     root_scanned: bool = False  # the first scan of this life is complete
     unheard: dict[str, int] = field(default_factory=dict)  # by path, the mtime of what a dead member alone had recorded
     troubles: dict[str, str] = field(default_factory=dict)  # by path, what was said last of a file not taken in
@@ -119,11 +121,11 @@ class Intake:
     async def start(self) -> None:
         if self.manifest.scanned():
             note = self.manifest.fact(FACT)
-            self.latecomers = Latecomers.read(note)
+            self.preexisting = PreexistingFiles.read(note)
             if note is None:  # the first release left none, and went by these alone
-                self.latecomers.watched = {kind.name: list(kind.paths) for kind in self.fleet().kinds}
+                self.preexisting.watched = {kind.name: list(kind.paths) for kind in self.fleet().kinds}
         else:  # the manifest is new or rebuilt
-            self.latecomers = Latecomers.all_there_is(time.time_ns())
+            self.preexisting = PreexistingFiles.all_there_is(time.time_ns())
         for worker in range(WORKERS):
             self.tasks.append(asyncio.create_task(self._work(), name=f"intake {worker}"))
         self.tasks.append(asyncio.create_task(self.databases.run(), name="snapshots"))
@@ -142,7 +144,7 @@ class Intake:
         routing = fleet.routing_for(self.node)
         globs = {kind.name: kind.paths for kind in fleet.kinds}
         usual = {kind.name: kind.usual for kind in fleet.kinds}
-        self.latecomers.watch({kind: (*paths, *usual[kind]) for kind, paths in globs.items()}, time.time_ns())
+        self.preexisting.watch({kind: (*paths, *usual[kind]) for kind, paths in globs.items()}, time.time_ns())
         self.watcher = Watcher(
             self.root,
             globs,
@@ -153,9 +155,9 @@ class Intake:
             on_gone=self.gone,
             is_known=self.is_known,
             on_scanned=self._scanned,
-            stats_at=self.manifest.shelf.stats_at,
-            on_unchanged=self.latecomers.taken_in,
-            is_own_link=self.depot.is_own_link,
+            stats_at=self.manifest.thread_catalog.stats_at,
+            on_unchanged=self.preexisting.taken_in,
+            is_own_link=self.blobstore.is_own_link,
             snapshot_kinds=frozenset(kind.name for kind in fleet.kinds if kind.snapshot),
             units=self.folders.units(),
             on_folder=self.folders.found,
@@ -216,9 +218,9 @@ class Intake:
     async def _withdraw_if_missing(self, places: list[Place], seen: bool) -> None:
         """`seen`: they went while we watched; what we took away ourselves is no user's deletion."""
         loop = asyncio.get_running_loop()
-        missing = await loop.run_in_executor(self.threads, self.depot.missing, places)
+        missing = await loop.run_in_executor(self.threads, self.blobstore.missing, places)
         for place in missing:
-            ours, why = self.depot.took_away(place.path), f"{place.path} was deleted or moved by a user"
+            ours, why = self.blobstore.took_away(place.path), f"{place.path} was deleted or moved by a user"
             if ours and is_held(place.path):
                 why = f"{place.path} was let go"
                 if place.path not in self.let_go:  # whoever does so says why; a word that got lost is made good later
@@ -230,10 +232,10 @@ class Intake:
     def is_known(self, path: str, status: os.stat_result) -> bool:
         """Whether this very file (or folder, by a path that ends in "/") is already kept, or was published by us."""
         if is_folder_path(path):
-            return self.depot.place_at(path) is not None
-        known = self.depot.knows(path, stamp_of(status))
+            return self.blobstore.place_at(path) is not None
+        known = self.blobstore.knows(path, stamp_of(status))
         if known:
-            self.latecomers.taken_in(path)
+            self.preexisting.taken_in(path)
         return known
 
     def _scanned(self) -> None:
@@ -242,9 +244,9 @@ class Intake:
         assert self.watcher is not None, "it says that it has scanned"
         now = asyncio.get_running_loop().time()
         seen = self.watcher.liveness
-        self.latecomers.scanned(seen.old, seen.unread, seen.remembers_all, time.time_ns())
-        if self.latecomers.worth_noting() or not self.manifest.scanned():
-            self.spawn(initial_scan.note_latecomers(self))
+        self.preexisting.scanned(seen.old, seen.unread, seen.remembers_all, time.time_ns())
+        if self.preexisting.worth_noting() or not self.manifest.scanned():
+            self.spawn(initial_scan.note_preexisting(self))
         if not self.root_scanned:
             self.root_scanned = True
             self.spawn(initial_scan.until_root_is_known(self))
@@ -278,15 +280,15 @@ class Intake:
     def _next_files(self) -> list[Found]:
         """What is taken in next: small files together, so that thousands of them cost no hop and no sync each."""
         batch: list[Found] = []
-        room = TOGETHER_BYTES
+        space = TOGETHER_BYTES
         for path, found in self.queue.items():
             if path in self.running:
                 continue
             alone = found.size_bytes > INLINE_BYTES_MAX
-            if batch and (alone or found.size_bytes > room):
+            if batch and (alone or found.size_bytes > space):
                 break
             batch.append(found)
-            room -= found.size_bytes
+            space -= found.size_bytes
             if alone or len(batch) == TOGETHER_MAX:
                 break
         for found in batch:
@@ -294,7 +296,7 @@ class Intake:
         return batch
 
     async def _accept(self, batch: list[Found]) -> None:
-        await self.wait_for_room()
+        await self.wait_for_space()
         asked = [(found, request) for found in batch if (request := self._request(found)) is not None]
         loop = asyncio.get_running_loop()
         answers = await loop.run_in_executor(self.threads, self._take_in, [request for _, request in asked])
@@ -319,7 +321,7 @@ class Intake:
             return None
         try:
             name = name_of(kind.name, found.path, self.node, kind.namespace == "node")
-        except NameRefused as refused:
+        except InvalidNameError as refused:
             self._not_accepted(found, refused)
             return None
         stamp = Stamp(found.device, found.inode, found.size_bytes, found.mtime_ns)
@@ -342,20 +344,20 @@ class Intake:
 
     def _take_in_one(self, asked: FileRequest) -> Taken:
         if asked.is_open:
-            return Taken(open_logs.copied_so_far(self.depot, asked.path, asked.final), meta=open_logs.META)
+            return Taken(open_logs.copied_so_far(self.blobstore, asked.path, asked.final), meta=open_logs.META)
         file = file_of(self.root, asked.path)
         if file == asked.path:
             return self._take_in_file(asked)
         try:
             return named_by_link(self._take_in_file(replace(asked, path=file)), asked.path)
-        except ClaimedElsewhere as claimed:  # its claimer sees the link, too
-            raise FileGone(f"{asked.path} is a link to what {claimed.claimer} accepts") from claimed
+        except ClaimedElsewhereError as claimed:  # its claimer sees the link, too
+            raise FileGoneError(f"{asked.path} is a link to what {claimed.claimer} accepts") from claimed
 
     def _take_in_file(self, asked: FileRequest) -> Taken:
         if asked.unheard:
             with sentences(f"take over {asked.path}"):
-                Claims(self.depot.store, FileLayer()).release(asked.path, asked.stamp.size, asked.stamp.mtime_ns)
-        accepted = self.depot.accept_file(
+                Claims(self.blobstore.store, FileLayer()).release(asked.path, asked.stamp.size, asked.stamp.mtime_ns)
+        accepted = self.blobstore.accept_file(
             asked.path, asked.stamp, take_over=asked.take_over, copy_max_bytes=asked.copy_max_bytes
         )
         if asked.versions is None:
@@ -366,27 +368,27 @@ class Intake:
             return Taken(accepted, judged)
         match accepted.source:
             case PrivateCopy(place):
-                self.depot.unpin(place)
+                self.blobstore.unpin(place)
             case Referenced(place) if is_held(place.path):  # else it is the user's own file
-                self.depot.let_go(place.path)
-        raise FileChanging(f"the database {asked.path} was opened while it was read; it is accepted as a snapshot")
+                self.blobstore.let_go(place.path)
+        raise FileChangingError(f"the database {asked.path} was opened while it was read; it is accepted as a snapshot")
 
     def _not_accepted(self, found: Found, problem: Exception) -> None:
         """Look at it again, soon or late; only what has vanished is forgotten. Nobody waits for it meanwhile."""
         if self.watcher is not None:
             self.watcher.liveness.held_up(found.path)
         match problem:
-            case FileGone():
+            case FileGoneError():
                 return
-            case FileChanging():
+            case FileChangingError():
                 self.changing[found.path] = None
                 self._again(found)
-            case ClaimedElsewhere():
+            case ClaimedElsewhereError():
                 waited_seconds = min(problem.age_seconds, time.monotonic() - self.began_seconds)
                 if waited_seconds > UNHEARD_SECONDS and self._is_unheard_of(found, problem.claimer):
                     self.unheard[found.path] = found.mtime_ns
                 self._again(found, max(RETRY_SECONDS, CLAIM_PATIENCE_SECONDS - problem.age_seconds))
-            case NameRefused() | StoreError():
+            case InvalidNameError() | StoreError():
                 self.say_once(found.path, Report("error", "not_accepted", f"{found.path} was not accepted: {problem}"))
                 self._again(found, 30 * RETRY_SECONDS)
             case _:
@@ -416,7 +418,7 @@ class Intake:
             return False
         before = self.manifest.place(found.path)
         changed = before is not None and before.digest != accepted.digest
-        if not changed and self.latecomers.include(found.path, found.size_bytes, found.mtime_ns, time.time_ns()):
+        if not changed and self.preexisting.include(found.path, found.size_bytes, found.mtime_ns, time.time_ns()):
             return False
         return all(known.digest != accepted.digest for known in self.manifest.versions(name))
 
@@ -431,7 +433,7 @@ class Intake:
 
     def _is_unheard_of(self, found: Found, claimer: NodeId) -> bool:
         """Whether no version of a file is known here under the name that its claimer gives it."""
-        with contextlib.suppress(NameRefused):  # a garbled claim names nobody
+        with contextlib.suppress(InvalidNameError):  # a garbled claim names nobody
             return not self.manifest.versions(self.databases.name_of(found.kind, found.path, claimer))
         return False
 
@@ -443,7 +445,7 @@ class Intake:
         if accepted.place is not None:
             meta += save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)
         number = 0
-        if isinstance(accepted.source, PrivateCopy) or self.depot.store.shared or self.failures.wanted:
+        if isinstance(accepted.source, PrivateCopy) or self.blobstore.store.shared or self.failures.wanted:
             number, answer = self.request()
             answer.add_done_callback(lambda answered: self._answered(answered, name, accepted))
         self.post(
@@ -466,22 +468,22 @@ class Intake:
     def _answered(self, answered: asyncio.Future[Answer], name: str, accepted: Accepted) -> None:
         """A private copy stays pinned until the put was committed or refused; mates wait for the former."""
         if isinstance(accepted.source, PrivateCopy):
-            self.depot.unpin(accepted.source.place)
+            self.blobstore.unpin(accepted.source.place)
         if answered.cancelled():
             return
         self.failures.put_answered(name, answered.result().error)
         if answered.result().error:
             self.report(Report("error", "not_accepted", answered.result().error))
-        elif accepted.place is not None and self.depot.store.shared and not self.stopping:
+        elif accepted.place is not None and self.blobstore.store.shared and not self.stopping:
             self.spawn(self._record_claim(accepted.place))
 
     async def _record_claim(self, place: Place) -> None:
         with contextlib.suppress(StoreError):  # then only the claimer replaces this file
-            await asyncio.get_running_loop().run_in_executor(self.threads, self.depot.recorded, place)
+            await asyncio.get_running_loop().run_in_executor(self.threads, self.blobstore.recorded, place)
 
-    async def wait_for_room(self) -> None:
+    async def wait_for_space(self) -> None:
         """Back-pressure: while the WAL has no room, files wait on the disk where the user put them."""
-        while not self.room() and not self.stopping:  # noqa: ASYNC110 - the WAL's room is no event
+        while not self.space() and not self.stopping:  # noqa: ASYNC110 - the WAL's room is no event
             await asyncio.sleep(WAL_WAIT_SECONDS)
 
     def _again(self, found: Found, seconds: float = RETRY_SECONDS) -> None:

@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Callable
 from pathlib import Path
 
-from node.ingest.context import Surroundings
+from node.ingest.context import IngestContext
 from node.ingest.inventory import InventoryTask
 from node.ingest.preexisting import FACT
 from protocol.events import RootKnown
@@ -21,28 +21,28 @@ PAGE = 500
 ROOT_LOOK_SECONDS = 0.5  # between looks whether what lay here is known: a stat for each of a page
 
 
-async def note_latecomers(intake: Surroundings) -> None:
+async def note_preexisting(ingestor: IngestContext) -> None:
     """Save the names before the fact that the scan has ended: after a crash in between, the next start would
     otherwise take these old files for new ones."""
-    noted, note = intake.latecomers.to_note(), intake.latecomers.note()
-    await intake.manifest.set_fact(FACT, note)
-    if not intake.manifest.scanned():
-        await intake.manifest.set_scanned()
-    intake.latecomers.noted = noted
+    noted, note = ingestor.preexisting.to_note(), ingestor.preexisting.note()
+    await ingestor.manifest.set_fact(FACT, note)
+    if not ingestor.manifest.scanned():
+        await ingestor.manifest.set_scanned()
+    ingestor.preexisting.noted = noted
 
 
-async def until_root_is_known(intake: Surroundings) -> None:
+async def until_root_is_known(ingestor: IngestContext) -> None:
     """Tell the core once each file that the first scan found has its place, or cannot have one now; looked for, not
     waited for till the next scan, since the core drops no version before. Also starts the inventory."""
-    intake.spawn(InventoryTask(intake).run())
+    ingestor.spawn(InventoryTask(ingestor).run())
     loop = asyncio.get_running_loop()
-    while intake.watcher is not None and (waiting := intake.watcher.liveness.undecided()[:PAGE]):
-        known = await loop.run_in_executor(intake.threads, _known_by_now, intake.is_known, intake.root, waiting)
+    while ingestor.watcher is not None and (waiting := ingestor.watcher.liveness.undecided()[:PAGE]):
+        known = await loop.run_in_executor(ingestor.threads, _known_by_now, ingestor.is_known, ingestor.root, waiting)
         for path in known:
-            intake.watcher.liveness.known(path)
+            ingestor.watcher.liveness.known(path)
         if not known:
             await asyncio.sleep(ROOT_LOOK_SECONDS)
-    intake.post(RootKnown())
+    ingestor.post(RootKnown())
 
 
 def _known_by_now(is_known: IsKnown, root: Path, paths: list[str]) -> list[str]:

@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 
-from node.ingest.context import Surroundings
+from node.ingest.context import IngestContext
 from protocol.effects import Report
 from protocol.events import Published, Withdrawn
 from protocol.names import is_folder_path
@@ -34,21 +34,25 @@ class _Stopped(Exception):
 class InventoryTask:
     """Runs on the event loop for as long as the intake does."""
 
-    def __init__(self, intake: Surroundings) -> None:
-        self._intake = intake
-        depot = intake.depot
+    def __init__(self, ingestor: IngestContext) -> None:
+        self._ingestor = ingestor
+        blobstore = ingestor.blobstore
         self._inventory = Inventory(
-            depot.trees, depot.recognition.links, intake.manifest.shelf, self._is_watched, self._check_stopping
+            blobstore.trees,
+            blobstore.recognition.links,
+            ingestor.manifest.thread_catalog,
+            self._is_watched,
+            self._check_stopping,
         )
 
     async def run(self) -> None:
         while True:
-            began, rows = time.monotonic(), self._intake.manifest.sketch().fold()
+            began, rows = time.monotonic(), self._ingestor.manifest.sketch().fold()
             try:
                 found = await self._scan()
             except Exception as problem:  # nothing else would notice that this task has ended
                 why = f"the inventory of the store failed and will be retried: {problem!r}"
-                self._intake.report(Report("warning", "tried_again", why))
+                self._ingestor.report(Report("warning", "tried_again", why))
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             await self._wait(rows, 0.0 if found else REST_FACTOR * (time.monotonic() - began))
@@ -61,42 +65,44 @@ class InventoryTask:
             return
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            now, waited_seconds = self._intake.manifest.sketch().fold(), time.monotonic() - began
+            now, waited_seconds = self._ingestor.manifest.sketch().fold(), time.monotonic() - began
             rested = waited_seconds >= rest_seconds and (now != rows or waited_seconds >= INTERVAL_SECONDS)
             if rested or now[0] > 2 * rows[0]:
                 return
 
     async def _scan(self) -> int:
-        intake, manifest = self._intake, self._intake.manifest
-        kinds = {kind.name: kind.namespace == "node" for kind in intake.fleet().kinds}
+        ingestor, manifest = self._ingestor, self._ingestor.manifest
+        kinds = {kind.name: kind.namespace == "node" for kind in ingestor.fleet().kinds}
         copies = self._inventory.scan(kinds, keep_unrecorded=manifest.boot == 1 or bool(manifest.fact(REBUILT)))
         count = 0
         while batch := await asyncio.to_thread(_next_batch, copies):
-            intake.post(Published(FOUND, tuple(batch)))
-            intake.spawn(self._withdraw_if_removed([place for _, place in batch]))
+            ingestor.post(Published(FOUND, tuple(batch)))
+            ingestor.spawn(self._withdraw_if_removed([place for _, place in batch]))
             count += len(batch)
         if manifest.boot == 1 and self._inventory.unknown_private and not manifest.fact(REBUILT):
             await manifest.set_fact(REBUILT, "1")  # the manifest was deleted: the next start must keep private files
         if count:
-            intake.report(Report("info", "copies_found", f"found {count} copies that the manifest did not list"))
+            ingestor.report(Report("info", "copies_found", f"found {count} copies that the manifest did not list"))
         return count
 
     async def _withdraw_if_removed(self, places: list[Place]) -> None:
         """The core forgets a private file before it unlinks the file, and a scan can run in between."""
         await asyncio.sleep(POLL_SECONDS)
-        for place in await asyncio.to_thread(self._intake.depot.missing, places):
-            self._intake.post(Withdrawn(place, f"{place.path} was removed"))
+        for place in await asyncio.to_thread(self._ingestor.blobstore.missing, places):
+            self._ingestor.post(Withdrawn(place, f"{place.path} was removed"))
 
     def _is_watched(self, path: str) -> bool:
-        watcher = self._intake.watcher
+        watcher = self._ingestor.watcher
         if watcher is None:
             return False
         if unit := watcher.units.around(path.removesuffix("/")):
             return bool(watcher.units.found.get(unit))
-        return not is_folder_path(path) and any(watcher.watches(path, kind.name) for kind in self._intake.fleet().kinds)
+        return not is_folder_path(path) and any(
+            watcher.watches(path, kind.name) for kind in self._ingestor.fleet().kinds
+        )
 
     def _check_stopping(self, _read_bytes: int) -> None:
-        if self._intake.stopping:
+        if self._ingestor.stopping:
             raise _Stopped
 
 

@@ -18,11 +18,11 @@ from storage.archive.layout import Layout
 from storage.archive.link_targets import LinkTarget
 from storage.archive.tree import Tree
 from storage.blobstore.access import umask_meta
-from storage.blobstore.blobstore import Depot
+from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import Claims
 from storage.blobstore.ingest import Accepted
 from storage.blobstore.safe_paths import open_below, place_of, stamp_of
-from storage.errors import FileChanging, FileGone, sentences
+from storage.errors import FileChangingError, FileGoneError, sentences
 from storage.files import FileLayer
 
 TEXT_ENDINGS = (".log", ".jsonl")
@@ -59,38 +59,38 @@ class Pace:
         return True
 
 
-def copied_so_far(depot: Depot, path: str, final: bool = False) -> Accepted:
+def copied_so_far(blobstore: BlobStore, path: str, final: bool = False) -> Accepted:
     """In a thread: what an open file has now. Its place says which state that was, and that no copy lies there.
 
     A `final` copy of a plain log includes an unfinished last line, such as a progress bar. Half a JSON line is no use.
     """
     whole_lines = path.endswith(TEXT_ENDINGS) and not (final and path.endswith(".log"))
     files = FileLayer()
-    fd, status = open_below(files, depot.store.root, path)
+    fd, status = open_below(files, blobstore.store.root, path)
     try:
         with sentences(f"copy {path}"):
             end = _end_of_lines(fd, status.st_size) if whole_lines else status.st_size
             if not end:
-                raise FileGone(f"{path} has nothing yet")
-            accepted = depot.accept_stream(_blocks(fd, end), status.st_mode)
+                raise FileGoneError(f"{path} has nothing yet")
+            accepted = blobstore.accept_stream(_blocks(fd, end), status.st_mode)
     finally:
         files.close(fd)
     state = stamp_of(status)._replace(size=accepted.size)  # with half a line more it is another: that is still to come
-    meta = accepted.meta + umask_meta(depot.store.root, depot.store.root / path)
+    meta = accepted.meta + umask_meta(blobstore.store.root, blobstore.store.root / path)
     return replace(accepted, place=place_of(path, accepted.digest, state).left_alone(), meta=meta)
 
 
-def folder_so_far(depot: Depot, path: str, tree: Tree, take_over: bool = False) -> Accepted:
+def folder_so_far(blobstore: BlobStore, path: str, tree: Tree, take_over: bool = False) -> Accepted:
     """In a thread: copy a folder as `tree` lists it, because its program still writes it or its files are links.
 
-    Raises FileChanging when a file in it that is no log was written meanwhile.
+    Raises FileChangingError when a file in it that is no log was written meanwhile.
     """
     layout = Layout(tree.listing)
-    Claims(depot.store, FileLayer()).claim(path, layout.size, tree.mtime_ns, take_over)
+    Claims(blobstore.store, FileLayer()).claim(path, layout.size, tree.mtime_ns, take_over)
     with sentences(f"copy {path}"):
-        accepted = depot.accept_archive(_archive(depot.store.root, path, tree, layout))
+        accepted = blobstore.accept_archive(_archive(blobstore.store.root, path, tree, layout))
     place = Place(path, accepted.digest, tree.device, tree.mark, accepted.size, tree.mtime_ns)
-    meta = accepted.meta + umask_meta(depot.store.root, depot.store.root / path, tree.listing)
+    meta = accepted.meta + umask_meta(blobstore.store.root, blobstore.store.root / path, tree.listing)
     return replace(accepted, place=place.left_alone(), meta=meta)
 
 
@@ -108,8 +108,8 @@ def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarg
     files = FileLayer()
     try:
         fd = target.open() if target else open_below(files, root, path)[0]
-    except (FileGone, FileNotFoundError) as gone:
-        raise FileChanging(str(gone)) from gone
+    except (FileGoneError, FileNotFoundError) as gone:
+        raise FileChangingError(str(gone)) from gone
     try:
         yield from _blocks(fd, stamp[1])
         now = os.fstat(fd)
@@ -117,7 +117,7 @@ def _listed(root: Path, path: str, stamp: tuple[int, int, int], target: LinkTarg
         files.close(fd)
     is_log = (path.endswith(LOG_ENDINGS) or stays_open(path)) and now.st_size >= stamp[1]
     if not is_log and stamp != (now.st_ino, now.st_size, now.st_mtime_ns):
-        raise FileChanging(f"{path[:80]} changed while it was read")
+        raise FileChangingError(f"{path[:80]} changed while it was read")
 
 
 def _end_of_lines(fd: int, size: int) -> int:

@@ -23,7 +23,7 @@ _PIECE = re.compile(r"\*+|\?|\[!?.[^\]]*\]|.", re.DOTALL)  # an unclosed bracket
 NO_GLOBS: Mapping[str, Sequence[str]] = {}
 
 
-class PatternRefused(ValueError):
+class InvalidPatternError(ValueError):
     """A glob that cannot be used; the message says why and what to do."""
 
 
@@ -50,14 +50,14 @@ class KindPatterns:
         """The kind of the file at this relative path, or None when it is not watched."""
         if reserved(path):
             return None
-        return _first(self._stated, path) or (None if _is_draft(path) else _first(self._usual, path))
+        return _first(self._stated, path) or (None if _is_temp_file(path) else _first(self._usual, path))
 
     def may_hold(self, folder: str) -> bool:
         """Whether a file below this relative folder ("" is the root) could match; others need no look and no watch."""
         return not reserved(folder) and bool(self._folders.fullmatch("/" + folder if folder else ""))
 
 
-def _is_draft(path: str) -> bool:
+def _is_temp_file(path: str) -> bool:
     """Whether a file is hidden and has an ending: what a program is about to rename, as `.step-7.part`."""
     file = path.rpartition("/")[2]
     return file.startswith(".") and "." in file[1:]
@@ -83,9 +83,11 @@ def sidecar_base(path: str) -> str | None:
 def _parts(glob: str) -> list[str]:
     parts = glob.split("/")
     if not glob or any(part in ("", ".", "..") for part in parts):
-        raise PatternRefused(f"the pattern {glob!r} must be a plain path below the root, as in games/**/*.db")
+        raise InvalidPatternError(f"the pattern {glob!r} must be a plain path below the root, as in games/**/*.db")
     if reserved(glob):
-        raise PatternRefused(f"the pattern {glob!r} lies in a folder that spore keeps for itself; name another one")
+        raise InvalidPatternError(
+            f"the pattern {glob!r} lies in a folder that spore keeps for itself; name another one"
+        )
     return parts
 
 
@@ -134,5 +136,7 @@ def _class_expression(part: str, body: str) -> str:
     try:
         re.compile(expression)
     except re.error as error:
-        raise PatternRefused(f"the pattern part {part!r} has a bad range in [{body}]; write it low-high") from error
+        raise InvalidPatternError(
+            f"the pattern part {part!r} has a bad range in [{body}]; write it low-high"
+        ) from error
     return expression

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from node.ingest.patterns import KindPatterns, PatternRefused
+from node.ingest.patterns import InvalidPatternError, KindPatterns
 from node.ingest.stability import FileIdentity
 
 FACT = "latecomers"  # of the manifest; see docs/formats.md
@@ -26,7 +26,7 @@ Noted = tuple[int, tuple[str, ...], Globs]  # of the note saved last: how many f
 
 
 @dataclass(slots=True)
-class Latecomers:
+class PreexistingFiles:
     """Kept by the intake, on the event loop; `taken_in` is called from threads as well. Device and inode do not count:
     they change when a machine starts again."""
 
@@ -40,12 +40,12 @@ class Latecomers:
     _before: KindPatterns | None = None  # what it does not go by alone: all others were never looked at
 
     @classmethod
-    def all_there_is(cls, now_ns: int) -> Latecomers:
+    def all_there_is(cls, now_ns: int) -> PreexistingFiles:
         """Before the first scan has ended nothing is known of what lies anywhere."""
         return cls(now_ns, folders={EVERYWHERE: None})
 
     @classmethod
-    def read(cls, note: str | None) -> Latecomers:
+    def read(cls, note: str | None) -> PreexistingFiles:
         """As `note` wrote it. A note that cannot be read names nobody."""
         try:
             since_ns, files, folders, watched = json.loads(note or "")
@@ -66,7 +66,7 @@ class Latecomers:
         self._next, self._next_ns = {kind: list(patterns) for kind, patterns in globs.items()}, now_ns
         self._before = None
         if self.watched and self.watched != self._next:
-            with suppress(PatternRefused):  # of another release
+            with suppress(InvalidPatternError):  # of another release
                 self._before = KindPatterns(self.watched)
 
     def include(self, path: str, size: int, mtime_ns: int, now_ns: int) -> bool:

@@ -20,7 +20,7 @@ from node.ingest.patterns import KindPatterns, reserved, sidecar_base
 from node.ingest.sqlite.snapshot import untouched
 from node.ingest.stability import FileIdentity, has_log, log_identity, look
 from node.ingest.unmatched import Count
-from protocol.names import NAME_BYTES_MAX, NameRefused, check_path
+from protocol.names import NAME_BYTES_MAX, InvalidNameError, check_path
 from storage.blobstore.leases import OpenState
 
 BATCH_ENTRIES = 512  # looked at per hop to a thread: some milliseconds there, about one on the loop
@@ -233,7 +233,7 @@ def _named(path: str, seen: FileSeen | FolderSeen | UnitSeen) -> Entry:
         return seen  # what a folder listing gives has no other faults; the full check takes longer than the stat
     try:
         check_path(path)
-    except NameRefused as refusal:
+    except InvalidNameError as refusal:
         return Refused(path, str(refusal))
     return seen
 

@@ -50,7 +50,7 @@ from node.ingest.scan import (
 )
 from node.ingest.stability import FileIdentity
 from node.ingest.unprotected import Unprotected
-from protocol.names import NameRefused, check_path
+from protocol.names import InvalidNameError, check_path
 from storage.blobstore.leases import OpenState
 
 log = logging.getLogger(__name__)
@@ -304,7 +304,7 @@ class Watcher:
                 for entry in batch:
                     if not (isinstance(entry, FileSeen) and entry.path in unchanged and self._skip(entry)):
                         self._tell(self._enter, entry, waiting, live)
-                await self._candidates.room()
+                await self._candidates.space()
                 if len(batch) < BATCH_ENTRIES:
                     break
         return top not in self.liveness.unread
@@ -476,7 +476,7 @@ class Watcher:
     def _nameable(self, path: str) -> bool:
         try:
             check_path(path)
-        except NameRefused as refusal:
+        except InvalidNameError as refusal:
             self._say_once(path, str(refusal))
             return False
         return True

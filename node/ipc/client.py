@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from node.ipc.address import SOCKET_NAME, address_of
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentRefused, AgentStarts, CommandFailed, NoAgent
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, AgentStartingError, CommandError, NoAgent
 
 READ_BUFFER_BYTES = 256 << 10  # thousands of short answers, or a quarter of a block, in one system call
 LOOK_SECONDS = 0.5  # between looks whether an agent that starts answers
@@ -25,7 +25,7 @@ class Client:
     """One connection to the agent of a node's folder."""
 
     def __init__(self, directory: Path, seconds: float | None = None) -> None:
-        """Connect. Raises NoAgent, or CommandFailed when the socket is not ours to use. With `seconds`, whatever waits
+        """Connect. Raises NoAgent, or CommandError when the socket is not ours to use. With `seconds`, whatever waits
         longer for the agent raises TimeoutError."""
         self.directory = directory
         self.sock = _connect(directory, seconds)
@@ -44,12 +44,12 @@ class Client:
         self.close()
 
     def ask(self, command: str, **arguments: Any) -> Any:
-        """The one answer to a request. Raises AgentRefused, CommandFailed."""
+        """The one answer to a request. Raises AgentResponseError, CommandError."""
         self.send(command, arguments)
         return self.receive()["answer"]
 
     def rows(self, command: str, **arguments: Any) -> Iterator[Any]:
-        """The answers to a request that has many. Raises AgentRefused, CommandFailed."""
+        """The answers to a request that has many. Raises AgentResponseError, CommandError."""
         self.send(command, arguments)
         while (line := self.receive()).get("more"):
             yield line["answer"]
@@ -63,11 +63,11 @@ class Client:
         """The next line, if it is no error."""
         line = self.read_line()
         if "error" in line:
-            raise AgentRefused(line["error"], line["exit"])
+            raise AgentResponseError(line["error"], line["exit"])
         return line
 
     def read_line(self) -> dict[str, Any]:
-        """The next line, whatever it says. Raises CommandFailed at the end of the connection."""
+        """The next line, whatever it says. Raises CommandError at the end of the connection."""
         try:
             line = self._incoming.readline()
         except ConnectionResetError:
@@ -83,8 +83,8 @@ class Client:
             raise self.gone()
         return block
 
-    def gone(self) -> CommandFailed:
-        return CommandFailed(
+    def gone(self) -> CommandError:
+        return CommandError(
             f"the agent at {self.directory} stopped before it had answered; see its log, and start it again with "
             f"`spore agent {self.directory}`",
             EXIT_NOT_ACHIEVED,
@@ -97,7 +97,7 @@ def patient(directory: Path, seconds: float) -> Client:
     while True:
         try:
             return Client(directory)
-        except AgentStarts:
+        except AgentStartingError:
             if time.monotonic() >= until:
                 raise
         time.sleep(LOOK_SECONDS)
@@ -121,7 +121,7 @@ def _connect(directory: Path, seconds: float | None) -> socket.socket:
         raise TimeoutError from None
     except OSError as problem:
         sock.close()
-        raise CommandFailed(
+        raise CommandError(
             f"the agent at {directory} cannot be reached ({problem.strerror}): run this as the agent's user or as a "
             "member of its group",
             EXIT_USAGE,
@@ -133,7 +133,7 @@ def _nobody(directory: Path, quickly: bool) -> NoAgent:
     from node.agent.startup import starting_at
 
     if doing := starting_at(directory):
-        return AgentStarts(f"the agent at {directory} is starting and does not answer yet: it is {doing}")
+        return AgentStartingError(f"the agent at {directory} is starting and does not answer yet: it is {doing}")
     if (directory / "identity").is_dir():
         if not quickly and (why := _shut_out(directory)):
             return NoAgent(f"no agent runs at {directory}, and none can start: {why}")

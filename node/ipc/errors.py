@@ -8,7 +8,7 @@ EXIT_USAGE = 2  # wrong usage or configuration
 EXIT_NO_AGENT = 3  # no agent running
 
 
-class CommandFailed(Exception):
+class CommandError(Exception):
     """Ends a command with its sentence and exit code."""
 
     def __init__(self, sentence: str, exit_code: int = EXIT_NOT_ACHIEVED) -> None:
@@ -17,16 +17,16 @@ class CommandFailed(Exception):
         self.exit_code = exit_code
 
 
-class AgentRefused(CommandFailed):
+class AgentResponseError(CommandError):
     """The agent answered with an error; sentence and code are its own."""
 
 
-class NoAgent(CommandFailed):
+class NoAgent(CommandError):
     """Nobody answers at the node's socket."""
 
     def __init__(self, sentence: str) -> None:
         super().__init__(sentence, EXIT_NO_AGENT)
 
 
-class AgentStarts(NoAgent):
+class AgentStartingError(NoAgent):
     """Nobody answers there yet: an agent is on its way."""

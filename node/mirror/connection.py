@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 
 from node.ipc.address import user_name
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 from node.mirror import endpoint
 from node.mirror.addresses import Address
 from node.mirror.endpoint.channel import Broken, Channel, Refused, reason
@@ -61,7 +61,7 @@ def _through_agent(node: str, directory: Path, pace: Pace) -> Iterator[Channel]:
         with Client(directory) as client:
             client.ask("tunnel", node=node)
             sock = client.sock.dup()
-    except CommandFailed as problem:
+    except CommandError as problem:
         if problem.sentence.startswith("there is no command"):
             raise Refused("the agent of this machine is a release without mirrors; upgrade it") from None
         raise (Refused if problem.exit_code == EXIT_USAGE else Broken)(problem.sentence) from None

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from node.bulk.stream import sentence_of
 from node.ingest.checkpoints.frameworks import SILENT_SECONDS
-from node.ipc.interface import Facts
+from node.ipc.interface import JsonObject
 from protocol.clock import stamp_ms
 from protocol.effects import Report
 from protocol.events import Declare
@@ -25,7 +25,7 @@ from protocol.names import is_incomplete
 from protocol.values import OPEN_MARK, Record
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 LOOK_SECONDS = 2.0  # between looks for what is due
 REST_SECONDS = 0.01  # or so long for each artifact looked at: many times what that costs
@@ -51,19 +51,19 @@ def is_complete(record: Record, now_ms: int) -> bool:
 class Deliveries:
     """Of one agent: a task for each target, so that one that is away keeps no other waiting."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
-        self.standing: dict[str, Facts] = {}  # by target
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self.standing: dict[str, JsonObject] = {}  # by target
 
     def follow_fleet(self) -> None:
-        for name in {name for kind in self._core.fleet.kinds for name in kind.send_to} - self.standing.keys():
+        for name in {name for kind in self._context.fleet.kinds for name in kind.send_to} - self.standing.keys():
             self.standing[name] = {"target": name, "pending": 0, "pending_bytes": 0, "sent_at": None, "why": ""}
-            self._core.spawn(self._core.persist(self.deliver, name))
+            self._context.spawn(self._context.persist(self.deliver, name))
 
     async def deliver(self, name: str) -> None:
-        core, facts, pause = self._core, self.standing[name], LOOK_SECONDS
-        while kinds := [kind.name for kind in core.fleet.kinds if name in kind.send_to]:
-            target = core.fleet.targets[name]
+        context, facts, pause = self._context, self.standing[name], LOOK_SECONDS
+        while kinds := [kind.name for kind in context.fleet.kinds if name in kind.send_to]:
+            target = context.fleet.targets[name]
             due, seen = await self._due(target, kinds)
             facts.update(pending=len(due), pending_bytes=sum(record.size for record in due))
             why = ""
@@ -73,7 +73,9 @@ class Deliveries:
                 if away:
                     break
             if why and why != facts["why"]:
-                core.report(Report("warning", "not_sent", f"{facts['pending']} waiting for the target {name}: {why}"))
+                context.report(
+                    Report("warning", "not_sent", f"{facts['pending']} waiting for the target {name}: {why}")
+                )
             facts["why"], pause = why, min(2 * pause, AGAIN_SECONDS_MAX) if why else LOOK_SECONDS
             await asyncio.sleep(max(pause, seen * REST_SECONDS))
         del self.standing[name]
@@ -82,38 +84,40 @@ class Deliveries:
         """And among how many."""
         due, seen = [], 0
         for kind in kinds:
-            async for page in self._core.manifest.queries.all_artifacts(f"{kind}/*", PAGE):
+            async for page in self._context.manifest.queries.all_artifacts(f"{kind}/*", PAGE):
                 seen += len(page)
                 for record in (listed.record for listed in page if self._is_ours(listed.record)):
-                    receipt = self._core.replica.ctx.current(receipt_name(target, record))
+                    receipt = self._context.core.ctx.current(receipt_name(target, record))
                     sent = dict(receipt.meta).get("stamp", -1) if receipt else -1
-                    if is_complete(record, self._core.now_ms()) and not (isinstance(sent, int) and sent >= record.hlc):
+                    if is_complete(record, self._context.now_ms()) and not (
+                        isinstance(sent, int) and sent >= record.hlc
+                    ):
                         due.append(record)
         return due, seen
 
     def _is_ours(self, record: Record) -> bool:
-        core = self._core
-        members = core.replica.members
-        if record.origin == core.node or members.is_alive(record.origin):
-            return record.origin == core.node
-        if time.monotonic() - core.started < SETTLED_INTERVALS * core.fleet.routing.gossip_interval_seconds:
+        context = self._context
+        members = context.core.members
+        if record.origin == context.node or members.is_alive(record.origin):
+            return record.origin == context.node
+        if time.monotonic() - context.started < SETTLED_INTERVALS * context.fleet.routing.gossip_interval_seconds:
             return False
-        holders = {holding.node for holding in core.manifest.holdings(record.digest)}
-        return core.node in holders and not any(node < core.node and members.is_alive(node) for node in holders)
+        holders = {holding.node for holding in context.manifest.holdings(record.digest)}
+        return context.node in holders and not any(node < context.node and members.is_alive(node) for node in holders)
 
     async def _send(self, name: str, target: Target, records: list[Record]) -> tuple[str, bool]:
         """Why some were not sent, and whether that concerns all."""
         from node.mirror.registry import python_running
 
-        core, pipe = self._core, asyncio.subprocess.PIPE
-        egress = core.replica.ctx.egress_bytes_per_second
+        context, pipe = self._context, asyncio.subprocess.PIPE
+        egress = context.core.ctx.egress_bytes_per_second
         order = {
-            "directory": str(core.directory),
-            "cluster": core.fleet.cluster,
+            "directory": str(context.directory),
+            "cluster": context.fleet.cluster,
             "name": name,
             "target": asdict(target),
             "artifacts": [(record.name, record.size) for record in records],
-            "free_bytes_min": 2 * core.fleet.routing_for(core.node).min_free_bytes,
+            "free_bytes_min": 2 * context.fleet.routing_for(context.node).min_free_bytes,
             "bytes_per_second": egress // EGRESS_SHARE if egress and target.ssh else None,
         }
         courier = await asyncio.create_subprocess_exec(
@@ -138,10 +142,12 @@ class Deliveries:
             await courier.wait()
 
     async def _sent(self, name: str, target: Target, record: Record, kept: int) -> None:
-        await self._core.ask(lambda number: Declare(number, receipt_name(target, record), (("stamp", record.hlc),)))
+        await self._context.ask(lambda number: Declare(number, receipt_name(target, record), (("stamp", record.hlc),)))
         facts = self.standing[name]
         facts.update(
             pending=facts["pending"] - 1, pending_bytes=facts["pending_bytes"] - record.size, sent_at=time.time()
         )
         beside = f"; {kept} of its files had other versions there, which are kept beside them" * bool(kept)
-        self._core.report(Report("warning" if kept else "info", "sent", f"{record.name} is verified at {name}{beside}"))
+        self._context.report(
+            Report("warning" if kept else "info", "sent", f"{record.name} is verified at {name}{beside}")
+        )

@@ -29,7 +29,7 @@ NAMED_MAX = 100  # paths in a status
 PENDING_MAX = 200_000  # paths remembered for a destination; beyond, it is offered everything
 
 Connect = Callable[[Address], AbstractContextManager[Channel]]
-Facts = dict[str, Any]
+JsonObject = dict[str, Any]
 
 
 class Lane:
@@ -168,7 +168,7 @@ class Lane:
     def _rate_now(self) -> float:
         return (self._moved_bytes() - self._began[1]) / max(time.monotonic() - self._began[0], 0.001)
 
-    def facts(self, named_max: int | None = NAMED_MAX) -> Facts:
+    def facts(self, named_max: int | None = NAMED_MAX) -> JsonObject:
         left, state, why = {**self.tree.left, **self.outcome.left}, self.state, self.why
         if state == "equal" and (left or self._pending):
             state, why = "behind", next((f"{path or '.'}: {said}" for path, said in left.items()), "")
@@ -190,7 +190,7 @@ class Lane:
         }
 
 
-def listed(outcome: Outcome, named_max: int | None = None) -> Facts:
+def listed(outcome: Outcome, named_max: int | None = None) -> JsonObject:
     """As `--json` has it."""
     return {
         "changes": [

@@ -13,14 +13,14 @@ from functools import partial
 from pathlib import Path
 
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.mirror.addresses import Address, read_address
 from node.mirror.connection import connect, paced
-from node.mirror.destination import PENDING_MAX, Facts, Lane
+from node.mirror.destination import PENDING_MAX, JsonObject, Lane
 from node.mirror.endpoint.access import is_ours
 from node.mirror.endpoint.channel import Refused
 from node.mirror.endpoint.sender import Manner, Outcome
-from node.mirror.endpoint.tree import SIDECARS, Recent, Tree
+from node.mirror.endpoint.tree import SIDECARS, RecentChanges, Tree
 from node.mirror.ignore_rules import Rules, is_rule
 from node.mirror.inotify import Notifications
 from node.mirror.plans import Plan
@@ -138,7 +138,7 @@ class Mirror:
     def new_lanes(self) -> list[Lane]:
         """For the nodes that match by now. Those to nodes that are gone for good are stopped."""
         if any(address.is_glob for address in self.addresses):
-            with suppress(CommandFailed), Client(self._directory) as client:
+            with suppress(CommandError), Client(self._directory) as client:
                 self._nodes = [peer["node"] for peer in client.ask("peers") if _is_expected(peer)]
         wanted = [
             dict.fromkeys(one for each in source.addresses for one in self._matching(each)) for source in self.sources
@@ -147,7 +147,7 @@ class Mirror:
             raise Refused(f"a mirror has {LANES_MAX} destinations at most; `spore broadcast` reaches any number")
         made = []
         for source, addresses in zip(self.sources, wanted, strict=True):
-            source.tree.recent = (source.tree.recent or Recent()) if len(addresses) > 1 else None
+            source.tree.recent = (source.tree.recent or RecentChanges()) if len(addresses) > 1 else None
             for address in source.lanes.keys() - addresses:
                 source.lanes.pop(address).stop()
             for address in addresses:
@@ -173,7 +173,7 @@ class Mirror:
             lane.pause(paused)
             threading.Thread(target=lane.keep, args=(tell,), daemon=True).start()
 
-    def facts(self) -> list[Facts]:
+    def facts(self) -> list[JsonObject]:
         return [
             lane.facts() | ({"state": "refused", "why": source.trouble} if source.trouble else {})
             for source in self.sources
@@ -189,5 +189,5 @@ class Mirror:
                 yield f"{source.tree.path} is looked through again and again, since {source.notifications.gap}"
 
 
-def _is_expected(peer: Facts) -> bool:
+def _is_expected(peer: JsonObject) -> bool:
     return peer["state"] in ("alive", "suspect") or not (peer["ephemeral"] or peer["state"] == "removed")

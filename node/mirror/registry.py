@@ -126,9 +126,9 @@ def resume_all(directory: Path) -> None:
 
 
 def _replace(file: Path, content: dict[str, Any], durable: bool) -> None:
-    with file.with_suffix(".new").open("w") as draft:
-        json.dump(content, draft)
-        draft.flush()
+    with file.with_suffix(".new").open("w") as temp_file:
+        json.dump(content, temp_file)
+        temp_file.flush()
         if durable:
-            os.fsync(draft.fileno())
-    os.replace(draft.name, file)
+            os.fsync(temp_file.fileno())
+    os.replace(temp_file.name, file)

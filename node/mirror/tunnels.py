@@ -24,15 +24,15 @@ from urllib.parse import quote, unquote
 
 from node.bulk.client import Job
 from node.bulk.http1 import MIRROR_PATH, Head, answer_head
-from node.bulk.stream import PIECE_BYTES, Stream, StreamBroken, sentence_of
+from node.bulk.stream import PIECE_BYTES, Stream, StreamBrokenError, sentence_of
 from node.ipc.address import peer_user, user_name
-from node.ipc.interface import EXIT_USAGE, DoorError
+from node.ipc.interface import EXIT_USAGE, ApiError
 from protocol.effects import Report
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 SERVED_MAX = 24  # of the listener's 64 bulk connections, and below its 32 for one address: the rest is for artifacts
 OPENED_MAX = 256  # by users of this machine: a thread each, of the 512 that the systemd unit allows
@@ -49,8 +49,8 @@ USER, GUEST, CALL = "spore-user", "spore-guest", "spore-call"
 class Tunnels:
     """Of one agent. `open` and `answer_calls` run on the event loop, all else in threads."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
         self._served, self._opened = threading.Semaphore(SERVED_MAX), threading.Semaphore(OPENED_MAX)
         self._calls: dict[tuple[str, str], tuple[socket.socket, Future[None]]] = {}
         self._calling: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by node: one record, so one call
@@ -58,19 +58,19 @@ class Tunnels:
     # --- for a user of this machine ---
 
     async def open(self, node: str, guest: bool, sock: socket.socket) -> None:
-        """From now on a duplicate of `sock` leads to a far end on this node. Raises DoorError."""
-        core, members = self._core, self._core.replica.members
+        """From now on a duplicate of `sock` leads to a far end on this node. Raises ApiError."""
+        context, members = self._context, self._context.core.members
         asker = {USER: quote(user_name(peer_user(sock))), GUEST: str(int(guest))}
-        if node not in (core.node, *core.fleet.hosts, *members.peers):
-            raise DoorError(f"no node {node} is known here (see `spore peers`); over SSH it is USER@{node}", EXIT_USAGE)
-        if guest and node in (core.node, *core.fleet.nfs_members(core.node), *members.mates()):
-            raise DoorError(f"the files of {node} are on this machine; copy them with your own rights", EXIT_USAGE)
-        if node != core.node and not core.address_of(node):
+        if node not in (context.node, *context.fleet.hosts, *members.peers):
+            raise ApiError(f"no node {node} is known here (see `spore peers`); over SSH it is USER@{node}", EXIT_USAGE)
+        if guest and node in (context.node, *context.fleet.nfs_members(context.node), *members.root_peers()):
+            raise ApiError(f"the files of {node} are on this machine; copy them with your own rights", EXIT_USAGE)
+        if node != context.node and not context.address_of(node):
             async with self._calling[node]:
                 await self._call(node, asker, sock)
             return
         if not self._opened.acquire(blocking=False):
-            raise DoorError(f"this node carries {OPENED_MAX} mirrors already")
+            raise ApiError(f"this node carries {OPENED_MAX} mirrors already")
         standing: Future[None] = Future()
         standing.set_running_or_notify_cancel()
         _in_thread(self._lead, node, asker, sock.dup(), standing)
@@ -79,46 +79,46 @@ class Tunnels:
     def _lead(self, node: str, asker: dict[str, str], sock: socket.socket, standing: Future[None]) -> None:
         try:
             with sock:
-                if node == self._core.node:
+                if node == self._context.node:
                     self._start_end(node, asker, sock)
                     standing.set_result(None)
                     return
                 with closing(self._dial(node, asker)) as stream:
                     standing.set_result(None)
                     self._carry(stream, sock)
-        except (DoorError, StreamBroken, OSError) as problem:
-            standing.set_exception(problem if isinstance(problem, DoorError) else DoorError(sentence_of(problem)))
+        except (ApiError, StreamBrokenError, OSError) as problem:
+            standing.set_exception(problem if isinstance(problem, ApiError) else ApiError(sentence_of(problem)))
         finally:
             self._opened.release()
 
     def _dial(self, node: str, headers: dict[str, str]) -> Stream:
-        connection = self._core.transfers.connections.take(node, Job(), fresh=True)
+        connection = self._context.transfers.connections.take(node, Job(), fresh=True)
         try:
             connection.send_request("POST", MIRROR_PATH, headers)
             head = connection.read_answer(connection.stream.patience.stall_seconds)
             if head.status == 404:
-                raise DoorError(f"{node} runs a release of spore without mirrors; upgrade it", EXIT_USAGE)
+                raise ApiError(f"{node} runs a release of spore without mirrors; upgrade it", EXIT_USAGE)
             if head.status != 200:
-                raise DoorError(connection.read_sentence(head))
+                raise ApiError(connection.read_sentence(head))
         except BaseException:
             connection.stream.close()
             raise
         return connection.stream
 
     async def _call(self, node: str, asker: dict[str, str], sock: socket.socket) -> None:
-        core = self._core
-        if not core.replica.members.is_alive(node):
-            raise DoorError(f"{node} is away")
-        if not core.replica.members.own.address:
-            raise DoorError(f"neither {core.node} nor {node} has an address that the other could dial", EXIT_USAGE)
+        context = self._context
+        if not context.core.members.is_alive(node):
+            raise ApiError(f"{node} is away")
+        if not context.core.members.own.address:
+            raise ApiError(f"neither {context.node} nor {node} has an address that the other could dial", EXIT_USAGE)
         word, answered = os.urandom(8).hex(), Future[None]()
         answered.set_running_or_notify_cancel()
         self._calls[node, word] = sock.dup(), answered
-        core.post(Declare(0, f"{CALLS}/{node}/{core.node}", (*asker.items(), (CALL, word))))
+        context.post(Declare(0, f"{CALLS}/{node}/{context.node}", (*asker.items(), (CALL, word))))
         try:
             await asyncio.wait_for(asyncio.wrap_future(answered), CALL_SECONDS)
         except TimeoutError:
-            raise DoorError(f"{node} did not call back: it is away, or runs a release without mirrors") from None
+            raise ApiError(f"{node} did not call back: it is away, or runs a release without mirrors") from None
         finally:
             if unanswered := self._calls.pop((node, word), None):
                 unanswered[0].close()
@@ -146,12 +146,12 @@ class Tunnels:
         return ""
 
     async def answer_calls(self) -> None:
-        core, heard = self._core, dict[str, int]()
+        context, heard = self._context, dict[str, int]()
         while True:
-            dialled = core.replica.members.own.address
+            dialled = context.core.members.own.address
             await asyncio.sleep(CALL_SECONDS if dialled else CALL_LOOK_SECONDS)
-            for call in () if dialled else core.manifest.below(f"{CALLS}/{core.node}", CALLS_MAX):
-                if call.hlc > heard.get(call.name, 0) and core.replica.members.is_alive(call.origin):
+            for call in () if dialled else context.manifest.below(f"{CALLS}/{context.node}", CALLS_MAX):
+                if call.hlc > heard.get(call.name, 0) and context.core.members.is_alive(call.origin):
                     heard[call.name] = call.hlc
                     _in_thread(
                         self._call_back, call.origin, {key: quote(unquote(str(said))) for key, said in call.meta}
@@ -160,7 +160,7 @@ class Tunnels:
     def _call_back(self, node: str, asker: dict[str, str]) -> None:
         if self._served.acquire(timeout=CALL_SECONDS):
             with (
-                suppress(DoorError, StreamBroken, OSError),
+                suppress(ApiError, StreamBrokenError, OSError),
                 closing(self._dial(node, {CALL: asker.get(CALL, "")})) as stream,
             ):
                 self._carry_to_end(stream, asker)
@@ -178,9 +178,9 @@ class Tunnels:
         from node.mirror.permissions import access_of
         from node.mirror.registry import python_running
 
-        core = self._core
-        holds_copies = not core.fleet.host(core.node).excluded
-        access = access_of(core.fleet.routing_for(core.node), core.directory, core.store.root, holds_copies)
+        context = self._context
+        holds_copies = not context.fleet.host(context.node).excluded
+        access = access_of(context.fleet.routing_for(context.node), context.directory, context.store.root, holds_copies)
         access = access._replace(who=f"{unquote(asker.get(USER, ''))[:64]}@{node}", guest=asker.get(GUEST) != "0")
         command = [*python_running("node.mirror.endpoint.service", "-S"), json.dumps(access._asdict())]
         _in_thread(
@@ -199,7 +199,7 @@ class Tunnels:
                     if time.monotonic() - written_at < WRITTEN_SECONDS:
                         continue
                     written_at = time.monotonic()
-                self._core.report_from_thread(Report(level, event, sentence_of(sentence)))
+                self._context.report_from_thread(Report(level, event, sentence_of(sentence)))
 
     # --- both ---
 
@@ -208,10 +208,13 @@ class Tunnels:
 
         One thread does for both directions, since the two ends never say much at the same time.
         """
-        core, poll = self._core, select.poll()
-        pace, routing = core.throttle.pace(stream.peer, id(stream), PRIORITY), core.fleet.routing_for(core.node)
+        context, poll = self._context, select.poll()
+        pace, routing = (
+            context.throttle.pace(stream.peer, id(stream), PRIORITY),
+            context.fleet.routing_for(context.node),
+        )
         was_alive, checked = False, 0.0
-        with suppress(StreamBroken, OSError):
+        with suppress(StreamBrokenError, OSError):
             stream.keep_alive(SILENT_SECONDS)
             sock.settimeout(SILENT_SECONDS)
             for each in (stream, sock):
@@ -223,9 +226,9 @@ class Tunnels:
                         sock.sendall(arrived)
                 ready = dict(poll.poll(CHECK_SECONDS * 1000))
                 if time.monotonic() - checked >= CHECK_SECONDS:
-                    core.contexts.check(stream.certificate)
-                    alive, checked = stream.peer in core.replica.members.alive, time.monotonic()
-                    if (was_alive and not alive) or core.fleet.routing_for(core.node) != routing:
+                    context.contexts.check(stream.certificate)
+                    alive, checked = stream.peer in context.core.members.alive, time.monotonic()
+                    if (was_alive and not alive) or context.fleet.routing_for(context.node) != routing:
                         return
                     was_alive = alive
                 if sock.fileno() in ready:

@@ -22,7 +22,7 @@ _EXTENSION_SERVER_NAME = 0
 _EXTENSION_ALPN = 16
 
 
-class HelloRefused(ValueError):
+class HelloRejectedError(ValueError):
     """Bytes that do not open a TLS connection. `reason` is plaintext or garbage; the message is a sentence."""
 
     def __init__(self, reason: str, message: str) -> None:
@@ -39,7 +39,7 @@ class ClientHello:
 
 
 def parse(peeked: bytes) -> ClientHello | None:
-    """The hello at the start of a connection, or None while more bytes are needed. Raises HelloRefused."""
+    """The hello at the start of a connection, or None while more bytes are needed. Raises HelloRejectedError."""
     if not peeked:
         return None
     if peeked[0] != _RECORD_HANDSHAKE:
@@ -47,16 +47,18 @@ def parse(peeked: bytes) -> ClientHello | None:
     body = _hello_body(peeked)
     if body is None:
         if len(peeked) >= HELLO_BYTES_MAX:
-            raise HelloRefused("garbage", f"its TLS hello is longer than {HELLO_BYTES_MAX} bytes")
+            raise HelloRejectedError("garbage", f"its TLS hello is longer than {HELLO_BYTES_MAX} bytes")
         return None
     return _read_hello(_Reader(body))
 
 
-def _not_tls(peeked: bytes) -> HelloRefused:
+def _not_tls(peeked: bytes) -> HelloRejectedError:
     verb = peeked[:8].split(b" ")[0]
     if verb.isalpha() and verb.isupper():
-        return HelloRefused("plaintext", "it speaks plain HTTP: this port speaks TLS 1.3 with client certificates only")
-    return HelloRefused("garbage", "it does not speak TLS: check address and port")
+        return HelloRejectedError(
+            "plaintext", "it speaks plain HTTP: this port speaks TLS 1.3 with client certificates only"
+        )
+    return HelloRejectedError("garbage", "it does not speak TLS: check address and port")
 
 
 def _hello_body(peeked: bytes) -> bytes | None:
@@ -65,12 +67,12 @@ def _hello_body(peeked: bytes) -> bytes | None:
     for fragment in _fragments(peeked):
         message += fragment
         if message[0] != _MESSAGE_CLIENT_HELLO:
-            raise HelloRefused("garbage", "its first TLS message is no hello")
+            raise HelloRejectedError("garbage", "its first TLS message is no hello")
         if len(message) < _MESSAGE_HEADER_BYTES:
             continue
         end = _MESSAGE_HEADER_BYTES + int.from_bytes(message[1:4], "big")
         if end > HELLO_BYTES_MAX:
-            raise HelloRefused("garbage", f"its TLS hello is longer than {HELLO_BYTES_MAX} bytes")
+            raise HelloRejectedError("garbage", f"its TLS hello is longer than {HELLO_BYTES_MAX} bytes")
         if len(message) >= end:
             return message[_MESSAGE_HEADER_BYTES:end]
     return None
@@ -82,7 +84,7 @@ def _fragments(peeked: bytes) -> Iterator[bytes]:
     while len(peeked) - at >= _RECORD_HEADER_BYTES:
         length = int.from_bytes(peeked[at + 3 : at + 5], "big")
         if peeked[at] != _RECORD_HANDSHAKE or peeked[at + 1] != 3 or not 1 <= length <= _RECORD_BYTES_MAX:
-            raise HelloRefused("garbage", "its TLS records are malformed")
+            raise HelloRejectedError("garbage", "its TLS records are malformed")
         fragment = peeked[at + _RECORD_HEADER_BYTES : at + _RECORD_HEADER_BYTES + length]
         if fragment:
             yield fragment
@@ -99,7 +101,7 @@ class _Reader:
     def take(self, count: int) -> bytes:
         end = self._at + count
         if end > len(self._content):
-            raise HelloRefused("garbage", "its TLS hello is malformed")
+            raise HelloRejectedError("garbage", "its TLS hello is malformed")
         taken, self._at = self._content[self._at : end], end
         return taken
 

@@ -11,7 +11,7 @@ import aiohttp
 
 from node.network.listener import WEB_ALPN
 from node.network.session import CODE_REFUSED, SessionLimits, close_socket
-from node.pki.admission import HandshakeFault, PeerRefused, explain_handshake_error
+from node.pki.admission import HandshakeFault, PeerRejectedError, explain_handshake_error
 from node.pki.tls import IdentityContexts, shown_certificate
 from node.pki.tokens import TokenError, check_address
 from protocol.values import NodeId
@@ -75,7 +75,7 @@ async def _checked_certificate(
         raise DialError(f"{peer} was lost before its hello")  # a server without a certificate completes no handshake
     try:
         contexts.check(certificate, expected_node=peer)
-    except PeerRefused as refusal:
+    except PeerRejectedError as refusal:
         await close_socket(connection, CODE_REFUSED, "you are not the node I dialled", limits.close_seconds)
         raise DialError(refusal.message, refusal.reason) from refusal
     return certificate

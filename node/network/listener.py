@@ -23,7 +23,7 @@ import ssl
 import threading
 from collections.abc import Callable
 
-from node.network.clienthello import HELLO_BYTES_MAX, ClientHello, HelloRefused, parse
+from node.network.clienthello import HELLO_BYTES_MAX, ClientHello, HelloRejectedError, parse
 from node.network.connections import ConnectionCount, ConnectionLimits, CountedSocket
 from node.pki.admission import HandshakeFault, explain_handshake_error
 from node.pki.rejection_log import RefusalLog
@@ -141,7 +141,7 @@ class Listener:
                     sock.close()
                 else:
                     await self._dispatch(sock, hello, host, address)
-            except HelloRefused as refusal:
+            except HelloRejectedError as refusal:
                 self._refusals.refused(refusal.reason, host, f"refused: {refusal}")
                 sock.close()
             except (OSError, EOFError) as problem:  # TimeoutError and SSLError are OSErrors
@@ -159,7 +159,7 @@ class Listener:
             self._start_bulk(sock, host, address)
         elif JOIN_ALPN in hello.alpn:
             if not self._contexts.identity.issuer:
-                raise HelloRefused("not-issuer", "it asks to join, and this node is no issuer")
+                raise HelloRejectedError("not-issuer", "it asks to join, and this node is no issuer")
             await self._serve(sock, self._join, self._contexts.join_server())
         else:
             await self._serve(sock, self._web, self._contexts.server(WEB_ALPN))
@@ -179,9 +179,11 @@ class Listener:
     def _start_bulk(self, sock: CountedSocket, host: str, address: str) -> None:
         hosts = tuple(self._bulk.values())
         if self._bulk_handler is None or len(hosts) >= self._limits.bulk_threads_max:
-            raise HelloRefused("crowded", f"this node serves {len(hosts)} bulk connections, which is all it takes")
+            raise HelloRejectedError(
+                "crowded", f"this node serves {len(hosts)} bulk connections, which is all it takes"
+            )
         if hosts.count(host) >= self._limits.bulk_per_address_max:
-            raise HelloRefused("crowded", f"it has {hosts.count(host)} bulk connections here already")
+            raise HelloRejectedError("crowded", f"it has {hosts.count(host)} bulk connections here already")
         # TLS takes the descriptor out of the socket it wraps; the count goes with the duplicate, closed at the end.
         duplicate = sock.dup()
         ended, sock.on_close = sock.on_close, None
@@ -200,7 +202,7 @@ class Listener:
         except RuntimeError as problem:
             raw.close()
             self._bulk_done(duplicate)
-            raise HelloRefused("crowded", "this node cannot start another thread") from problem
+            raise HelloRejectedError("crowded", "this node cannot start another thread") from problem
 
     def _run_bulk(
         self,
@@ -247,7 +249,7 @@ def _explain(problem: BaseException) -> HandshakeFault:
 async def _peek_hello(sock: socket.socket) -> ClientHello | None:
     """The ClientHello, left in the socket; None where the peer only looked whether the port is open.
 
-    Raises HelloRefused, EOFError when the peer closes in the middle of it, OSError.
+    Raises HelloRejectedError, EOFError when the peer closes in the middle of it, OSError.
     """
     seen = 0
     while True:

@@ -38,7 +38,7 @@ from node.network.session import (
     ending,
 )
 from node.network.unreached import Unreached
-from node.pki.admission import PeerRefused
+from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateFacts
 from node.pki.rejection_log import RefusalLog
 from node.pki.tls import IdentityContexts, shown_certificate
@@ -471,7 +471,7 @@ class Sessions:
     def _recheck(self, session: Session) -> None:
         try:
             self._contexts.check(session.certificate, expected_node=session.peer)
-        except PeerRefused as refusal:
+        except PeerRejectedError as refusal:
             self._refusals.refused(refusal.reason, session.peer, refusal.message)
             session.end(refusal.message, CODE_REFUSED)
 

@@ -33,7 +33,7 @@ from node.bulk.store import read_checked
 from node.bulk.throttle import PRIORITY_HEADER
 from node.network.app_server import AppServer
 from node.network.metrics_port import TEXT
-from node.pki.admission import PeerRefused
+from node.pki.admission import PeerRejectedError
 from node.pki.certificates import REQUEST_BYTES_MAX, CertificateFacts
 from node.pki.identity import IdentityError
 from node.pki.rejection_log import RefusalLog
@@ -65,7 +65,7 @@ T = TypeVar("T")
 
 
 class BlobStore(Protocol):
-    """What of `storage.blobstore.blobstore.Depot` is read here; its methods block."""
+    """What of `storage.blobstore.blobstore.BlobStore` is read here; its methods block."""
 
     def open_blob(self, digest: Digest) -> Blob | None: ...
 
@@ -74,7 +74,7 @@ class BlobStore(Protocol):
     def leaves(self, digest: Digest) -> tuple[Digest, ...] | None: ...
 
 
-class RenewalRefused(Exception):
+class RenewalRejectedError(Exception):
     """A certificate that is not renewed here; the message is a sentence for the asker."""
 
 
@@ -85,7 +85,8 @@ class _Unsatisfiable(Exception):
 class Web(AppServer):
     """The HTTPS side of a node. `start`, give `protocol` to the listener, `stop` when sessions and listener are.
 
-    `renew` blocks and may raise RenewalRefused; `pace` gives, for a peer, a transfer and a priority, what blocks until
+    `renew` blocks and may raise RenewalRejectedError; `pace` gives, for a peer, a transfer and a priority, what
+    blocks until
     a piece may be sent and says how much of it (the egress budgets).
     """
 
@@ -143,7 +144,7 @@ class Web(AppServer):
             return hung_up(request)
         try:
             self._facts(request)
-        except PeerRefused as refusal:
+        except PeerRejectedError as refusal:
             self._refusals.refused(refusal.reason, request.remote or "unknown", refusal.message)
             response = _sentence(403, refusal.message)
             response.force_close()
@@ -174,7 +175,7 @@ class Web(AppServer):
         csr, facts = await request.read(), self._facts(request)  # 413 above `client_max_size`
         try:
             certificate = await self._blocking(self._renew, facts, csr)
-        except RenewalRefused as refusal:
+        except RenewalRejectedError as refusal:
             self._report(Report("warning", "renewal-refused", f"node {facts.node}: {refusal}"))
             return _sentence(403, str(refusal))
         return web.Response(body=certificate, content_type="application/x-pem-file")

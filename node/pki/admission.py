@@ -14,7 +14,7 @@ from typing import NamedTuple
 from node.pki.certificates import CertificateError, CertificateFacts, describe
 
 
-class PeerRefused(ssl.SSLError):
+class PeerRejectedError(ssl.SSLError):
     """A peer that is not let in. `reason` is one of anonymous, foreign, expired, not_yet_valid, revoked, misnamed.
 
     It is an SSLError because it is raised inside handshakes: asyncio and aiohttp then treat it as a failed handshake.
@@ -27,7 +27,7 @@ class PeerRefused(ssl.SSLError):
 
 
 class HandshakeFault(NamedTuple):
-    """Why a handshake failed: a reason as in PeerRefused, or plaintext, protocol, closed, timeout, other."""
+    """Why a handshake failed: a reason as in PeerRejectedError, or plaintext, protocol, closed, timeout, other."""
 
     reason: str
     sentence: str
@@ -41,20 +41,22 @@ def check_peer(
     now: float,
     revocations: Mapping[str, int],
 ) -> CertificateFacts:
-    """The facts of an acceptable peer's certificate, or PeerRefused.
+    """The facts of an acceptable peer's certificate, or PeerRejectedError.
 
     `revocations` maps node id to unix seconds: whoever was admitted at or before that moment is out, whatever was
     renewed since. `expected_node` is whom we meant to dial; a listener passes None and takes the name from the facts.
     """
     if not certificate:
-        raise PeerRefused("anonymous", "refused a peer that showed no certificate: it must join the cluster first")
+        raise PeerRejectedError(
+            "anonymous", "refused a peer that showed no certificate: it must join the cluster first"
+        )
     try:
         facts = describe(certificate)
     except CertificateError as problem:
-        raise PeerRefused("foreign", f"refused a peer: {problem}") from problem
+        raise PeerRejectedError("foreign", f"refused a peer: {problem}") from problem
     refusal = _refusal(facts, expected_node, cluster, now, revocations)
     if refusal:
-        raise PeerRefused(refusal.reason, f"refused {facts}: {refusal.sentence}")
+        raise PeerRejectedError(refusal.reason, f"refused {facts}: {refusal.sentence}")
     return facts
 
 
@@ -109,7 +111,7 @@ _THEY_REFUSED = {
 
 def explain_handshake_error(error: BaseException) -> HandshakeFault:
     """The reason of a failed handshake, and of the read after it: under TLS 1.3 a refused client learns of it there."""
-    if isinstance(error, PeerRefused):
+    if isinstance(error, PeerRejectedError):
         return HandshakeFault(error.reason, error.message)
     if isinstance(error, ssl.SSLCertVerificationError):
         return _explain_verification(error)

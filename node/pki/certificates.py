@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from protocol.names import NameRefused, check_node
+from protocol.names import InvalidNameError, check_node
 
 DAY_SECONDS = 24 * 3600
 AUTHORITY_SECONDS = 3650 * DAY_SECONDS  # replacing an authority means joining every node anew: rarely
@@ -117,7 +117,7 @@ def issue(
 
     A renewal passes the `joined_at` of the certificate it renews. A join passes nothing, or, when the node was
     revoked, a time above that revocation: the clocks of revoker and issuer may differ.
-    Raises CertificateError, NameRefused.
+    Raises CertificateError, InvalidNameError.
     """
     ca_key, ca = _load_key(ca_key_pem), _load_certificate(ca_pem)
     if ca_key.public_key() != ca.public_key():
@@ -276,7 +276,7 @@ def _names(certificate: x509.Certificate) -> tuple[str, str, int | None]:
     cluster, _, node = nodes[0].partition("/")
     try:
         check_node(node)
-    except NameRefused as problem:
+    except InvalidNameError as problem:
         raise CertificateError(f"the certificate is not one of a node: {problem}") from problem
     if _common_name(certificate) != node:
         raise CertificateError("the certificate is not one of a node: its common name and its spore:// name differ")

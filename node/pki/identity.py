@@ -125,7 +125,7 @@ class Identity:
 def init_identity(directory: Path, cluster: str, node: str, *, now: float) -> Identity:
     """Begin a cluster: a new authority and the first node's certificate. Refuses a folder that has an identity.
 
-    Raises IdentityError, NameRefused, CertificateError, OSError.
+    Raises IdentityError, InvalidNameError, CertificateError, OSError.
     """
     check_node(node)
     _refuse_existing(directory)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from node.pki.admission import PeerRefused, explain_handshake_error
+from node.pki.admission import PeerRejectedError, explain_handshake_error
 
 ANSWER_BYTES_MAX = 4 << 20  # a hosts file of a thousand hosts is 200 kB
 STEP_SECONDS = 10.0  # for connecting, and for each read
@@ -64,7 +64,7 @@ def ask(
 def _explained(address: str) -> Iterator[None]:
     try:
         yield
-    except (PeerRefused, ssl.SSLCertVerificationError) as problem:
+    except (PeerRejectedError, ssl.SSLCertVerificationError) as problem:
         sentence = explain_handshake_error(problem).sentence
         raise AskError(f"{address} is not the issuer: {sentence}", distrusted=True) from problem
     except TimeoutError as problem:

@@ -10,16 +10,16 @@ from node.pki.identity import Identity, IdentityError
 from protocol.fleet import Fleet
 
 
-class StartRefused(Exception):
+class StartupError(Exception):
     """The agent cannot run like this; one sentence says what is wrong and what to do."""
 
 
 def load_node(directory: Path) -> tuple[Identity, Fleet]:
-    """Identity and hosts file, as far as they go together. Raises StartRefused, IdentityError, ConfigError."""
+    """Identity and hosts file, as far as they go together. Raises StartupError, IdentityError, ConfigError."""
     fleet = load_fleet(directory / HOSTS_FILE_NAME)
     identity = Identity.load(directory, now=time.time(), cluster=fleet.cluster)
     if identity.node not in fleet.hosts and not identity.facts.ephemeral:
-        raise StartRefused(
+        raise StartupError(
             f"node {identity.node} is not in {directory / HOSTS_FILE_NAME}; add it under hosts, or join with an "
             "ephemeral token"
         )
@@ -31,7 +31,7 @@ def shut_out(directory: Path) -> str:
     it."""
     try:
         load_node(directory)
-    except StartRefused as problem:
+    except StartupError as problem:
         return str(problem)
     except IdentityError as problem:
         return str(problem) if problem.reason == "expired" else ""

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from node.network.listener import WEB_ALPN
-from node.pki.admission import PeerRefused
+from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateError
 from node.pki.identity import Identity, IdentityError, replace_certificate
 from node.pki.issuer_client import AskError, ask
 from node.pki.tls import IdentityContexts
 
 
-class RenewalFailed(Exception):
+class RenewalFailedError(Exception):
     """No issuer renewed our certificate; the message says why for each."""
 
 
@@ -22,7 +22,7 @@ def renew_certificate(
     """Ask the issuers, given as (node, address), in turn; every context uses the new certificate afterwards. Blocks.
 
     An issuer signs its own. Who has the key and is not `marked` as an issuer any more asks the others: its key may be
-    of an authority that they have replaced. Raises RenewalFailed; the old certificate stays in use then.
+    of an authority that they have replaced. Raises RenewalFailedError; the old certificate stays in use then.
     """
     identity = contexts.identity
     csr = identity.renewal_csr()
@@ -40,14 +40,14 @@ def renew_certificate(
                 problems.append(f"{issuer}: {problem}")
     except (CertificateError, IdentityError, OSError) as problem:
         problems.append(str(problem))
-    raise RenewalFailed("the certificate was not renewed: " + ("; ".join(problems) or "no issuer is known"))
+    raise RenewalFailedError("the certificate was not renewed: " + ("; ".join(problems) or "no issuer is known"))
 
 
 def _ask_issuer(contexts: IdentityContexts, issuer: str, address: str, csr: bytes) -> bytes:
     def check(certificate: bytes | None) -> None:
         try:
             contexts.check(certificate, expected_node=issuer)
-        except PeerRefused as refusal:
+        except PeerRejectedError as refusal:
             raise AskError(refusal.message, distrusted=True) from refusal
 
     answered = ask(address, contexts.client(WEB_ALPN), "POST", "/v1/renew", csr, check=check)

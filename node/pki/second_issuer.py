@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from node.host.atomic_files import replace_file
 from node.network.listener import WEB_ALPN
-from node.pki.admission import PeerRefused
+from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateError, key_matches
 from node.pki.identity import CA_KEY, Identity, IdentityError
 from node.pki.issuer_client import AskError, ask
@@ -29,7 +29,7 @@ def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[],
     def check(certificate: bytes | None) -> None:
         try:
             contexts.check(certificate, expected_node=node)
-        except PeerRefused as refusal:
+        except PeerRejectedError as refusal:
             raise AskError(refusal.message, distrusted=True) from refusal
 
     key = (identity.folder / CA_KEY).read_bytes()

@@ -19,14 +19,14 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
-from node.pki.admission import PeerRefused, check_peer
+from node.pki.admission import PeerRejectedError, check_peer
 from node.pki.certificates import AUTHORITIES_MAX, CertificateFacts, ca_pin, describe_ca, issued_by, split_pem
 from node.pki.identity import Identity
 
 JOIN_ALPN = "spore-join"
 _NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL's x509_vfy.h; the ssl module has no name for it
 
-PeerCheck = Callable[[bytes | None], object]  # raises PeerRefused
+PeerCheck = Callable[[bytes | None], object]  # raises PeerRejectedError
 
 
 class _Connection(Protocol):
@@ -182,11 +182,12 @@ def unverified_join_context() -> ssl.SSLContext:
 def pinned_join_context(ca_pem: bytes, pin: str, issuer: str, clock: Callable[[], float]) -> CheckedContext:
     """For the second step: only the node that made the token, under the pinned authority, is spoken to.
 
-    Raises PeerRefused("foreign", …) when the fetched authority is not the pinned one: the secret must not be sent.
+    Raises PeerRejectedError("foreign", …) when the fetched authority is not the pinned one: the secret must not be
+    sent.
     """
     pinned = [authority for authority in split_pem(ca_pem, AUTHORITIES_MAX) if ca_pin(authority) == pin]
     if not pinned:
-        raise PeerRefused(
+        raise PeerRejectedError(
             "foreign",
             f"the authority at this address (pin {ca_pin(ca_pem)[:16]}…) is not the token's ({pin[:16]}…): "
             "somebody else answers there, or the token is of another cluster",
@@ -222,7 +223,7 @@ class IdentityContexts:
             revocations=self._revocations,
         )
         if certificate and not any(issued_by(certificate, authority) for authority in self.identity.authorities):
-            raise PeerRefused(
+            raise PeerRejectedError(
                 "foreign", f"refused {facts}: the authority that signed it was retired; it must join anew"
             )
         return facts

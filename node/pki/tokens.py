@@ -3,7 +3,7 @@
 `parse_token` and `Token.encode` are the word itself: where the issuer listens, the pin of the cluster's authority (so
 that a joiner knows whom it talks to before it sends the secret), an id, the secret, and what the token is good for.
 
-`TokenBook` is the issuer's memory, a JSON file in its identity folder. It holds no secret, only what checks one.
+`TokenStore` is the issuer's memory, a JSON file in its identity folder. It holds no secret, only what checks one.
 A use is taken durably before the certificate is handed out, and not at all where the join is refused. If the answer is
 lost then, the same joiner (same token, node and key) may ask again without taking another use. The CLI and the agent
 may use the book at the same time.
@@ -50,7 +50,7 @@ class TokenError(ValueError):
     """A token that cannot be read or made; the message says what to do."""
 
 
-class TokenRefused(Exception):
+class TokenRejectedError(Exception):
     """A join that is not granted. `reason` is one of unknown, wrong_secret, expired, used_up, unlisted."""
 
     def __init__(self, reason: str, message: str) -> None:
@@ -58,7 +58,7 @@ class TokenRefused(Exception):
         self.reason = reason
 
 
-class TokenBookDamaged(Exception):
+class TokenStoreDamagedError(Exception):
     """The book cannot be read; nothing is granted until an operator has looked."""
 
 
@@ -171,7 +171,7 @@ class _Entry:
     joins: tuple[tuple[str, str], ...] = ()
 
 
-class TokenBook:
+class TokenStore:
     """The tokens an issuer has given out. Calls block on a file lock and on fsync: keep them off the event loop."""
 
     def __init__(self, path: Path) -> None:
@@ -189,7 +189,8 @@ class TokenBook:
         issuer: str,
         now: float,
     ) -> str:
-        """A new token, durable in the book before it is returned. Raises TokenError, TokenBookDamaged, OSError."""
+        """A new token, durable in the book before it is returned. Raises TokenError, TokenStoreDamagedError,
+        OSError."""
         _check_terms(ttl_seconds, uses, addresses)
         check_node(issuer)
         secret, salt = secrets.token_bytes(SECRET_BYTES), secrets.token_bytes(16)
@@ -214,13 +215,13 @@ class TokenBook:
         body has issued be handed out.
 
         `key_sha256` is `certificates.csr_key_sha256` of the request, `listed` whether the hosts file has the node.
-        Raises TokenRefused, TokenBookDamaged, OSError (then no use was taken).
+        Raises TokenRejectedError, TokenStoreDamagedError, OSError (then no use was taken).
         """
         with self._locked():
             entries = self._read()
             entry = _checked_entry(entries.get(token_id), secret, now)
             if not listed and not entry.ephemeral:
-                raise TokenRefused(
+                raise TokenRejectedError(
                     "unlisted",
                     f"node {node!r} is not in the hosts file: add it, or make a token with `spore token --ephemeral`",
                 )
@@ -228,7 +229,7 @@ class TokenBook:
                 yield TokenGrant(entry.ephemeral, repeated=True)
                 return
             if entry.uses_left < 1:
-                raise TokenRefused("used_up", "the token has no uses left: make a new one with `spore token`")
+                raise TokenRejectedError("used_up", "the token has no uses left: make a new one with `spore token`")
             yield TokenGrant(entry.ephemeral, repeated=False)
             joins = (*entry.joins, (node, key_sha256))
             self._write(entries | {token_id: replace(entry, uses_left=entry.uses_left - 1, joins=joins)})
@@ -250,7 +251,7 @@ class TokenBook:
         except FileNotFoundError:
             return {}
         except (ValueError, TypeError, KeyError, AttributeError) as problem:
-            raise TokenBookDamaged(
+            raise TokenStoreDamagedError(
                 f"{self._path} is damaged: remove it and make new tokens with `spore token`"
             ) from problem
 
@@ -273,11 +274,13 @@ def _check_terms(ttl_seconds: float, uses: int, addresses: Sequence[str]) -> Non
 def _checked_entry(entry: _Entry | None, secret: bytes, now: float) -> _Entry:
     """The entry when the secret is its own and it still lives. Only who knows the secret learns what became of it."""
     if entry is None:
-        raise TokenRefused("unknown", "this issuer does not know the token: make a new one with `spore token` here")
+        raise TokenRejectedError(
+            "unknown", "this issuer does not know the token: make a new one with `spore token` here"
+        )
     if not hmac.compare_digest(entry.check.encode(), _secret_check(bytes.fromhex(entry.salt), secret).encode()):
-        raise TokenRefused("wrong_secret", "the token's secret is wrong: copy the whole token again")
+        raise TokenRejectedError("wrong_secret", "the token's secret is wrong: copy the whole token again")
     if now > entry.expires_at:
-        raise TokenRefused("expired", "the token has expired: make a new one with `spore token`")
+        raise TokenRejectedError("expired", "the token has expired: make a new one with `spore token`")
     return entry
 
 

@@ -16,7 +16,7 @@ import json
 from dataclasses import dataclass, field
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.seen import Coming, Seen, SourceTrouble, read_time
+from node.preemption.seen import Coming, Seen, SourceError, read_time
 
 TOKEN_SECONDS = 21_600  # the longest there is
 ASK_SECONDS_MAX = 4.0  # a service that does not answer is asked again before the next five seconds are over
@@ -38,7 +38,7 @@ class Aws:
     _spot: str | None = None  # None: not asked yet
 
     def look(self) -> Seen:
-        """Raises SourceTrouble."""
+        """Raises SourceError."""
         if self._spot is None:
             life = self._get(LIFE_PATH)
             self._spot = "AWS calls it a spot instance" if life.status == 200 and life.text.strip() == "spot" else ""
@@ -69,7 +69,7 @@ class Aws:
         except ValueError:
             found = None
         if not isinstance(found, dict):
-            raise SourceTrouble(f"AWS answered {answer.status} for {path}, which cannot be read")
+            raise SourceError(f"AWS answered {answer.status} for {path}, which cannot be read")
         return found
 
     def _get(self, path: str) -> Answer:
@@ -80,14 +80,14 @@ class Aws:
             if answer.status != 401:
                 return answer
             self._token = ""
-        raise SourceTrouble("AWS refuses the token it has just given")
+        raise SourceError("AWS refuses the token it has just given")
 
     def _new_token(self) -> str:
         lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_SECONDS)}
         try:
             answer = self.metadata.ask("PUT", TOKEN_PATH, lifetime, ASK_SECONDS_MAX)
-        except SourceTrouble as problem:
-            raise SourceTrouble(f"{problem}; {HOP_LIMIT}") from problem
+        except SourceError as problem:
+            raise SourceError(f"{problem}; {HOP_LIMIT}") from problem
         if answer.status != 200 or not answer.text:
-            raise SourceTrouble(f"AWS gave no token: it answered {answer.status}")
+            raise SourceError(f"AWS gave no token: it answered {answer.status}")
         return answer.text

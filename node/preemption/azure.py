@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.seen import Coming, Seen, SourceTrouble, read_time
+from node.preemption.seen import Coming, Seen, SourceError, read_time
 
 ENDS = {
     "Preempt": "Azure evicts this machine",
@@ -44,7 +44,7 @@ class Azure:
     _at: dict[str, float] = field(default_factory=dict)  # by event: when, where it does not say so itself
 
     def look(self) -> Seen:
-        """Raises SourceTrouble."""
+        """Raises SourceError."""
         if not self._name:
             self._name = self._get(NAME_PATH, ASK_SECONDS_MAX).text.strip()
             priority = self._get(PRIORITY_PATH, ASK_SECONDS_MAX).text.strip()
@@ -58,7 +58,7 @@ class Azure:
             events = json.loads(answer.text)["Events"]
             ours = [event for event in events if event["EventType"] in ENDS and self._name in event["Resources"]]
         except (ValueError, KeyError, TypeError) as problem:
-            raise SourceTrouble("the scheduled events of Azure cannot be read") from problem
+            raise SourceError("the scheduled events of Azure cannot be read") from problem
         self._at = {_key(event): self._time(event) for event in ours}
         first = min(ours, key=lambda event: self._at[_key(event)], default=None)
         if first is None:
@@ -75,7 +75,7 @@ class Azure:
     def _get(self, path: str, seconds_max: float) -> Answer:
         answer = self.metadata.ask("GET", path, HEADERS, seconds_max)
         if answer.status != 200:
-            raise SourceTrouble(f"Azure answered {answer.status} for {path.partition('?')[0]}")
+            raise SourceError(f"Azure answered {answer.status} for {path.partition('?')[0]}")
         return answer
 
 

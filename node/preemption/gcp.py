@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from node.preemption.metadata import Answer, Metadata
-from node.preemption.seen import Coming, Seen, SourceTrouble
+from node.preemption.seen import Coming, Seen, SourceError
 
 NOTICE_SECONDS = 30.0
 WAIT_SECONDS = 10  # that the server keeps one request; maintenance, of which 60 s may be left, is asked for after it
@@ -39,7 +39,7 @@ class Gcp:
     _at: float | None = None
 
     def look(self) -> Seen:
-        """Waits for a change, `wait_seconds` at most. Raises SourceTrouble."""
+        """Waits for a change, `wait_seconds` at most. Raises SourceError."""
         if self._spot is None:
             preemptible = self._get(PREEMPTIBLE_PATH)
             self._spot = "GCP calls it preemptible" if preemptible.text.strip() == "TRUE" else ""
@@ -67,7 +67,7 @@ class Gcp:
         """Whoever answers without the flavour is not the metadata server."""
         answer = self.metadata.ask("GET", path, HEADERS, self.wait_seconds + SLACK_SECONDS)
         if answer.status != 200:
-            raise SourceTrouble(f"GCP answered {answer.status} for {path.partition('?')[0]}")
+            raise SourceError(f"GCP answered {answer.status} for {path.partition('?')[0]}")
         if answer.headers.get("metadata-flavor") != "Google":
-            raise SourceTrouble(f"what answers at {self.metadata.url} is not the metadata server of GCP")
+            raise SourceError(f"what answers at {self.metadata.url} is not the metadata server of GCP")
         return answer

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.preemption.seen import Coming, Seen, SourceTrouble
+from node.preemption.seen import Coming, Seen, SourceError
 
 LINE_BYTES_MAX = 200
 COMMAND_SECONDS_MAX = 30.0
@@ -54,7 +54,7 @@ class FileHook:
     _hook: _Hook | None = field(default=None)
 
     def look(self) -> Seen:
-        """Raises SourceTrouble."""
+        """Raises SourceError."""
         try:
             with self.path.open("rb") as file:
                 line = file.readline(LINE_BYTES_MAX).decode(errors="replace")
@@ -62,7 +62,7 @@ class FileHook:
             self._hook = None  # removed again: the notice is withdrawn
             return Seen()
         except OSError as problem:
-            raise SourceTrouble(f"the notice file {self.path} cannot be read: {problem.strerror}") from problem
+            raise SourceError(f"the notice file {self.path} cannot be read: {problem.strerror}") from problem
         self._hook = self._hook or _Hook(self.seconds, self.clock)
         return Seen(self._hook.coming(line, f"{self.path} says that this machine will be taken away"))
 
@@ -78,7 +78,7 @@ class CommandHook:
     _hook: _Hook | None = field(default=None)
 
     def look(self) -> Seen:
-        """Raises SourceTrouble."""
+        """Raises SourceError."""
         try:
             done = subprocess.run(
                 ["/bin/sh", "-c", self.command],
@@ -89,12 +89,12 @@ class CommandHook:
                 check=False,
             )
         except (OSError, subprocess.TimeoutExpired) as problem:
-            raise SourceTrouble(f"the notice command did not end: {problem}"[:300]) from problem
+            raise SourceError(f"the notice command did not end: {problem}"[:300]) from problem
         if done.returncode == NOT_COMING:
             self._hook = None
             return Seen()
         if done.returncode:
-            raise SourceTrouble(f"the notice command ended with {done.returncode}; it should with 0 or 1")
+            raise SourceError(f"the notice command ended with {done.returncode}; it should with 0 or 1")
         self._hook = self._hook or _Hook(self.seconds, self.clock)
         line = done.stdout[:LINE_BYTES_MAX].decode(errors="replace").partition("\n")[0]
         return Seen(self._hook.coming(line, "the notice command says that this machine will be taken away"))

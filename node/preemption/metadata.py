@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
 
-from node.preemption.seen import SourceTrouble
+from node.preemption.seen import SourceError
 
 LINK_LOCAL_URL = "http://169.254.169.254"  # of AWS, GCP and Azure alike
 ANSWER_BYTES_MAX = 256 << 10  # a document of scheduled events of a large scale set
@@ -27,7 +27,7 @@ class Metadata:
     url: str = LINK_LOCAL_URL
 
     def ask(self, method: str, path: str, headers: Mapping[str, str], seconds_max: float) -> Answer:
-        """One request on a connection of its own. Raises SourceTrouble when there is no whole answer in time."""
+        """One request on a connection of its own. Raises SourceError when there is no whole answer in time."""
         parts = urlsplit(self.url)
         connection = HTTPConnection(parts.hostname or "", parts.port or 80, timeout=seconds_max)
         try:
@@ -35,12 +35,10 @@ class Metadata:
             answer = connection.getresponse()
             body = answer.read(ANSWER_BYTES_MAX + 1)
             if len(body) > ANSWER_BYTES_MAX:
-                raise SourceTrouble(f"{self.url}{path} answered with more than {ANSWER_BYTES_MAX} bytes")
+                raise SourceError(f"{self.url}{path} answered with more than {ANSWER_BYTES_MAX} bytes")
             names = {name.lower(): value for name, value in answer.getheaders()}
             return Answer(answer.status, names, body.decode(errors="replace"))
         except (OSError, HTTPException, ValueError) as problem:
-            raise SourceTrouble(
-                f"{self.url}{path} did not answer: {str(problem) or type(problem).__name__}"
-            ) from problem
+            raise SourceError(f"{self.url}{path} did not answer: {str(problem) or type(problem).__name__}") from problem
         finally:
             connection.close()

@@ -18,7 +18,7 @@ from node.preemption.azure import Azure
 from node.preemption.gcp import Gcp
 from node.preemption.hooks import CommandHook, FileHook
 from node.preemption.metadata import LINK_LOCAL_URL, Metadata
-from node.preemption.seen import Coming, Seen, SourceTrouble
+from node.preemption.seen import Coming, Seen, SourceError
 from protocol.effects import Report
 
 METADATA_URL, NOTICE_FILE, NOTICE_COMMAND = "SPORE_METADATA_URL", "SPORE_NOTICE_FILE", "SPORE_NOTICE_COMMAND"
@@ -34,7 +34,7 @@ class Source(Protocol):
     def interval_seconds(self) -> float: ...
 
     def look(self) -> Seen:
-        """What is known now. May block for minutes. Raises SourceTrouble."""
+        """What is known now. May block for minutes. Raises SourceError."""
         ...
 
 
@@ -92,7 +92,7 @@ class NoticePoller:
             pause = source.interval_seconds
             try:
                 latest = source.look()
-            except SourceTrouble as problem:
+            except SourceError as problem:
                 pause = max(pause, TROUBLE_SECONDS)
                 self._report_change(name, str(problem))
             else:

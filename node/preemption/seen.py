@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 
 
-class SourceTrouble(Exception):
+class SourceError(Exception):
     """A source could not be read; one sentence. It is asked again."""
 
 

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.ipc.interface import Facts
+from node.ipc.interface import JsonObject
 from node.render import svg
 from node.render.text import in_bytes, in_time
 
 AGES = ((1.0, "1 s"), (60.0, "1 min"), (3_600.0, "1 h"), (86_400.0, "1 day"), (30 * 86_400.0, "30 days"))
 
 
-def ages(rows: Sequence[Facts], title: str = "") -> str:
-    """Of rows of `Door.age`: how old the newest version below each prefix is."""
+def ages(rows: Sequence[JsonObject], title: str = "") -> str:
+    """Of rows of `AgentApi.age`: how old the newest version below each prefix is."""
     return svg.bars([_bar(row) for row in rows], AGES, title)
 
 
-def _bar(row: Facts) -> svg.Bar:
+def _bar(row: JsonObject) -> svg.Bar:
     lacking = f", missing on {len(row['stale'])}" if row["stale"] else ""
     return svg.Bar(row["prefix"], row["age_seconds"], in_time(row["age_seconds"]) + lacking, "b" if lacking else "a")
 

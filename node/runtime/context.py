@@ -1,6 +1,7 @@
 """What every part of a running agent works with: the core and its events, time, threads, tasks, and the other parts.
 
-`Agent` makes the parts in the order in which they need each other; a part takes a `Core` and knows nothing of `Agent`.
+`Agent` makes the parts in the order in which they need each other; a part takes a `AgentContext` and knows nothing
+of `Agent`.
 """
 
 from __future__ import annotations
@@ -17,39 +18,39 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from node.agent.store_monitor import StoreMonitor
-from node.bulk.breakers import Guards
+from node.bulk.breakers import CircuitBreakers
 from node.bulk.server import BulkServer
 from node.bulk.throttle import Throttle
 from node.bulk.transfers import Transfers
-from node.ingest.ingestor import Intake
+from node.ingest.ingestor import Ingestor
 from node.network.listener import Listener
 from node.network.sessions import Sessions
 from node.pki.identity import Identity
 from node.pki.rejection_log import RefusalLog
-from node.pki.renewal import RenewalFailed, renew_certificate
+from node.pki.renewal import RenewalFailedError, renew_certificate
 from node.pki.rotation import known_authorities, renewed_name
 from node.pki.tls import IdentityContexts
-from node.pki.tokens import BOOK_FILE, TokenBook
+from node.pki.tokens import BOOK_FILE, TokenStore
 from node.runtime.event_log import Journal
 from node.runtime.group_commit import GroupCommitter
 from node.runtime.manifest_health import Unreadable
 from node.runtime.wal_index import PendingEntries
-from node.transports.relay_server import RelayDesk
+from node.transports.relay_server import RelayServer
 from protocol import effects as f
 from protocol import events as e
-from protocol.core import Replica
+from protocol.core import NodeCore
 from protocol.effects import Report
 from protocol.fleet import RESERVED_KIND, Fleet
 from protocol.values import NodeId
-from storage.blobstore.blobstore import Depot
-from storage.blobstore.disk_space import Room, RoomState
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.disk_space import DiskSpace, DiskState
 from storage.blobstore.store import Store
 from storage.errors import StoreError
-from storage.manifest.manifest import Manifest, ManifestFailed
+from storage.manifest.manifest import Manifest, ManifestFailedError
 from storage.wal.log import Wal
 
 DISK_THREADS = 4  # publishing, reserving and accepting at once; they wait for the disk, not for a core
-MAY_PASS = (StoreError, ManifestFailed, sqlite3.Error, OSError)  # a disk may fail for a moment only
+MAY_PASS = (StoreError, ManifestFailedError, sqlite3.Error, OSError)  # a disk may fail for a moment only
 AGAIN_SECONDS = 10.0  # after such a failure
 TICK_SECONDS_MAX = 60.0  # the core ticks each second; a minute without one is a hang, not a busy machine
 INTERNAL_ERROR = "the agent is restarting after an internal error; its log has the traceback. Try again in a moment"
@@ -58,7 +59,7 @@ T = TypeVar("T")
 ReportSink = Callable[[Report], None]
 
 
-class Core:
+class AgentContext:
     """What `Agent` and its parts share; the core that decides is `replica`. What is only declared here exists once
     `Agent.start` has made it."""
 
@@ -67,16 +68,16 @@ class Core:
     store_monitor: StoreMonitor
     wal: Wal
     pending: PendingEntries
-    room: Room
+    space: DiskSpace
     held_bytes: int
-    depot: Depot
-    replica: Replica
+    blobstore: BlobStore
+    core: NodeCore
     committer: GroupCommitter
-    intake: Intake
+    ingestor: Ingestor
     throttle: Throttle
     bulk: BulkServer
     transfers: Transfers
-    desk: RelayDesk
+    desk: RelayServer
     sessions: Sessions
     listener: Listener
     perform: Callable[[f.Effect], None]
@@ -92,14 +93,14 @@ class Core:
         self.journal = Journal(report)  # recent reports, not the journal of durable effects (protocol/context.py)
         self.report = self.journal.report
         self.unreadable = Unreadable(directory, self.report)
-        self.token_book = TokenBook(identity.folder / BOOK_FILE)
+        self.token_book = TokenStore(identity.folder / BOOK_FILE)
         self.started = time.monotonic()
         self._wall_ms = time.time_ns() // 1_000_000 - int(self.started * 1000)
         self.revocations: dict[str, int] = {}
         self.contexts = IdentityContexts(identity, clock=time.time, revocations=self.revocations)
         self.refusals = RefusalLog(self.report_from_thread, clock=time.monotonic)
         self.threads = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
-        self.guards = Guards()
+        self.guards = CircuitBreakers()
         self.damaged = 0  # files set aside in this life
         self.exit_report: f.Exit | None = None
         self.exited = asyncio.Event()
@@ -139,7 +140,7 @@ class Core:
         if isinstance(event, e.SessionUp):
             self.guards.on_sign_of_life(event.peer)
         try:
-            effects = self.replica.handle(event, self.now_ms())
+            effects = self.core.handle(event, self.now_ms())
         except sqlite3.Error as problem:
             self.unreadable.failed(problem, time.monotonic())
             self._fault(f"the core failed at {type(event).__name__}", problem)
@@ -224,17 +225,17 @@ class Core:
         health = await self.store_monitor.probe(seconds)
         return self.halted or health.trouble
 
-    async def room_state(self) -> RoomState:
+    async def space_state(self) -> DiskState:
         """The disk space now; the last known figures if the root hangs."""
-        state = await self.store_monitor.unless_hanging(lambda: asyncio.to_thread(self.room.state), None)
-        return state or self.last_room_state()
+        state = await self.store_monitor.unless_hanging(lambda: asyncio.to_thread(self.space.state), None)
+        return state or self.last_space_state()
 
-    def last_room_state(self) -> RoomState:
+    def last_space_state(self) -> DiskState:
         """The disk space as the core last heard it, for a store that cannot be measured."""
-        own, routing = self.replica.members.own, self.replica.ctx.routing
-        return RoomState(
+        own, routing = self.core.members.own, self.core.ctx.routing
+        return DiskState(
             accepting=False,
-            local=self.replica.acceptance.room,
+            local=self.core.acceptance.space,
             used_percent=100.0 * own.used_bytes / max(1, own.capacity_bytes),
             cap_percent=routing.disk_cap_percent,
             capacity_bytes=own.capacity_bytes,
@@ -253,7 +254,7 @@ class Core:
 
     def not_running(self) -> list[str]:
         """Works that go on for as long as the agent does, and have ended: what nobody would notice for days."""
-        return [*self._dead, *self.intake.ended(), *self.sessions.ended(), *self.listener.ended()]
+        return [*self._dead, *self.ingestor.ended(), *self.sessions.ended(), *self.listener.ended()]
 
     async def in_thread(self, function: Callable[..., T], *arguments: object) -> T:
         return await self.loop.run_in_executor(self.threads, lambda: function(*arguments))
@@ -295,7 +296,7 @@ class Core:
 
     def address_of(self, peer: NodeId) -> str | None:
         """Where a peer can be dialled: what it says of itself now, else the hosts file."""
-        member = self.replica.members.alive.get(peer)
+        member = self.core.members.alive.get(peer)
         return (member.address if member else "") or self.fleet.host(peer).dial_address
 
     async def renew(self) -> str:
@@ -307,7 +308,7 @@ class Core:
             identity = await self.in_thread(
                 lambda: renew_certificate(self.contexts, known, now=time.time(), marked=marked)
             )
-        except RenewalFailed as problem:
+        except RenewalFailedError as problem:
             self.report(Report("error", "not_renewed", str(problem)))
             return str(problem)
         self.report(Report("info", "renewed", f"the certificate was renewed: {identity.facts}"))

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 
 from node.ipc.folder_names import shown
-from node.ipc.interface import Facts
+from node.ipc.interface import JsonObject
 from protocol.effects import Report
 
 KEPT_MAX = 1_000  # reports: a day of an agent at rest, minutes of one in trouble; the log has the rest
@@ -21,8 +21,8 @@ class Journal:
 
     def __init__(self, sink: Callable[[Report], None]) -> None:
         self._sink = sink
-        self._kept: deque[Facts] = deque(maxlen=KEPT_MAX)
-        self._followers: dict[int, tuple[deque[Facts], asyncio.Event]] = {}
+        self._kept: deque[JsonObject] = deque(maxlen=KEPT_MAX)
+        self._followers: dict[int, tuple[deque[JsonObject], asyncio.Event]] = {}
         self._count = 0
 
     def report(self, report: Report) -> None:
@@ -35,14 +35,14 @@ class Journal:
             waiting.append(facts)
             wake.set()
 
-    async def events(self, follow: bool) -> AsyncIterator[Facts]:
+    async def events(self, follow: bool) -> AsyncIterator[JsonObject]:
         """What is kept, oldest first; with `follow`, then what comes, until nobody listens."""
         for facts in list(self._kept):
             yield facts
         if not follow:
             return
         self._count += 1
-        number, waiting, wake = self._count, deque[Facts](maxlen=WAITING_MAX), asyncio.Event()
+        number, waiting, wake = self._count, deque[JsonObject](maxlen=WAITING_MAX), asyncio.Event()
         self._followers[number] = waiting, wake
         try:
             while True:

@@ -85,7 +85,7 @@ class GroupCommitter:
         """Whether so many rows wait for the disk that peers with more of them should wait, too."""
         return self._rows > ROWS_UNDER_WAY_MAX
 
-    def room(self) -> bool:
+    def space(self) -> bool:
         """Whether the WAL takes one more entry of any size, beside those on their way to it.
 
         Whoever accepts asks this first and waits: a log that is full is back-pressure, not a disk that fails. Asking in
@@ -108,7 +108,7 @@ class GroupCommitter:
 
     def _fits(self) -> bool:
         others, others_bytes = self._under_way + PROMISED, self._under_way_bytes + PROMISED_BYTES
-        return self.wal.room(INLINE_BYTES_MAX, others, others_bytes)
+        return self.wal.space(INLINE_BYTES_MAX, others, others_bytes)
 
     def release(self, records: Iterable[Record]) -> None:
         """Let the WAL entries of these records go. The next group writes that down before its rows, upon which their

@@ -13,9 +13,9 @@ from collections.abc import Iterable
 from protocol.effects import Entry, Inline
 from protocol.multimap import Multimap
 from protocol.values import Digest, Record, RecordKey
-from storage.errors import StorageFailed
-from storage.wal.entries import EntryUnreadable, decode_entry, inline_bytes
-from storage.wal.log import Wal, WalDamaged, WalEntryNotLive
+from storage.errors import StorageFailedError
+from storage.wal.entries import EntryUnreadableError, decode_entry, inline_bytes
+from storage.wal.log import Wal, WalDamagedError, WalEntryNotLiveError
 
 RECENT_BYTES_MAX = 8 << 20  # 800 artifacts of 10 KiB: more than is sent at a time. Above, the log is read
 RUN_BYTES = 256 << 10  # of the log, read at once
@@ -67,7 +67,7 @@ class PendingEntries:
             return digest in self._protected
 
     def content(self, digest: Digest) -> bytes | None:
-        """The bytes of an artifact that stand in the WAL, or None. Raises StorageFailed when it cannot be read."""
+        """The bytes of an artifact that stand in the WAL, or None. Raises StorageFailedError when it cannot be read."""
         with self._lock:
             kept = self._recent.get(digest, self._ahead.get(digest))
             ids = self._inline.get(digest) if kept is None else ()
@@ -76,9 +76,9 @@ class PendingEntries:
             try:
                 found = self._read(entry_id)
                 source = decode_entry(found[0]).source
-            except WalEntryNotLive:
+            except WalEntryNotLiveError:
                 continue  # released since
-            except (WalDamaged, EntryUnreadable, OSError) as problem:
+            except (WalDamagedError, EntryUnreadableError, OSError) as problem:
                 trouble = str(problem)
                 continue
             if isinstance(source, Inline):
@@ -86,7 +86,7 @@ class PendingEntries:
                     self._remember([pair for pair in map(inline_bytes, found) if pair is not None])
                 return source.content
         if trouble:
-            raise StorageFailed(f"the log entry of {digest.hex()[:12]} cannot be read: {trouble}")
+            raise StorageFailedError(f"the log entry of {digest.hex()[:12]} cannot be read: {trouble}")
         return kept
 
     def _read(self, entry_id: int) -> list[bytes]:

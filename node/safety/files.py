@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from node.ingest.barrier import look
 from node.ingest.unprotected import IN_PROGRESS, Group
-from protocol.names import NameRefused, folder_name, is_folder_path, name_of
+from protocol.names import InvalidNameError, folder_name, is_folder_path, name_of
 from protocol.values import NO_DIGEST, Digest, Place, Record, State
 
 if TYPE_CHECKING:
@@ -42,27 +42,31 @@ class FileCheck:
 
     def recount(self, until: float) -> None:
         """Have scans ignore what they remember of directories, until a monotonic time."""
-        if (watcher := self._agent.intake.watcher) is not None:
+        if (watcher := self._agent.ingestor.watcher) is not None:
             watcher.unprotected.recount(until)
 
     async def ingest(self, until: float, *, unfinished: bool) -> None:
         """Ingest everything that was written before this check began, and wait for its commit, until a loop time."""
-        agent, intake = self._agent, self._agent.intake
+        agent, ingestor = self._agent, self._agent.ingestor
         self.directories = [str(agent.store.root)]
         while True:
-            with intake.failures.recording() as failures:
-                self.pending = await look(intake, until, unfinished=unfinished)
-                await intake.committed()
+            with ingestor.failures.recording() as failures:
+                self.pending = await look(ingestor, until, unfinished=unfinished)
+                await ingestor.committed()
                 await asyncio.sleep(0)  # the callbacks of the answers run first
             self.pending |= failures.puts
             self._failed = failures.files
-            behind = await intake.watcher.unprotected.behind(self._asked_ns, unfinished) if intake.watcher else {}
+            behind = await ingestor.watcher.unprotected.behind(self._asked_ns, unfinished) if ingestor.watcher else {}
             behind = {path: why for path, why in behind.items() if path not in self.pending}
             if not (behind and agent.store.shared and agent.loop.time() + SHARED_ROOT_SECONDS < until):
                 break
             await asyncio.sleep(SHARED_ROOT_SECONDS)
-        self.pending |= behind if agent.replica.acceptance.healthy else dict.fromkeys(behind, NOT_COMMITTED)
-        self.represented = [*intake.databases.snapshots(), *intake.folders.remainders.values(), *await self._copied()]
+        self.pending |= behind if agent.core.acceptance.healthy else dict.fromkeys(behind, NOT_COMMITTED)
+        self.represented = [
+            *ingestor.databases.snapshots(),
+            *ingestor.folders.remainders.values(),
+            *await self._copied(),
+        ]
 
     async def _copied(self) -> list[Digest]:
         """The latest versions written here of the open logs and linked checkpoints, which are ingested as copies."""
@@ -76,7 +80,7 @@ class FileCheck:
     async def survey(self, seconds: float, *, everywhere: bool = True) -> None:
         """List the files that are not artifacts. Unless `everywhere`, only those that a kind matches."""
         agent, until = self._agent, time.monotonic() + seconds
-        watcher = agent.intake.watcher
+        watcher = agent.ingestor.watcher
         if watcher is None:
             return
         in_workspace = await agent.in_thread(self._in_workspace, until) if everywhere else []
@@ -108,7 +112,7 @@ class FileCheck:
         """Users' files that the manifest knows although no version refers to them, as after a node has rejoined."""
         agent = self._agent
         places = [place for place in await agent.manifest.queries.unrecorded_places() if self._was_forgotten(place)]
-        missing = await agent.in_thread(agent.depot.missing, places) if places else []
+        missing = await agent.in_thread(agent.blobstore.missing, places) if places else []
         return [_alone(place.path, UNRECORDED, place.size) for place in places if place not in missing]
 
     def _was_forgotten(self, place: Place) -> bool:
@@ -121,9 +125,9 @@ class FileCheck:
         """The versions of the name that a path stands for, newest first."""
         agent, path = self._agent, place.path.removesuffix("/")
         for kind in agent.fleet.kinds:
-            with suppress(NameRefused):
+            with suppress(InvalidNameError):
                 name = name_of(kind.name, path, agent.node, kind.namespace == "node")
-                if versions := agent.replica.ctx.versions(folder_name(name) if is_folder_path(place.path) else name):
+                if versions := agent.core.ctx.versions(folder_name(name) if is_folder_path(place.path) else name):
                     return versions
         return []
 

@@ -28,7 +28,7 @@ ASK_EACH = "run `spore safe --with … --local` on each node of the group instea
 
 def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
     """The other nodes that match, except those that never joined, were removed, or left with nothing at risk."""
-    members = agent.replica.members
+    members = agent.core.members
     rows = (members.row(node) for node in sorted(members.peers) if matches_any(tuple(patterns), node))
     present = (row for row in rows if row is not None and row.node not in members.removed)
     return [row.node for row in present if row.at_risk_count or not members.has_left(row.node)]
@@ -46,7 +46,7 @@ async def ask_members(
 
 
 async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> MemberVerdict:
-    if not agent.replica.members.is_alive(node):
+    if not agent.core.members.is_alive(node):
         return MemberVerdict(why=f"it is down; start its agent, or run `spore remove {node}` if it is gone for good")
     address, received = agent.address_of(node), b""
     if not address:

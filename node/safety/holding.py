@@ -14,27 +14,29 @@ from protocol.events import HeldChecked
 from protocol.values import Digest
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 PROBE_SECONDS = 3.0  # a store that takes longer to answer confirms nothing
 
 
-async def check_held(core: Core, effect: CheckHeld) -> None:
+async def check_held(context: AgentContext, effect: CheckHeld) -> None:
     """Answer with the files that are intact. Nothing is confirmed if the store fails or hangs."""
     held: tuple[Digest, ...] = ()
     with suppress(OSError, sqlite3.Error):
-        if effect.stays and not await core.probe_store(PROBE_SECONDS):
-            held = await core.store_monitor.unless_hanging(lambda: core.in_thread(_intact, core, effect.stays), ())
-    core.post(HeldChecked(effect.peer, effect.asked, () if core.store_trouble() else held, effect.audit))
+        if effect.stays and not await context.probe_store(PROBE_SECONDS):
+            held = await context.store_monitor.unless_hanging(
+                lambda: context.in_thread(_intact, context, effect.stays), ()
+            )
+    context.post(HeldChecked(effect.peer, effect.asked, () if context.store_trouble() else held, effect.audit))
 
 
-def _intact(core: Core, digests: Sequence[Digest]) -> tuple[Digest, ...]:
+def _intact(context: AgentContext, digests: Sequence[Digest]) -> tuple[Digest, ...]:
     """Runs in a thread. One `lstat` settles a file that nobody has touched. Directories and changed files get the
     slower full check, which also withdraws what is gone."""
     unchanged = set()
-    root = os.open(core.store.root, os.O_RDONLY | os.O_DIRECTORY)
+    root = os.open(context.store.root, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        for digest, path, inode, size, mtime_ns in core.manifest.shelf.stats_of(digests):
+        for digest, path, inode, size, mtime_ns in context.manifest.thread_catalog.stats_of(digests):
             try:
                 status = os.lstat(path, dir_fd=root)
             except OSError:
@@ -44,4 +46,4 @@ def _intact(core: Core, digests: Sequence[Digest]) -> tuple[Digest, ...]:
                 unchanged.add(digest)
     finally:
         os.close(root)
-    return (*unchanged, *core.depot.held_among([digest for digest in digests if digest not in unchanged]))
+    return (*unchanged, *context.blobstore.held_among([digest for digest in digests if digest not in unchanged]))

@@ -83,7 +83,7 @@ class Spot:
         """What has its name now, for reading."""
         return os.open(self.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=self.folder)
 
-    def require_room(self, size: int) -> None:
+    def require_space(self, size: int) -> None:
         access, disk = self._access, os.fstatvfs(self.folder)
         if not disk.f_blocks:  # a file system that does not say
             return
@@ -95,7 +95,7 @@ class Spot:
         if left < access.free_bytes_min or capped:
             raise Refusal(f"{self.path} does not fit on its disk, of which a part is kept free")
 
-    def draft(self) -> tuple[int, str]:
+    def temp_file(self) -> tuple[int, str]:
         """An empty file, and its name. Where the file system can, it has none, and so no death leaves it behind."""
         if hasattr(os, "O_TMPFILE"):
             with suppress(OSError):
@@ -103,25 +103,25 @@ class Spot:
         name = _unused()
         return os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=self.folder), name
 
-    def publish(self, descriptor: int, folder: int, draft: str, info: Info, overwrite: bool) -> str:
+    def publish(self, descriptor: int, folder: int, temp_file: str, info: Info, overwrite: bool) -> str:
         """Give a whole file its name. Returns the path at which what had that name is kept, if anything is."""
         if is_database_in_use(descriptor, self.path) and not self._logs_are_downloads():
             raise Refusal(f"{self.path} is a database in use, whose log would damage the one that replaces it")
         os.utime(descriptor, ns=(time.time_ns(), stamp_ns(info)))
         os.fsync(descriptor)
-        source = draft or f"/proc/self/fd/{descriptor}"
+        source = temp_file or f"/proc/self/fd/{descriptor}"
         with suppress(OSError):  # the name is taken, or the file system has no links
             os.link(source, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)
-            if draft:
-                os.unlink(draft, dir_fd=folder)
+            if temp_file:
+                os.unlink(temp_file, dir_fd=folder)
             return ""
         there = self.status()
         if there is not None and stat.S_ISDIR(there.st_mode):
             raise Refusal(f"{self.path} cannot be written: it is a folder")
         kept = "" if there is None or self._may_go(descriptor, overwrite) else self._set_aside()
-        if not draft:
-            os.link(source, draft := _unused(), src_dir_fd=folder, dst_dir_fd=folder)
-        os.rename(draft, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)
+        if not temp_file:
+            os.link(source, temp_file := _unused(), src_dir_fd=folder, dst_dir_fd=folder)
+        os.rename(temp_file, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)
         return kept
 
     def _logs_are_downloads(self) -> bool:

@@ -149,16 +149,16 @@ class Down:
             return has_md5(file, md5) if md5 else stamped
 
     def whole(self) -> None:
-        self._spot.require_room(self.size)
-        descriptor, draft = self._spot.draft()
+        self._spot.require_space(self.size)
+        descriptor, temp_file = self._spot.temp_file()
         try:
             md5 = self._fetch(descriptor, 0, self.size)
             if md5.hex() != self._info.md5:
                 self._verify(FileSource(descriptor, self._spot.path))
-            self.kept = self._spot.publish(descriptor, self._spot.folder, draft, self._info, self._overwrite)
+            self.kept = self._spot.publish(descriptor, self._spot.folder, temp_file, self._info, self._overwrite)
         except BaseException:
             with suppress(OSError):
-                os.unlink(draft, dir_fd=self._spot.folder)
+                os.unlink(temp_file, dir_fd=self._spot.folder)
             raise
         finally:
             os.close(descriptor)
@@ -179,7 +179,7 @@ class Down:
 
     def begin(self) -> None:
         self._drop()  # what was fetched of an earlier object
-        self._spot.require_room(self.size)
+        self._spot.require_space(self.size)
         with suppress(FileExistsError):
             os.mkdir(self._partial, dir_fd=self._spot.folder)
         self.find()
@@ -201,7 +201,7 @@ class Down:
 
     def send(self, number: int) -> None:
         first, size = self._ranges[number - 1]
-        self._spot.require_room(size)
+        self._spot.require_space(size)
         with closing(open(self._open_part_file(), "r+b", buffering=0)) as file:
             md5 = self._fetch(file.fileno(), first, size)
             os.fsync(file.fileno())

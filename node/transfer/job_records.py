@@ -16,13 +16,13 @@ import zlib
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from node.ipc.interface import DoorError
+from node.ipc.interface import ApiError
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 from protocol.values import Record
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 ORDERS, STATES, PAGES = (f"{RESERVED_KIND}/transfer-{word}" for word in ("orders", "states", "pages"))
 PLACES = 8  # of one node: transfers that it has ordered and that run at once
@@ -37,22 +37,24 @@ def pages_of(content: Any) -> list[str]:
     return [text[at : at + PAGE_CHARACTERS] for at in range(0, len(text), PAGE_CHARACTERS)]
 
 
-async def write(core: Core, name: str, pages: list[str]) -> None:
-    """Raises DoorError."""
+async def write(context: AgentContext, name: str, pages: list[str]) -> None:
+    """Raises ApiError."""
     head = (("text", pages[0]), ("pages", len(pages)), ("sum", _sum(pages)))
     metas = {**{_page(name, at): (("text", page),) for at, page in enumerate(pages) if at}, name: head}
-    answers = await asyncio.gather(*(core.ask(partial(Declare, name=each, meta=meta)) for each, meta in metas.items()))
+    answers = await asyncio.gather(
+        *(context.ask(partial(Declare, name=each, meta=meta)) for each, meta in metas.items())
+    )
     if failed := next((answer.error for answer in answers if answer.error), ""):
-        raise DoorError(failed)
+        raise ApiError(failed)
 
 
-def read(core: Core, name: str) -> Any:
+def read(context: AgentContext, name: str) -> Any:
     """None where there is none, or not all of it has come."""
-    head = _meta(core.manifest.versions(name))
+    head = _meta(context.manifest.versions(name))
     count = head.get("pages")
     if not isinstance(count, int) or count > PAGES_MAX:
         return None
-    rest = (_meta(core.manifest.versions(_page(name, at))) for at in range(1, count))
+    rest = (_meta(context.manifest.versions(_page(name, at))) for at in range(1, count))
     pages = [str(meta.get("text", "")) for meta in (head, *rest)]
     try:
         text = zlib.decompressobj().decompress(base64.b64decode("".join(pages)), TEXT_BYTES_MAX)

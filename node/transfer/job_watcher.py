@@ -9,33 +9,33 @@ from typing import TYPE_CHECKING
 from node.transfer import job_records
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
-    from node.transfer.supervisor import Shifts
+    from node.runtime.context import AgentContext
+    from node.transfer.supervisor import JobSupervisor
 
 LOOK_SECONDS = 0.5  # whether anything was committed; only then are the orders read
 
 
-class Summons:
+class JobWatcher:
     """Of one agent; on its event loop."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
         self._heard: dict[str, int] = {}  # the stamp of each order's record
 
     @cached_property
-    def _shifts(self) -> Shifts:
-        from node.transfer.supervisor import Shifts
+    def _shifts(self) -> JobSupervisor:
+        from node.transfer.supervisor import JobSupervisor
 
-        return Shifts(self._core)
+        return JobSupervisor(self._context)
 
     async def follow_orders(self) -> None:
-        core, groups = self._core, -1
+        context, groups = self._context, -1
         while True:
             await asyncio.sleep(LOOK_SECONDS)
-            if groups == core.committer.groups:
+            if groups == context.committer.groups:
                 continue
-            groups = core.committer.groups
-            for record in core.manifest.below(job_records.ORDERS, job_records.ORDERS_MAX):
-                if record.hlc > self._heard.get(record.name, 0) and (said := job_records.read(core, record.name)):
+            groups = context.committer.groups
+            for record in context.manifest.below(job_records.ORDERS, job_records.ORDERS_MAX):
+                if record.hlc > self._heard.get(record.name, 0) and (said := job_records.read(context, record.name)):
                     self._heard[record.name] = record.hlc
                     self._shifts.hear(record.name.removeprefix(f"{job_records.ORDERS}/"), said)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.mirror.endpoint.channel import Broken, Channel, Head
 
 UNLIMITED_SECONDS = 1.0  # for which "no limit" holds, so that `spore limit` is felt soon
@@ -19,7 +19,7 @@ AGAIN_SECONDS = 0.5  # between looks for an agent that has gone
 
 
 class Line:
-    """For many threads, one at a time. Raises CommandFailed when it is made, then Refused and Broken."""
+    """For many threads, one at a time. Raises CommandError when it is made, then Refused and Broken."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -50,7 +50,7 @@ class Line:
 def another(directory: Path) -> Line:
     try:
         return Line(directory)
-    except CommandFailed as problem:
+    except CommandError as problem:
         raise Broken(problem.sentence) from None
 
 

@@ -10,23 +10,25 @@ from node.transfer import job_records
 from node.transfer.jobs import EVERYTHING, Order, State, the_rest
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 
-def states_of(core: Core, place: str, order: Order) -> dict[str, State]:
+def states_of(context: AgentContext, place: str, order: Order) -> dict[str, State]:
     found = {}
     for node in order.nodes:
         with suppress(ValueError):
-            if (state := State.read(job_records.read(core, f"{job_records.STATES}/{place}/{node}"))).run == order.run:
+            if (
+                state := State.read(job_records.read(context, f"{job_records.STATES}/{place}/{node}"))
+            ).run == order.run:
                 found[node] = state
     return found
 
 
-async def tell(core: Core, place: str, state: State) -> None:
+async def tell(context: AgentContext, place: str, state: State) -> None:
     """Where the failures are too many for a record's pages, the rest stands as one."""
     failures = sorted(state.failures, key=lambda failure: failure.name != EVERYTHING)
     count = len(failures)
     while len(pages := await asyncio.to_thread(job_records.pages_of, state.plain())) > job_records.PAGES_MAX and count:
         count = min(count - 1, count * job_records.PAGES_MAX * 9 // (10 * len(pages)))
-        state.failures = [*failures[:count], the_rest(len(failures) - count, core.node)]
-    await job_records.write(core, f"{job_records.STATES}/{place}/{core.node}", pages)
+        state.failures = [*failures[:count], the_rest(len(failures) - count, context.node)]
+    await job_records.write(context, f"{job_records.STATES}/{place}/{context.node}", pages)

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from node.ipc.interface import DoorError
+from node.ipc.interface import ApiError
 from node.mirror.permissions import access_of
 from node.mirror.registry import python_running
 from node.transfer.jobs import FAILED, OVER, Order, Refusal, State
@@ -23,7 +23,7 @@ from node.transfer.state_records import states_of, tell
 from protocol.effects import Report
 
 if TYPE_CHECKING:
-    from node.runtime.context import Core
+    from node.runtime.context import AgentContext
 
 LOOK_SECONDS = 0.25  # whether the worker lives, and still has its rights
 SETTLE_SECONDS = 5.0  # after the agent's start, for it to hear who is alive and what has ended meanwhile
@@ -32,11 +32,11 @@ LIVES_MAX = 3  # of a worker that dies without having moved anything
 WORKERS_MAX = 8  # with 43 threads each, unless more streams are asked for; the systemd unit allows 512
 
 
-class Shifts:
+class JobSupervisor:
     """Of one agent; on its event loop."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
         self._runs: dict[str, str] = {}  # by place
         self._workers = 0
 
@@ -44,33 +44,35 @@ class Shifts:
         with suppress(ValueError):  # of a later release: the asker is told that this node does not answer
             order = Order.read(said)
             is_due = not order.ended and time.time() - order.at < ORDER_SECONDS_MAX
-            if is_due and order.run != self._runs.get(place) and self._core.node in order.nodes:
+            if is_due and order.run != self._runs.get(place) and self._context.node in order.nodes:
                 self._runs[place] = order.run
-                self._core.spawn(self._serve(place, order))
+                self._context.spawn(self._serve(place, order))
 
     async def _serve(self, place: str, order: Order) -> None:
-        core = self._core
-        if time.time() - order.at > time.monotonic() - core.started:
-            await asyncio.sleep(core.started + SETTLE_SECONDS - time.monotonic())
-        states = states_of(core, place, order)
+        context = self._context
+        if time.time() - order.at > time.monotonic() - context.started:
+            await asyncio.sleep(context.started + SETTLE_SECONDS - time.monotonic())
+        states = states_of(context, place, order)
         own = self._own(place, order)
         if own.phase == FAILED or any((state.view, state.phase) == (own.view, OVER) for state in states.values()):
             return
-        core.report(Report("info", "transfer_started", f"{order.who} transfers {order.source} to {order.destination}"))
+        context.report(
+            Report("info", "transfer_started", f"{order.who} transfers {order.source} to {order.destination}")
+        )
         self._workers += 1
         try:
             await self._keep_working(place, order)
         except (Refusal, ValueError, OSError) as problem:
-            core.report(Report("warning", "transfer_refused", f"the transfer of {order.who} ends here: {problem}"))
+            context.report(Report("warning", "transfer_refused", f"the transfer of {order.who} ends here: {problem}"))
             own = self._own(place, order)
             own.phase, own.trouble = FAILED, str(problem)
-            with suppress(DoorError):
-                await tell(core, place, own)
+            with suppress(ApiError):
+                await tell(context, place, own)
         finally:
             self._workers -= 1
 
     def _own(self, place: str, order: Order) -> State:
-        return states_of(self._core, place, order).get(self._core.node, State(order.run))
+        return states_of(self._context, place, order).get(self._context.node, State(order.run))
 
     async def _keep_working(self, place: str, order: Order) -> None:
         if self._workers > WORKERS_MAX:
@@ -83,12 +85,12 @@ class Shifts:
 
     async def _one_life(self, place: str, order: Order) -> bool:
         """Whether it has ended by itself. When the hosts file changes its rights, it begins anew with those."""
-        core, given = self._core, await asyncio.to_thread(self._given, place, order)
-        command, fleet = [*python_running("node.transfer.worker"), given], core.fleet
-        with subprocess.Popen(command, stdin=subprocess.PIPE, env=core.env) as worker:  # noqa: ASYNC220
+        context, given = self._context, await asyncio.to_thread(self._given, place, order)
+        command, fleet = [*python_running("node.transfer.worker"), given], context.fleet
+        with subprocess.Popen(command, stdin=subprocess.PIPE, env=context.env) as worker:  # noqa: ASYNC220
             try:
                 while worker.poll() is None:
-                    before, fleet = fleet, core.fleet
+                    before, fleet = fleet, context.fleet
                     if before is not fleet and given != await asyncio.to_thread(self._given, place, order):
                         break
                     await asyncio.sleep(LOOK_SECONDS)
@@ -98,10 +100,12 @@ class Shifts:
 
     def _given(self, place: str, order: Order) -> str:
         """Raises Refusal, ValueError."""
-        core = self._core
-        routing = core.fleet.routing_for(core.node)
-        location = allowed(routing, order.of_node(core.node).url, writes=not order.down)
-        access = access_of(routing, core.directory, core.store.root, not core.fleet.host(core.node).excluded)
+        context = self._context
+        routing = context.fleet.routing_for(context.node)
+        location = allowed(routing, order.of_node(context.node).url, writes=not order.down)
+        access = access_of(
+            routing, context.directory, context.store.root, not context.fleet.host(context.node).excluded
+        )
         rights = access._replace(who=order.who or "somebody")._asdict()
-        where = {"directory": str(core.directory.absolute()), "place": place, "run": order.run}
+        where = {"directory": str(context.directory.absolute()), "place": place, "run": order.run}
         return json.dumps({**where, "location": asdict(location), "access": rights})

@@ -21,9 +21,9 @@ from node.bulk.fetcher import Fetcher
 from node.bulk.progress import CONNECTING, NETWORK
 from node.bulk.stream import sentence_of
 from node.bulk.throttle import PRIORITY_HEADER
-from node.transports.base import Kit, Order
-from node.transports.scratch import FILE, Scratch, ScratchRefused, absorb, scratch_for
-from node.transports.subprocesses import LOOK_SECONDS, Program, ProgramFailed, lacking
+from node.transports.base import Order, TransportContext
+from node.transports.scratch import FILE, Scratch, ScratchRejectedError, absorb, scratch_for
+from node.transports.subprocesses import LOOK_SECONDS, Program, ProgramFailedError, lacking
 from protocol.values import NodeId
 from storage.errors import StoreError
 
@@ -36,7 +36,7 @@ CONFIG = "aria2.conf"
 class Aria2:
     """One `aria2c` for each order; it ends with it."""
 
-    def __init__(self, kit: Kit) -> None:
+    def __init__(self, kit: TransportContext) -> None:
         self._kit = kit
 
     def missing(self) -> str:
@@ -46,7 +46,7 @@ class Aria2:
         order.meter.enter(CONNECTING)
         kit = self._kit
         why = Fetcher(
-            order.record, nodes, kit.depot, kit.connections, order.meter, order.job, kit.on_wrong_bytes
+            order.record, nodes, kit.blobstore, kit.connections, order.meter, order.job, kit.on_wrong_bytes
         ).learn_list()
         if why:
             return why
@@ -54,13 +54,13 @@ class Aria2:
             with scratch_for(kit, order) as scratch:
                 self._download(order, nodes, scratch)
                 return absorb(kit, order, scratch)
-        except ProgramFailed as problem:
+        except ProgramFailedError as problem:
             return sentence_of(problem)
-        except (ScratchRefused, StoreError, OSError) as problem:
+        except (ScratchRejectedError, StoreError, OSError) as problem:
             return sentence_of(problem)
 
     def _download(self, order: Order, nodes: tuple[NodeId, ...], scratch: Scratch) -> None:
-        """Fetch the file. Raises ProgramFailed."""
+        """Fetch the file. Raises ProgramFailedError."""
         addresses = [address for node in nodes[:SOURCES_MAX] if (address := self._kit.address_of(node))]
         urls = [f"https://{address}/v1/blob/{order.record.digest.hex()}" for address in addresses]
         rpc = _Rpc(_free_port(), secrets.token_urlsafe(24))
@@ -104,7 +104,7 @@ class Aria2:
         path.write_text("".join(f"{name}={value}\n" for name, value in options.items()))
 
     def _follow(self, order: Order, rpc: _Rpc, number: str, program: Program) -> None:
-        """Until the download is complete. Raises ProgramFailed, Cancelled."""
+        """Until the download is complete. Raises ProgramFailedError, Cancelled."""
         before, moved_at = 0, time.monotonic()
         while True:
             order.job.go_on()
@@ -116,9 +116,9 @@ class Aria2:
             if told["status"] == "complete":
                 return
             if told["status"] in ("error", "removed"):
-                raise ProgramFailed(f"aria2c gave up: {told.get('errorMessage') or program.last_words()}")
+                raise ProgramFailedError(f"aria2c gave up: {told.get('errorMessage') or program.last_words()}")
             if time.monotonic() - moved_at > STALL_SECONDS:
-                raise ProgramFailed(f"aria2c made no progress for {STALL_SECONDS:.0f} s and was ended")
+                raise ProgramFailedError(f"aria2c made no progress for {STALL_SECONDS:.0f} s and was ended")
             time.sleep(LOOK_SECONDS)
 
 
@@ -130,7 +130,7 @@ class _Rpc:
         self.secret = secret
 
     def call(self, method: str, *arguments: object) -> Any:
-        """The result. Raises ProgramFailed."""
+        """The result. Raises ProgramFailedError."""
         params = [f"token:{self.secret}", *arguments]
         body = json.dumps({"jsonrpc": "2.0", "id": "spore", "method": f"aria2.{method}", "params": params})
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=START_SECONDS)
@@ -140,9 +140,9 @@ class _Rpc:
                 answer = json.loads(connection.getresponse().read(1 << 20))
             return answer["result"]
         except (OSError, ValueError, http.client.HTTPException) as problem:
-            raise ProgramFailed(f"aria2c does not answer: {problem}") from problem
+            raise ProgramFailedError(f"aria2c does not answer: {problem}") from problem
         except (KeyError, TypeError):
-            raise ProgramFailed(f"aria2c refused {method}: {sentence_of(answer)}") from None
+            raise ProgramFailedError(f"aria2c refused {method}: {sentence_of(answer)}") from None
 
     def until_up(self, program: Program, order: Order) -> None:
         until = time.monotonic() + START_SECONDS
@@ -151,9 +151,9 @@ class _Rpc:
             try:
                 self.call("getVersion")
                 return
-            except ProgramFailed:
+            except ProgramFailedError:
                 if program.process.poll() is not None or time.monotonic() > until:
-                    raise ProgramFailed(f"aria2c did not start: {program.last_words()}") from None
+                    raise ProgramFailedError(f"aria2c did not start: {program.last_words()}") from None
             time.sleep(LOOK_SECONDS / 4)
 
 

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from node.bulk.client import Connections, Job
 from node.bulk.progress import Meter
-from node.bulk.store import BulkDepot
+from node.bulk.store import BulkBlobStore
 from node.bulk.throttle import PRIORITY_HEADER
 from protocol.effects import Fetch
 from protocol.fleet import Fleet
@@ -35,11 +35,11 @@ class Order:
 
 
 @dataclass(frozen=True, slots=True)
-class Kit:
+class TransportContext:
     """What transports use of the agent; the callables are safe from any thread."""
 
     node: NodeId
-    depot: BulkDepot
+    blobstore: BulkBlobStore
     connections: Connections
     workshop: Path  # a folder of our own on the file system of staging, for what programs write
     reserve: Callable[[Digest, int], str]  # room for what a program writes, under a key of its own; "" or why not
@@ -51,7 +51,7 @@ class Kit:
 
 
 class Transport(Protocol):
-    """One way. `fetch` blocks in a thread; it may raise StreamBroken when the order was cancelled."""
+    """One way. `fetch` blocks in a thread; it may raise StreamBrokenError when the order was cancelled."""
 
     def missing(self) -> str:
         """Why it cannot be used on this machine; "" when it can."""

@@ -16,7 +16,7 @@ from node.bulk.client import Job
 from node.bulk.progress import Meter
 from node.bulk.stream import sentence_of
 from node.transports import ssh
-from node.transports.base import Kit, Order, Transport
+from node.transports.base import Order, Transport, TransportContext
 from node.transports.registry import TABLE
 from node.transports.selection import P2P_HTTP, Situation, Source, Way, ways
 from protocol.chunks import chunk_count, chunk_length
@@ -41,12 +41,12 @@ class Choice:
     outcome: str = UNDER_WAY  # or "arrived", or why it failed
 
 
-class Carrier:
+class Failover:
     """Fetches by whatever way works. `relays` names nodes with a session now; `refused` says why a port is avoided."""
 
     def __init__(
         self,
-        kit: Kit,
+        kit: TransportContext,
         relays: Callable[[], tuple[NodeId, ...]],
         refused: Callable[[NodeId], str],
         report: Callable[[Report], None],
@@ -77,7 +77,7 @@ class Carrier:
             self._choices.append(Choice(record.digest, transfer, P2P_HTTP, nodes, why, time.time(), outcome))
 
     def fetch(self, effect: Fetch, meter: Meter, job: Job) -> str:
-        """Bring it into staging; "" or why it did not come. Raises StreamBroken when the order was cancelled."""
+        """Bring it into staging; "" or why it did not come. Raises StreamBrokenError when the order was cancelled."""
         reasons: list[str] = []
         for way in ways(self._situation(effect)):
             why = self._try(way, Order(effect, meter, job), bool(reasons))
@@ -133,7 +133,7 @@ class Carrier:
         if chunk_count(record.size) <= 1:
             return record.size
         try:
-            partial = self._kit.depot.partial(record)
+            partial = self._kit.blobstore.partial(record)
         except (StoreError, OSError):
             return record.size
         try:

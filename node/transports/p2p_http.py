@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from node.bulk.fetcher import Fetcher
-from node.transports.base import Kit, Order
+from node.transports.base import Order, TransportContext
 from protocol.values import NodeId
 
 
 class P2pHttp:
     """The transport that needs nothing but the peer's port."""
 
-    def __init__(self, kit: Kit) -> None:
+    def __init__(self, kit: TransportContext) -> None:
         self._kit = kit
 
     def missing(self) -> str:
@@ -18,5 +18,5 @@ class P2pHttp:
 
     def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
         kit = self._kit
-        shared = (kit.depot, kit.connections, order.meter, order.job, kit.on_wrong_bytes)
+        shared = (kit.blobstore, kit.connections, order.meter, order.job, kit.on_wrong_bytes)
         return Fetcher(order.record, nodes, *shared, order.headers).run()

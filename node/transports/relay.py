@@ -13,8 +13,8 @@ import time
 from node.bulk.client import Connection
 from node.bulk.fetcher import Fetcher
 from node.bulk.progress import CONNECTING
-from node.bulk.stream import StreamBroken, sentence_of
-from node.transports.base import Kit, Order
+from node.bulk.stream import StreamBrokenError, sentence_of
+from node.transports.base import Order, TransportContext
 from protocol.values import NodeId
 
 ASK_SECONDS = 0.5  # between questions how far the carrier is
@@ -22,14 +22,14 @@ STALL_SECONDS = 60.0  # without news of more bytes from the carrier
 _ANSWER_BYTES_MAX = 4_096
 
 
-class CarrierRefused(Exception):
+class RelayRejectedError(Exception):
     """The carrier does not bring it; the message is its sentence."""
 
 
 class Relay:
     """Asks one carrier after the other."""
 
-    def __init__(self, kit: Kit) -> None:
+    def __init__(self, kit: TransportContext) -> None:
         self._kit = kit
 
     def missing(self) -> str:
@@ -48,17 +48,17 @@ class Relay:
         kit = self._kit
         try:
             self._until_there(order, node)
-            shared = (kit.depot, kit.connections, order.meter, order.job, kit.on_wrong_bytes)
+            shared = (kit.blobstore, kit.connections, order.meter, order.job, kit.on_wrong_bytes)
             why = Fetcher(order.record, (node,), *shared, order.headers).run()
             if not why:
                 self._ask(order, node, done=True)
             return why
-        except (StreamBroken, CarrierRefused) as problem:
+        except (StreamBrokenError, RelayRejectedError) as problem:
             order.job.go_on()
             return sentence_of(problem)
 
     def _until_there(self, order: Order, node: NodeId) -> None:
-        """Until the carrier has it. Raises CarrierRefused, StreamBroken."""
+        """Until the carrier has it. Raises RelayRejectedError, StreamBrokenError."""
         before, moved_at = -1, time.monotonic()
         while True:
             order.meter.enter(CONNECTING)
@@ -70,7 +70,7 @@ class Relay:
                 before, moved_at = done, time.monotonic()
                 order.meter.moved(0)  # it moves, though not here yet
             if time.monotonic() - moved_at > STALL_SECONDS:
-                raise CarrierRefused(f"{node} was asked to carry it and got no further for {STALL_SECONDS:.0f} s")
+                raise RelayRejectedError(f"{node} was asked to carry it and got no further for {STALL_SECONDS:.0f} s")
             time.sleep(ASK_SECONDS)
 
     def _ask(self, order: Order, node: NodeId, done: bool = False) -> dict[str, object]:
@@ -80,7 +80,7 @@ class Relay:
             told = _answer(connection, f"/v1/relay/{order.record.digest.hex()}{'/done' if done else ''}")
             kept = True
             return told
-        except CarrierRefused:
+        except RelayRejectedError:
             kept = True
             raise
         finally:
@@ -92,13 +92,13 @@ def _answer(connection: Connection, path: str) -> dict[str, object]:
     connection.send_request("POST", path, {"Content-Length": "0"})
     head = connection.read_answer(connection.stream.patience.stall_seconds)
     if head.status != 200:
-        raise CarrierRefused(connection.read_sentence(head))
+        raise RelayRejectedError(connection.read_sentence(head))
     if head.length > _ANSWER_BYTES_MAX:
-        raise StreamBroken(f"{connection.peer} answered with {head.length} bytes")
+        raise StreamBrokenError(f"{connection.peer} answered with {head.length} bytes")
     body = bytearray(head.length)
     connection.stream.read_into(memoryview(body))
     try:
         told = json.loads(body)
         return dict(told)
     except (ValueError, TypeError) as problem:
-        raise StreamBroken(f"{connection.peer} answered in a way that is not understood: {problem}") from problem
+        raise StreamBrokenError(f"{connection.peer} answered in a way that is not understood: {problem}") from problem

@@ -23,7 +23,7 @@ FORGOTTEN_SECONDS = 60.0  # whoever waits for an errand asks every half second
 COMING, HERE, FAILED = "coming", "here", "failed"
 
 
-class StagingDepot(Protocol):
+class StagingBlobStore(Protocol):
     """What is served here: verified bytes in staging that are nobody's holding."""
 
     def open_staged(self, record: Record) -> Blob | None: ...
@@ -56,20 +56,20 @@ class Errand:
         return self.future.result() if self.state == HERE else None
 
 
-class RelayDesk:
+class RelayServer:
     """Thread-safe. `bring` starts a fetch into staging and returns its future; `progress` tells how far it is."""
 
     def __init__(
         self,
         node: NodeId,
-        depot: StagingDepot,
+        blobstore: StagingBlobStore,
         bring: Callable[[Digest], Future[Record]],
         progress: Callable[[Digest], int],
         errands_max: Callable[[], int],
         report: Callable[[Report], None],
     ) -> None:
         self._node = node
-        self._depot = depot
+        self._blobstore = blobstore
         self._bring = bring
         self._progress = progress
         self._errands_max = errands_max
@@ -111,13 +111,13 @@ class RelayDesk:
     def open_blob(self, peer: NodeId, digest: Digest) -> Blob | None:
         """The bytes of an errand, for whom it was run."""
         record = self._for(peer, digest)
-        return self._depot.open_staged(record) if record else None
+        return self._blobstore.open_staged(record) if record else None
 
     def leaves(self, peer: NodeId, digest: Digest) -> tuple[Digest, ...] | None:
         record = self._for(peer, digest)
         if record is None:
             return None
-        partial = self._depot.partial(record)
+        partial = self._blobstore.partial(record)
         try:
             return partial.leaves()
         finally:
@@ -173,4 +173,4 @@ class RelayDesk:
         errand.future.cancel()
         record = errand.record()
         if record is not None:
-            self._depot.forget_staged(record)
+            self._blobstore.forget_staged(record)

@@ -12,18 +12,18 @@ import shlex
 from collections.abc import Iterator
 from typing import Any
 
-from node.bulk.breakers import Guards
+from node.bulk.breakers import CircuitBreakers
 from node.bulk.progress import CONNECTING, NETWORK
 from node.bulk.stream import sentence_of
-from node.transports.base import Kit, Order
-from node.transports.scratch import Scratch, ScratchRefused, absorb, prepare, scratch_for
+from node.transports.base import Order, TransportContext
+from node.transports.scratch import Scratch, ScratchRejectedError, absorb, prepare, scratch_for
 from node.transports.selection import RSYNC
 from node.transports.ssh import ALIAS, CONFIG, RSYNC_ENVIRONMENT, configure, reach, remote
-from node.transports.subprocesses import Program, ProgramFailed, lacking
+from node.transports.subprocesses import Program, ProgramFailedError, lacking
 from protocol.chunks import CHUNK_BYTES, split_leaves
 from protocol.messages import WRONG_BYTES
 from protocol.values import NodeId
-from storage.errors import StoreError, WrongBytes
+from storage.errors import StoreError, WrongBytesError
 
 LEND_SECONDS = 60.0  # the peer may have to hash the file for its chunk list: then it says that it works
 STALL_SECONDS = 60.0  # without a byte: ssh has its own limit of 30 s for a host that does not answer
@@ -33,9 +33,9 @@ PARTIAL = "partial"  # rsync's --partial-dir, below the folder of the order
 class Rsync:
     """Pulls over SSH, one source at a time."""
 
-    def __init__(self, kit: Kit, guards: Guards | None = None) -> None:
+    def __init__(self, kit: TransportContext, guards: CircuitBreakers | None = None) -> None:
         self._kit = kit
-        self._guards = guards or Guards()
+        self._guards = guards or CircuitBreakers()
 
     def missing(self) -> str:
         return lacking("rsync", "ssh")
@@ -60,10 +60,10 @@ class Rsync:
                 self._pull(order, loan, scratch)
                 self._guards.succeeded(node, RSYNC)
                 return self._judged(order, node, absorb(self._kit, order, scratch))
-        except (ProgramFailed, ValueError) as problem:
+        except (ProgramFailedError, ValueError) as problem:
             self._guards.failed(node, RSYNC, sentence_of(problem))
             return f"{node} over rsync: {problem}"
-        except (ScratchRefused, StoreError, OSError) as problem:
+        except (ScratchRejectedError, StoreError, OSError) as problem:
             return sentence_of(problem)
 
     def _judged(self, order: Order, node: NodeId, why: str) -> str:
@@ -73,7 +73,7 @@ class Rsync:
         return why
 
     def _borrow(self, order: Order, node: NodeId, scratch: Scratch) -> dict[str, Any]:
-        """Ask the agent over there where the bytes lie. Raises ProgramFailed, ValueError."""
+        """Ask the agent over there where the bytes lie. Raises ProgramFailedError, ValueError."""
         ssh = reach(self._kit.fleet().host(node), self._kit.identity.parent).ssh
         words = [*shlex.split(ssh.command), "lend", order.record.digest.hex(), "--to", self._kit.node, "--json"]
         words += ["--priority", order.fetch.priority, *(["--dir", ssh.dir] if ssh.dir else [])]
@@ -88,15 +88,17 @@ class Rsync:
             self._learn_list(order, rows[1:])
             return loan
         except (KeyError, TypeError, json.JSONDecodeError) as problem:
-            raise ProgramFailed(f"{node} answered `lend` in a way that is not understood: {problem!r}") from problem
+            raise ProgramFailedError(
+                f"{node} answered `lend` in a way that is not understood: {problem!r}"
+            ) from problem
 
     def _learn_list(self, order: Order, rows: list[dict[str, Any]]) -> None:
-        partial = self._kit.depot.partial(order.record)
+        partial = self._kit.blobstore.partial(order.record)
         try:
             if not partial.leaves_known and order.record.size > CHUNK_BYTES:
                 partial.set_leaves(split_leaves(b"".join(bytes.fromhex(row["leaves"]) for row in rows)))
-        except WrongBytes as problem:
-            raise ProgramFailed(f"the chunk list that came over SSH is wrong: {problem}") from problem
+        except WrongBytesError as problem:
+            raise ProgramFailedError(f"the chunk list that came over SSH is wrong: {problem}") from problem
         finally:
             partial.close()
 
@@ -108,7 +110,7 @@ class Rsync:
         with Program(arguments, order.job, scratch.folder, RSYNC_ENVIRONMENT) as program:
             try:
                 program.wait(STALL_SECONDS, lambda: next(got))
-            except ProgramFailed:
+            except ProgramFailedError:
                 self._keep_partial(order, scratch)
                 raise
 

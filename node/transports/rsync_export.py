@@ -18,7 +18,7 @@ from protocol.chunks import LIST_PAGE_CHUNKS
 from protocol.fleet import Priority
 from protocol.values import Digest
 from storage.blobstore.blobs import FileBlob, InlineBlob, whole, write_blob
-from storage.blobstore.blobstore import Depot
+from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.folder_blob import FolderBlob
 from storage.errors import StoreError
 
@@ -26,26 +26,26 @@ LENT_SECONDS = 86_400.0  # a link is kept this long: a slow link and a large fil
 SHARES: dict[Priority, float] = {"low": 0.1, "normal": 0.25, "high": 0.5, "critical": 0.8}  # of what is not lent yet
 
 
-class NothingToLend(Exception):
+class NothingToExportError(Exception):
     """These bytes are not here; the message is a sentence."""
 
 
-class Lender:
+class RsyncExporter:
     """Of one agent; its methods block."""
 
-    def __init__(self, depot: Depot, throttle: Throttle) -> None:
-        self._depot = depot
+    def __init__(self, blobstore: BlobStore, throttle: Throttle) -> None:
+        self._blobstore = blobstore
         self._throttle = throttle
-        self._folder = depot.store.own / "lent"
+        self._folder = blobstore.store.own / "lent"
 
     def lend(self, digest: Digest, priority: Priority) -> Iterator[dict[str, object]]:
-        """The facts of the loan, then the chunk list in pages. Raises NothingToLend."""
+        """The facts of the loan, then the chunk list in pages. Raises NothingToExportError."""
         self.tidy()
         try:
             path, size = self._lent(digest)
-            leaves = self._depot.leaves(digest) or ()
+            leaves = self._blobstore.leaves(digest) or ()
         except (StoreError, OSError) as problem:
-            raise NothingToLend(f"{digest.hex()} cannot be lent: {problem}") from problem
+            raise NothingToExportError(f"{digest.hex()} cannot be lent: {problem}") from problem
         rate = self._throttle.lend(SHARES[priority], size)
         yield {"path": str(path), "size": size, "bytes_per_second": None if rate is None else round(rate)}
         for first in range(0, len(leaves), LIST_PAGE_CHUNKS):
@@ -60,9 +60,9 @@ class Lender:
                     path.unlink()
 
     def _lent(self, digest: Digest) -> tuple[Path, int]:
-        blob = self._depot.open_blob(digest)
+        blob = self._blobstore.open_blob(digest)
         if blob is None:
-            raise NothingToLend(f"{digest.hex()} is not held here")
+            raise NothingToExportError(f"{digest.hex()} is not held here")
         try:
             self._folder.mkdir(exist_ok=True)
             path = self._folder / digest.hex()
@@ -70,9 +70,9 @@ class Lender:
             if isinstance(blob, InlineBlob):
                 path.write_bytes(whole(blob))
             elif isinstance(blob, FileBlob):
-                path = self._linked(self._depot.store.root / blob.place.path, path)
+                path = self._linked(self._blobstore.store.root / blob.place.path, path)
             elif isinstance(blob, FolderBlob):  # rsync sends files, so its archive has to be one for a while
-                self._depot.room.require_local(blob.size)
+                self._blobstore.space.require_local(blob.size)
                 with path.open("xb") as archive:
                     write_blob(blob, archive.fileno())
             return path, blob.size

@@ -19,18 +19,18 @@ from pathlib import Path
 
 from node.bulk.progress import DISK
 from node.bulk.stream import sentence_of
-from node.transports.base import Kit, Order
+from node.transports.base import Order, TransportContext
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_digest, chunk_length
 from protocol.values import ChunkRange, Digest
 from storage.blobstore.partials import ChunkedPartial, Partial
 from storage.blobstore.staged_bytes import StagedBytes
-from storage.errors import StoreError, WrongBytes
+from storage.errors import StoreError, WrongBytesError
 from storage.files import FileLayer
 
 FILE = "content"
 
 
-class ScratchRefused(Exception):
+class ScratchRejectedError(Exception):
     """There is no place for what a program would write; the message is a sentence."""
 
 
@@ -55,8 +55,8 @@ class Scratch:
 
 
 @contextlib.contextmanager
-def scratch_for(kit: Kit, order: Order) -> Iterator[Scratch]:
-    """A folder with room for the artifact. It is removed afterwards. Raises ScratchRefused."""
+def scratch_for(kit: TransportContext, order: Order) -> Iterator[Scratch]:
+    """A folder with room for the artifact. It is removed afterwards. Raises ScratchRejectedError."""
     record = order.record
     key = scratch_key(record.digest)
     folder = kit.workshop / record.digest.hex()
@@ -64,7 +64,7 @@ def scratch_for(kit: Kit, order: Order) -> Iterator[Scratch]:
         try:
             refusal = kit.reserve(key, record.size)
             if refusal:
-                raise ScratchRefused(refusal)
+                raise ScratchRejectedError(refusal)
             yield made
         finally:
             kit.release(key)
@@ -77,21 +77,21 @@ def _owned(folder: Path) -> Iterator[Scratch]:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as problem:
-        raise ScratchRefused(f"{folder} cannot be made: {problem.strerror or problem}") from problem
+        raise ScratchRejectedError(f"{folder} cannot be made: {problem.strerror or problem}") from problem
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise ScratchRefused("another transfer of these bytes is under way") from None
+        raise ScratchRejectedError("another transfer of these bytes is under way") from None
     else:
         yield Scratch(folder)
     finally:
         os.close(lock)
 
 
-def prepare(kit: Kit, order: Order, path: Path) -> None:
+def prepare(kit: TransportContext, order: Order, path: Path) -> None:
     """Make a file of full size that holds what staging has verified already, for a program that resumes from it."""
     record = order.record
-    partial = kit.depot.partial(record)
+    partial = kit.blobstore.partial(record)
     try:
         if not isinstance(partial, ChunkedPartial) or not partial.leaves_known:
             return
@@ -128,7 +128,7 @@ def _copy(source: StagedBytes, target: int, at: int, end: int) -> None:
         except OSError:
             count = files.pwrite(target, files.pread(fd, min(size, CHUNK_BYTES), there), at)
         if not count:
-            raise ScratchRefused("staging ends early; it is fetched whole")
+            raise ScratchRejectedError("staging ends early; it is fetched whole")
         at += count
 
 
@@ -142,7 +142,7 @@ def scratch_key(digest: Digest) -> Digest:
     return blake2b(digest, digest_size=32, person=b"spore.scratch").digest()
 
 
-def absorb(kit: Kit, order: Order, scratch: Scratch) -> str:
+def absorb(kit: TransportContext, order: Order, scratch: Scratch) -> str:
     """Take what a program wrote into staging; "" when the artifact is complete now, else the reason in a sentence."""
     try:
         with _opened(scratch.file) as source:
@@ -158,22 +158,22 @@ def _opened(path: Path) -> Iterator[int]:
     source = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         if not stat.S_ISREG(os.fstat(source).st_mode):
-            raise WrongBytes("what came is no regular file; it was dropped")
+            raise WrongBytesError("what came is no regular file; it was dropped")
         yield source
     finally:
         os.close(source)
 
 
-def _absorb_small(kit: Kit, order: Order, source: int) -> str:
+def _absorb_small(kit: TransportContext, order: Order, source: int) -> str:
     record = order.record
     content = os.pread(source, record.size + 1, 0)
     if len(content) != record.size:
         return f"what came of {record.name} has {len(content)} bytes instead of {record.size}; it was dropped"
-    return next((why for _, why in kit.depot.arrive_small([(record, content)])), "")
+    return next((why for _, why in kit.blobstore.arrive_small([(record, content)])), "")
 
 
-def _absorb(kit: Kit, order: Order, source: int) -> str:
-    partial = kit.depot.partial(order.record)
+def _absorb(kit: TransportContext, order: Order, source: int) -> str:
+    partial = kit.blobstore.partial(order.record)
     try:
         if not partial.leaves_known:
             return f"the chunk list of {order.record.name} is not known, so nothing that came can be verified"

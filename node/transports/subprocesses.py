@@ -24,7 +24,7 @@ KILL_SECONDS = 2.0  # between the polite signal and the other one
 LOOK_SECONDS = 0.2  # between looks at how far a program is
 
 
-class ProgramFailed(Exception):
+class ProgramFailedError(Exception):
     """A program ended badly, or did not end; the message is a sentence with its last words."""
 
 
@@ -32,7 +32,7 @@ class Program:
     """One running program. Use it with `with`; on leaving it is ended if it still runs."""
 
     def __init__(self, arguments: Sequence[str], job: Job, cwd: Path, env: Mapping[str, str] | None = None) -> None:
-        """Start it. Raises ProgramFailed, or Cancelled when the order has ended already."""
+        """Start it. Raises ProgramFailedError, or Cancelled when the order has ended already."""
         self.name = Path(arguments[0]).name
         self._job = job
         self._output = bytearray()
@@ -49,7 +49,7 @@ class Program:
                 close_fds=True,
             )
         except OSError as problem:
-            raise ProgramFailed(f"{self.name} cannot be started: {problem.strerror or problem}") from problem
+            raise ProgramFailedError(f"{self.name} cannot be started: {problem.strerror or problem}") from problem
         self._reader = threading.Thread(target=self._read, name=f"{self.name}-output", daemon=True)
         self._reader.start()
 
@@ -67,7 +67,7 @@ class Program:
 
     def wait(self, seconds: float, moved: Callable[[], bool] = lambda: False) -> bytes:
         """Its output, once it has ended well. `moved` is asked now and then whether it got further; after `seconds`
-        in which it did not, it is ended. Raises ProgramFailed, Cancelled."""
+        in which it did not, it is ended. Raises ProgramFailedError, Cancelled."""
         until = time.monotonic() + seconds
         while True:
             try:
@@ -79,12 +79,14 @@ class Program:
                     until = time.monotonic() + seconds
                 if time.monotonic() > until:
                     self.close()
-                    raise ProgramFailed(f"{self.name} made no progress for {seconds:.0f} s and was ended") from None
+                    raise ProgramFailedError(
+                        f"{self.name} made no progress for {seconds:.0f} s and was ended"
+                    ) from None
         self._reader.join(KILL_SECONDS)
         self._job.go_on()
         moved()
         if code:
-            raise ProgramFailed(f"{self.name} ended with {code}: {self.last_words()}")
+            raise ProgramFailedError(f"{self.name} ended with {code}: {self.last_words()}")
         return bytes(self._output)
 
     def last_words(self) -> str:

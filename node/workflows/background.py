@@ -8,7 +8,7 @@ from pathlib import Path
 
 from node.ipc.address import LAPTOP_MARK
 from node.ipc.client import Client
-from node.ipc.errors import AgentStarts, NoAgent
+from node.ipc.errors import AgentStartingError, NoAgent
 
 START_SECONDS = 60.0
 PEERS_SECONDS = 5.0  # for a first contact with the fleet; without a network it goes on all the same
@@ -28,7 +28,7 @@ def agent_at(directory: Path) -> None:
     except NoAgent as problem:
         if not is_laptop(directory):
             raise
-        _await(directory, None if isinstance(problem, AgentStarts) else _spawn(directory), PEERS_SECONDS)
+        _await(directory, None if isinstance(problem, AgentStartingError) else _spawn(directory), PEERS_SECONDS)
 
 
 def start(directory: Path, peers_seconds: float) -> int:

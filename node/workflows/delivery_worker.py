@@ -15,7 +15,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.mirror.connection import connect, paced, this_login
 from node.mirror.endpoint.channel import Broken, Channel, Refused, reason
 from node.mirror.endpoint.sender import Manner, Sender
@@ -66,7 +66,7 @@ def _bring(order: dict[str, Any], number: int, outbox: Path, path: str, channel:
         if shutil.disk_usage(outbox).free - size < order["free_bytes_min"]:
             raise OSError(f"there is no room for a copy of it in {outbox}")
         fetch({"name": called(name) + "/" * is_folder(name)}, str(outbox / path), Path(order["directory"]))
-    except (CommandFailed, OSError) as problem:
+    except (CommandError, OSError) as problem:
         return f"{called(name)}: {reason(problem)}", 0
     tree = Tree(str(outbox))
     tree.look()

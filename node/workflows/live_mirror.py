@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.mirror.destination import Lane, listed
 from node.mirror.endpoint.sender import Outcome
 from node.mirror.mirror import Mirror
@@ -46,7 +46,7 @@ def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
         if not registered.file.exists():
             return
         if not all(watcher.is_alive() for watcher in watchers):
-            raise CommandFailed("the mirror has ended, since it does not hear of changes any more")
+            raise CommandError("the mirror has ended, since it does not hear of changes any more")
         paused = registered.paused.exists()
         if tick % NODES_TICKS == 0:
             mirror.follow_nodes(_tell, paused)

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.mirror.endpoint.access import STATE
 from node.render.text import LISTED_MAX, Fields, counted, in_bytes, in_time, plain, print_json, print_table
 
@@ -45,7 +45,7 @@ def _conflict(path: str, kept: str) -> str:
 
 
 def finish(rows: list[Fields], dry: bool, as_json: bool) -> None:
-    """Print how it went. Raises CommandFailed unless every destination is equal, or could be made so."""
+    """Print how it went. Raises CommandError unless every destination is equal, or could be made so."""
     failed = [row for row in rows if row["state"] != "equal"]
     if dry:
         rows = [row | {"state": "behind"} if row["changes"] else row for row in rows]
@@ -57,7 +57,7 @@ def finish(rows: list[Fields], dry: bool, as_json: bool) -> None:
     if failed:
         others = f" (and {counted(len(failed) - 1, 'other place')})" * (len(failed) > 1)
         code = EXIT_USAGE if all(row["state"] == "refused" for row in rows) else EXIT_NOT_ACHIEVED
-        raise CommandFailed(plain(f"{place_of(failed[0])}{others} is not equal: {failed[0]['why']}"), code)
+        raise CommandError(plain(f"{place_of(failed[0])}{others} is not equal: {failed[0]['why']}"), code)
 
 
 def _print_result(row: Fields, dry: bool) -> None:

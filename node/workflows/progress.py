@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.render.text import in_bytes, in_time, plain
 
 REDRAW_SECONDS = 0.1  # faster is flicker
@@ -121,5 +121,5 @@ def _watch(directory: Path, line: ProgressLine, look: Callable[[Client], Positio
         with Client(directory) as client:
             while not stop.wait(POLL_SECONDS):
                 line.show(look(client))
-    except (CommandFailed, OSError):
+    except (CommandError, OSError):
         return  # the answer that the body waits for will tell

@@ -15,7 +15,7 @@ from pathlib import Path
 from node.cli.options import FOLDER_VARIABLE
 from node.ipc.address import user_name
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentStarts, CommandFailed, NoAgent
+from node.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgent
 from node.mirror.registry import python_running
 from node.workflows.background import LOOK_SECONDS, started_here
 from node.workflows.systemd_unit import Unit
@@ -28,7 +28,7 @@ READ = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # variables that an
 
 def text_of(unit: Unit, directory: Path) -> str:
     if not (directory / "identity").is_dir():
-        raise CommandFailed(
+        raise CommandError(
             f"no node lives at {directory}; name its folder with --dir, or make one with `spore init` or `spore join`",
             EXIT_USAGE,
         )
@@ -46,21 +46,21 @@ def install(unit: Unit, directory: Path) -> None:
     text = text_of(unit, directory)
     _require_manager(unit)
     if not unit.system and directory.stat().st_uid != os.geteuid():
-        raise CommandFailed(f"{directory} is another user's; run this as that user, or use --system", EXIT_USAGE)
+        raise CommandError(f"{directory} is another user's; run this as that user, or use --system", EXIT_USAGE)
     if (other := unit.made_for()) not in (None, directory):
-        raise CommandFailed(f"{unit.path} runs the node at {other}; remove it, or give another --name", EXIT_USAGE)
+        raise CommandError(f"{unit.path} runs the node at {other}; remove it, or give another --name", EXIT_USAGE)
     running = _running_outside(unit, directory)
     unit.path.parent.mkdir(parents=True, exist_ok=True)
-    draft = unit.path.with_suffix(".draft")
-    draft.write_text(text)
-    draft.chmod(0o644)
-    draft.replace(unit.path)
+    temp_file = unit.path.with_suffix(".draft")
+    temp_file.write_text(text)
+    temp_file.chmod(0o644)
+    temp_file.replace(unit.path)
     _systemctl(unit, "daemon-reload")
     _systemctl(unit, "enable", unit.path.name)
     if running:
         _end(running)
     if _run("systemctl", *unit.scope, "restart", unit.path.name).returncode:
-        raise CommandFailed(f"{unit.path} is written, but the agent does not start: {_last_words(unit)}")
+        raise CommandError(f"{unit.path} is written, but the agent does not start: {_last_words(unit)}")
     print(f"the agent of {directory} runs as {unit.path}")
     print(_lasting(unit))
     print(f"its log: `{_journal(unit)}`; to take it away: `{_removal(unit)}`")
@@ -87,15 +87,15 @@ def remove(unit: Unit) -> None:
 
 def _require_manager(unit: Unit) -> None:
     if not BOOTED.is_dir():
-        raise CommandFailed(
+        raise CommandError(
             "systemd does not run this machine, as in most containers; run `spore agent` from whatever starts it, or "
             "let deploy/spot/spore-spot.sh keep it running",
             EXIT_USAGE,
         )
     if unit.system and os.geteuid():
-        raise CommandFailed("a unit of the system needs root; use sudo and --dir, or --user", EXIT_USAGE)
+        raise CommandError("a unit of the system needs root; use sudo and --dir, or --user", EXIT_USAGE)
     if not unit.system and _run("systemctl", "--user", "show-environment").returncode:
-        raise CommandFailed(
+        raise CommandError(
             "systemd runs no manager for you in this session, as after su or sudo; log in as this user, or use sudo "
             "with --system and --dir",
             EXIT_USAGE,
@@ -103,19 +103,19 @@ def _require_manager(unit: Unit) -> None:
 
 
 def _running_outside(unit: Unit, directory: Path) -> int:
-    """The process of an agent that `--start` left running there, or 0. Raises CommandFailed for any other that is not
+    """The process of an agent that `--start` left running there, or 0. Raises CommandError for any other that is not
     this unit's: whoever started it may start it again."""
     try:
         with Client(directory, LAST_FLUSH_SECONDS) as client:
             process, _, _ = struct.unpack("3i", client.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-    except AgentStarts:
+    except AgentStartingError:
         raise
     except NoAgent:
         return 0
     if _systemctl(unit, "show", "--property=MainPID", "--value", unit.path.name) == str(process):
         return 0
     if not started_here(directory, process):
-        raise CommandFailed(f"an agent runs at {directory} already, as process {process}; stop it first", EXIT_USAGE)
+        raise CommandError(f"an agent runs at {directory} already, as process {process}; stop it first", EXIT_USAGE)
     return int(process)
 
 
@@ -161,7 +161,7 @@ def _removal(unit: Unit) -> str:
 def _systemctl(unit: Unit, *words: str) -> str:
     done = _run("systemctl", *unit.scope, *words)
     if done.returncode:
-        raise CommandFailed(f"`systemctl {' '.join([*unit.scope, *words])}` failed: {done.stderr}")
+        raise CommandError(f"`systemctl {' '.join([*unit.scope, *words])}` failed: {done.stderr}")
     return done.stdout.strip()
 
 

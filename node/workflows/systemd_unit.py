@@ -14,7 +14,7 @@ import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 
 MARK = "# Written by `spore service install` for "
 STOP_MARGIN_SECONDS = 30  # beyond the last flush, as `spore_agent_stop_margin_seconds`
@@ -66,24 +66,24 @@ class Unit:
         return [] if self.system else ["--user"]
 
     def made_for(self) -> Path | None:
-        """The folder for which `spore service` wrote it. None where there is no such file. Raises CommandFailed where
+        """The folder for which `spore service` wrote it. None where there is no such file. Raises CommandError where
         somebody else wrote it."""
         if not os.path.lexists(self.path):
             return None
         first = self.path.read_text(errors="replace").partition("\n")[0] if self.path.is_file() else ""
         if not first.startswith(MARK):
-            raise CommandFailed(
+            raise CommandError(
                 f"{self.path} was not written by `spore service`, and stays; use what made it, or another --name",
                 EXIT_USAGE,
             )
         return Path(first.removeprefix(MARK))
 
     def text(self, directory: Path, command: list[str]) -> str:
-        """For the node in this folder, by an absolute path. Raises CommandFailed."""
+        """For the node in this folder, by an absolute path. Raises CommandError."""
         from node.config import ConfigError
         from node.config.local_host import root_of
         from node.pki.identity import IdentityError
-        from node.pki.load_node import StartRefused, load_node
+        from node.pki.load_node import StartupError, load_node
 
         try:
             identity, fleet = load_node(directory)
@@ -91,8 +91,8 @@ class Unit:
             if self.system and host.root:  # `~` is the home directory of the unit's user, not of the installing one
                 host = replace(host, root=re.sub(r"^~(?=/|$)", f"~{_owner(directory)}", host.root))
             root = root_of(host, directory)
-        except (ConfigError, IdentityError, StartRefused) as problem:
-            raise CommandFailed(str(problem), EXIT_USAGE) from problem
+        except (ConfigError, IdentityError, StartupError) as problem:
+            raise CommandError(str(problem), EXIT_USAGE) from problem
         node = identity.node
         mounts = " ".join(_word(str(path)) for path in (directory, root))
         start = " ".join(_word(word).replace("$", "$$") for word in [*command, "agent", str(directory)])
@@ -130,6 +130,6 @@ def _owner(directory: Path) -> str:
 def _word(text: str) -> str:
     """As one word of a unit (systemd.syntax(7), "Quoting"; systemd.unit(5), "Specifiers")."""
     if not text.isprintable() or "\\" in text:  # at the end of a line, a comment's too, it would join the next
-        raise CommandFailed(f"{text!a} cannot stand in a unit; use a folder with a plainer name", EXIT_USAGE)
+        raise CommandError(f"{text!a} cannot stand in a unit; use a folder with a plainer name", EXIT_USAGE)
     text = text.replace("%", "%%")
     return text if re.fullmatch(r"[\w./+-]+", text, re.ASCII) else '"' + text.replace('"', '\\"') + '"'

@@ -82,7 +82,7 @@ class AntiEntropy:
 
     def session_up(self, peer: NodeId, fold: tuple[int, int]) -> None:
         """A newcomer asks for everything. Of two others that differ the one with the smaller id begins."""
-        own = self.ctx.catalogue.sketch().fold()
+        own = self.ctx.catalog.sketch().fold()
         self._shown.discard(peer)
         if own[0] * NEARLY_NONE < fold[0]:
             self.elders.add(peer)
@@ -118,7 +118,7 @@ class AntiEntropy:
 
     def on_cells(self, peer: NodeId, message: m.CellsMessage) -> None:
         """A peer's sketch: nothing to do, or rows each way, or another round with more."""
-        own, theirs = self.ctx.catalogue.sketch(), message.cells
+        own, theirs = self.ctx.catalog.sketch(), message.cells
         if theirs.fold == own.fold():
             self._agree(peer)
             return
@@ -206,7 +206,7 @@ class AntiEntropy:
         return now - self._changed_ms < QUIET_MS and differing_ms < patience_ms
 
     def _send_cells(self, peer: NodeId, count: int) -> None:
-        self.ctx.send(peer, m.CellsMessage(self.ctx.catalogue.sketch().cells(0, min(count, CELLS_MAX))))
+        self.ctx.send(peer, m.CellsMessage(self.ctx.catalog.sketch().cells(0, min(count, CELLS_MAX))))
 
     def _fresh(self, peer: NodeId, fingerprints: Iterable[int]) -> tuple[int, ...]:
         """Those that were not exchanged with this peer just now: what it was sent may lie in its queue."""

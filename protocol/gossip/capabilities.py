@@ -33,7 +33,7 @@ def older_name(node: NodeId) -> str:
     return f"{RESERVED_KIND}/older/{node}"
 
 
-class Abilities:
+class Capabilities:
     """Asked now and then, by whoever is about to make an artifact of a folder."""
 
     def __init__(self, ctx: Context, members: Membership) -> None:

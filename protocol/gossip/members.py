@@ -16,7 +16,7 @@ from random import Random
 from protocol.context import Context
 from protocol.effects import Admit, Dial, Hangup, SetTimer
 from protocol.messages import Hello
-from protocol.placement.ranking import Seats, SeatTable, seat_of, seated
+from protocol.placement.ranking import CandidateTable, PlacementCandidates, candidate_of, seated
 from protocol.swim.claims import Changed, Claim, NeedSession, Output, Say, Standing, Twin, Verdict, Wake
 from protocol.swim.claims import Message as SwimMessage
 from protocol.swim.machine import Swim
@@ -76,12 +76,12 @@ class Membership:
         self._differing_ms = 0  # since when what we last told is not true any more; 0 while it is
         self._rows: dict[NodeId, Member] = {}
         self._unlisted: dict[NodeId, str] = {}  # members that the hosts file does not name, with their domains
-        self._tables: dict[str, SeatTable] = {}  # who may hold a kind
+        self._tables: dict[str, CandidateTable] = {}  # who may hold a kind
         self._unseated: dict[StoreId, None] = {}  # whose nodes have changed since
         self._choosy: frozenset[str] = frozenset()  # kinds that some host does not receive
         self._stores: frozenset[StoreId] | None = None  # of nodes that are there
         self._shared: dict[StoreId, frozenset[NodeId]] | None = None  # live nodes, of stores that several share
-        self._mates: tuple[NodeId, ...] | None = None  # live nodes that have our store
+        self._root_peers: tuple[NodeId, ...] | None = None  # live nodes that have our store
         self._agreed: bool | None = None  # whether all that are there go by one hosts file
         self._may_end_until_ms: dict[NodeId, int] = {}  # at most one entry per known node
         self._trouble_since_ms = 0  # of our own store; 0 while it works
@@ -89,11 +89,11 @@ class Membership:
     # --- our own row ---
 
     def boot(self) -> None:
-        for member in self.ctx.catalogue.members():
+        for member in self.ctx.catalog.members():
             self._know(member.node, member.address)
             self._take(member, enrol=False)  # the rings are built below, once for all
             self._look_at(member.node)
-        said = self.ctx.catalogue.member(self.ctx.node)
+        said = self.ctx.catalog.member(self.ctx.node)
         if said is not None:  # in an earlier life; what still holds is not told again
             self._told = said
             self.own = replace(said, store=self.ctx.store, presence=Presence.IN)
@@ -120,7 +120,7 @@ class Membership:
             policy_hash=self.ctx.fleet.hash[:16],
         )
         self._tables.clear()  # hosts may refuse other kinds than before
-        self._seats_changed()
+        self._candidates_changed()
 
     def state(self, **facts: object) -> None:
         """Change what we say of ourselves; told by `tick`, at once when placement depends on it."""
@@ -129,7 +129,7 @@ class Membership:
             return
         self.own = replace(before, **facts)  # type: ignore[arg-type]  # field names are checked by the callers' tests
         if counts_as(before) != counts_as(self.own):
-            self._seats_changed(self.own)
+            self._candidates_changed(self.own)
 
     def state_disk(self, capacity_bytes: int, used_bytes: int, trouble: bool) -> None:
         """Report our disk's figures, unless the store has failed (see `tick`)."""
@@ -179,12 +179,12 @@ class Membership:
         own = replace(
             self.own, used_bytes=told.used_bytes, at_risk_count=told.at_risk_count, at_risk_bytes=told.at_risk_bytes
         )
-        fold = self.ctx.catalogue.sketch().fold()
+        fold = self.ctx.catalog.sketch().fold()
         return Hello(self.ctx.fleet.cluster, own, boot, fold, self.swim.incarnation, self.instance, folders=True)
 
     # --- questions ---
 
-    def seats(self, but: StoreId, kind: str = "") -> Seats:
+    def candidates(self, but: StoreId, kind: str = "") -> PlacementCandidates:
         """The stores that may hold a kind now, ours among them, without the store `but`: an artifact's own, at its
         origin.
 
@@ -192,16 +192,16 @@ class Membership:
         a member's own row once it has heard of it.
         """
         if self._unseated:
-            self._seat_again()
+            self._candidate_again()
         choosy = kind if kind in self._choosy else ""
         if choosy not in self._tables:
             self._tables[choosy] = self._seated([*self.alive.values(), self.own], choosy)
         return self._tables[choosy].without(but)
 
-    def _seated(self, rows: Iterable[Member], kind: str) -> SeatTable:
+    def _seated(self, rows: Iterable[Member], kind: str) -> CandidateTable:
         return seated(rows, lambda node: self.ctx.fleet.receives(node, kind))
 
-    def _seat_again(self) -> None:
+    def _candidate_again(self) -> None:
         """Where many nodes go or come at a time, one after the other, only their own stores are looked at."""
         changed, self._unseated = self._unseated, {}
         if len(changed) > CHANGED_STORES_MAX:
@@ -211,13 +211,13 @@ class Membership:
         for kind, table in self._tables.items():
             self._tables[kind] = table.changed(dict.fromkeys(changed) | self._seated(rows, kind).by_store)
 
-    def mates_of(self, stores: Collection[StoreId]) -> frozenset[NodeId]:
+    def root_peers_of(self, stores: Collection[StoreId]) -> frozenset[NodeId]:
         """Live nodes that share one of these stores with another live node: they see what the other holds."""
         if self._shared is None:
             nodes: dict[StoreId, list[NodeId]] = {}
             for node, member in self.alive.items():
                 nodes.setdefault(member.store, []).append(node)
-            self._shared = {store: frozenset(mates) for store, mates in nodes.items() if len(mates) > 1}
+            self._shared = {store: frozenset(root_peers) for store, root_peers in nodes.items() if len(root_peers) > 1}
         return frozenset().union(*(self._shared[store] for store in stores if store in self._shared))
 
     def row(self, node: NodeId) -> Member | None:
@@ -285,15 +285,15 @@ class Membership:
                 break
         return self.ctx.know_holders(frozenset(roots if len(roots) <= 2 else ()))
 
-    def has_mates(self) -> bool:
+    def has_root_peers(self) -> bool:
         """Whether another live node has our store."""
-        return bool(self.mates())
+        return bool(self.root_peers())
 
-    def mates(self) -> tuple[NodeId, ...]:
+    def root_peers(self) -> tuple[NodeId, ...]:
         """The other live nodes that have our store, in name order."""
-        if self._mates is None:
-            self._mates = tuple(sorted(node for node, row in self.alive.items() if row.store == self.ctx.store))
-        return self._mates
+        if self._root_peers is None:
+            self._root_peers = tuple(sorted(node for node, row in self.alive.items() if row.store == self.ctx.store))
+        return self._root_peers
 
     def policies_agree(self) -> bool:
         """Whether every live node goes by the hosts file that we go by; while it is rolled out, nothing is trimmed."""
@@ -493,7 +493,7 @@ class Membership:
             return
         if (before is None) == (node in self.alive):
             self._changes.append(node)
-        self._seats_changed(before, row)
+        self._candidates_changed(before, row)
 
     def _know(self, node: NodeId, address: str) -> None:
         if node == self.ctx.node:
@@ -531,15 +531,15 @@ class Membership:
             self._stores = frozenset(row.store for row in (*self.alive.values(), self.own) if not row.failed)
         return self._stores
 
-    def _seats_changed(self, *rows: Member | None) -> None:
+    def _candidates_changed(self, *rows: Member | None) -> None:
         """Who is alive, or what it says of its store, has changed: the rows that counted, or count now."""
         self._unseated.update((row.store, None) for row in rows if row is not None)
-        self._stores = self._agreed = self._shared = self._mates = None
+        self._stores = self._agreed = self._shared = self._root_peers = None
 
 
 def counts_as(member: Member) -> tuple[object, ...]:
     """What of a member's row decides who may receive, whose copies count, and whether versions are dropped."""
-    return (member.accepting, member.excluded, member.presence, member.policy_hash, member.failed, seat_of(member))
+    return (member.accepting, member.excluded, member.presence, member.policy_hash, member.failed, candidate_of(member))
 
 
 def draw_instance(random: Random) -> int:

@@ -34,10 +34,10 @@ class RemovedNodes:
 
     def boot(self) -> None:
         """Before anybody is dialled: whoever was removed stays so."""
-        catalogue = self.ctx.catalogue
-        nodes = {member.node for member in catalogue.members()} | set(self.ctx.fleet.hosts)
+        catalog = self.ctx.catalog
+        nodes = {member.node for member in catalog.members()} | set(self.ctx.fleet.hosts)
         names = {removed_name(node): node for node in sorted(nodes)}
-        said = catalogue.versions_of(names) or {name: catalogue.versions(name) for name in names}
+        said = catalog.versions_of(names) or {name: catalog.versions(name) for name in names}
         for name, node in names.items():
             if said.get(name) and _removes(said[name][0]):
                 self.members.removed[node] = None

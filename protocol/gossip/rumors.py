@@ -13,13 +13,13 @@ from protocol.context import Context
 from protocol.gossip.anti_entropy import AntiEntropy
 from protocol.gossip.members import Membership
 from protocol.names import publishable
-from protocol.values import ROOM_MARK, Batch, Holding, Member, NodeId, Record, Rows, State, joined, newer
+from protocol.values import SPACE_MARK, Batch, Holding, Member, NodeId, Record, Rows, State, joined, newer
 
 PAGE_ROWS = 1_000  # rows in one message: about 200 kB of records
 DIRECT_MAX = 2  # others that an author tells by itself: its two ring neighbours
 
 
-class News:
+class Rumors:
     """Tells news, and filters what it hears."""
 
     def __init__(
@@ -54,30 +54,30 @@ class News:
 
     def on_rows(self, peer: NodeId, rows: Rows, backlog: bool = False) -> None:
         """Rows from a peer: commit what is news; act on it once it is durable. Answer what is outdated."""
-        self.ctx.catalogue.expect([record.name for record in rows.records], [h.digest for h in rows.holdings])
+        self.ctx.catalog.expect([record.name for record in rows.records], [h.digest for h in rows.holdings])
         records = [record for record in rows.records if self._record_is_news(record)]
         holdings = [holding for holding in rows.holdings if self._holding_is_news(holding)]
         members = [member for member in rows.members if self._member_is_news(member)]
-        news = Rows(tuple(records), tuple(holdings), tuple(members))
-        if news:
+        rumors = Rows(tuple(records), tuple(holdings), tuple(members))
+        if rumors:
             self.anti_entropy.changed()
             if backlog:
                 self.anti_entropy.fed()
-                self.ctx.catalogue.let_go(holding.digest for holding in holdings)
-            self.ctx.commit(Batch(news), lambda: self._committed(news, peer, backlog))
+                self.ctx.catalog.let_go(holding.digest for holding in holdings)
+            self.ctx.commit(Batch(rumors), lambda: self._committed(rumors, peer, backlog))
         if len(records) + len(holdings) + len(members) < len(rows.records) + len(rows.holdings) + len(rows.members):
             self._answer_outdated(peer, rows)
 
-    def _committed(self, news: Rows, source: NodeId, backlog: bool) -> None:
+    def _committed(self, rumors: Rows, source: NodeId, backlog: bool) -> None:
         """Pass news on to our ring neighbours. With two other nodes alive at most, its author has told both."""
-        for record in news.records:
+        for record in rumors.records:
             self.ctx.clock.observe(record.hlc, self.ctx.now_ms)
         self.anti_entropy.changed()
         if backlog:  # marked again at commit, or a sweep may start before slow rows are visible
             self.anti_entropy.fed()
         if len(self.members.alive) > DIRECT_MAX:
-            self._told.append((news, {source, *self.anti_entropy.elders} if backlog else (source,)))
-        self.heard(news, backlog)
+            self._told.append((rumors, {source, *self.anti_entropy.elders} if backlog else (source,)))
+        self.heard(rumors, backlog)
 
     def _record_is_news(self, record: Record) -> bool:
         if record.state is State.DELETED and not self._may_delete(record):
@@ -90,7 +90,7 @@ class News:
         """Deletes count from a persistent origin, or within the writer's own namespace. An ephemeral node may also
         make room with a checkpoint that it or another ephemeral node wrote."""
         kind, meant = self.ctx.kind(tombstone.name), tombstone.deleted_version
-        if ROOM_MARK in tombstone.meta and kind and kind.newest_kept and meant and self.members.is_ephemeral(meant[1]):
+        if SPACE_MARK in tombstone.meta and kind and kind.newest_kept and meant and self.members.is_ephemeral(meant[1]):
             return True
         own = kind is not None and kind.namespace == "node" and publishable(tombstone.name, tombstone.origin, True)
         return own or not self.members.is_ephemeral(tombstone.origin)
@@ -100,11 +100,11 @@ class News:
         if holding.node == self.ctx.node:
             self._correct(holding)
             return False
-        return self.ctx.news(holding)
+        return self.ctx.rumors(holding)
 
     def _correct(self, holding: Holding) -> None:
         """Of an earlier life, or not of ours at all: repeat what is true, above the number it was said with."""
-        if not self.ctx.news(holding):
+        if not self.ctx.rumors(holding):
             return
         self.ctx.clock.remember(holding.seq)
         present = holding.store == self.ctx.store and bool(self.ctx.places(holding.digest))
@@ -120,14 +120,14 @@ class News:
                 self.ctx.clock.remember(member.seq)
             self.members.on_contradiction(member)
             return False
-        return newer(self.ctx.catalogue.member(member.node), member)
+        return newer(self.ctx.catalog.member(member.node), member)
 
     def _answer_outdated(self, peer: NodeId, rows: Rows) -> None:
         """Tell a peer what we know better than it: it would believe the old, and differ from us, for ever."""
-        catalogue = self.ctx.catalogue
-        records = ((row, catalogue.record(row.key)) for row in rows.records)
-        holdings = ((row, catalogue.holding(row.key)) for row in rows.holdings)
-        members = ((row, catalogue.member(row.node)) for row in rows.members)
+        catalog = self.ctx.catalog
+        records = ((row, catalog.record(row.key)) for row in rows.records)
+        holdings = ((row, catalog.holding(row.key)) for row in rows.holdings)
+        members = ((row, catalog.member(row.node)) for row in rows.members)
         better = Rows(
             tuple(ours for row, ours in records if ours is not None and ours.state > row.state),
             tuple(ours for row, ours in holdings if ours is not None and ours.seq > row.seq),
@@ -145,7 +145,7 @@ class News:
 
     def _member_up(self, peer: NodeId, member: Member) -> None:
         """The row a peer brings is news to us, and perhaps to others."""
-        if newer(self.ctx.catalogue.member(peer), member):
+        if newer(self.ctx.catalog.member(peer), member):
             rows = Rows(members=(member,))
             self.ctx.commit(Batch(rows), lambda: self._introduce(rows, peer))
 

@@ -90,8 +90,8 @@ class Tables:
         return m.TableWanted(m.BEFORE_HOLDINGS, 0) if (theirs - ours) * LACKING_SHARE >= theirs else None
 
     def _ask(self) -> None:
-        has_room = len(self._waiting) < PAGES_MAX and not self.is_paused()
-        if self.peer and self._next is not None and self._asked_ms is None and has_room:
+        has_space = len(self._waiting) < PAGES_MAX and not self.is_paused()
+        if self.peer and self._next is not None and self._asked_ms is None and has_space:
             self._asked_ms = self.ctx.now_ms
             self.ctx.send(self.peer, self._next)
 

@@ -27,9 +27,9 @@ from protocol.effects import CheckHeld
 from protocol.events import HeldChecked
 from protocol.gossip.members import Membership
 from protocol.messages import Confirm, Confirmed
-from protocol.placement.ranking import Seat, durable, seat_of, unranked
+from protocol.placement.ranking import PlacementCandidate, candidate_of, durable, unranked
 from protocol.replication.deletion import Deletions
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.transfers.inbound import Inbound
 from protocol.values import ROTATED_MARK, Digest, Holding, NodeId, Record, StoreId
 
@@ -63,16 +63,18 @@ class Asking:
     until_ms: int
     asked: dict[NodeId, None]
     spared: bool  # for its series, and nobody has said no: one other copy is enough
-    confirmed: dict[StoreId, Seat] = field(default_factory=dict)
+    confirmed: dict[StoreId, PlacementCandidate] = field(default_factory=dict)
 
 
 class Eviction:
     """Decides which copies go, and confirms those of others."""
 
-    def __init__(self, ctx: Context, members: Membership, debts: Debts, inbound: Inbound, deletions: Deletions) -> None:
+    def __init__(
+        self, ctx: Context, members: Membership, backlog: ReplicationBacklog, inbound: Inbound, deletions: Deletions
+    ) -> None:
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.inbound = inbound
         self.series = inbound.policy.series
         self.deletions = deletions
@@ -93,7 +95,7 @@ class Eviction:
         """Somebody came or went, or another hosts file is in force: what is too many today may be needed tomorrow."""
         self._quiet_from_ms = self.ctx.now_ms
 
-    def on_room(self, excess_bytes: int) -> bool:
+    def on_space(self, excess_bytes: int) -> bool:
         """The disk was looked at; whether an emergency has just begun."""
         begins = excess_bytes > 0 and not self.excess_bytes
         self.excess_bytes, self._freed_bytes = excess_bytes, 0
@@ -125,21 +127,21 @@ class Eviction:
         policy, wanted = self.inbound.policy, self.inbound.policy.wants(record)
         if (wanted and not self.excess_bytes) or record.digest in self._retry or not self._may_go(record.digest):
             return
-        sharers = self.ctx.catalogue.sharers(record.digest)  # under another name the same bytes may be wanted here
+        sharers = self.ctx.catalog.sharers(record.digest)  # under another name the same bytes may be wanted here
         wanted, outgrown = any(policy.wants(sharer) for sharer in sharers), self._is_outgrown(record.digest)
         stays = wanted or not self._is_time() or any(policy.is_target(sharer) for sharer in sharers)
         if stays and not (self.excess_bytes or outgrown):
             return
         stores = dict.fromkeys(holding.store for holding in held if self.members.is_alive(holding.node))
         if outgrown:
-            stores.pop(self.debts.origin_store(record), None)  # its user may remove it at any time
+            stores.pop(self.backlog.origin_store(record), None)  # its user may remove it at any time
         others = len(stores) - (self.ctx.store in stores)
         if others >= (1 if outgrown else self.ctx.min_copies(record)):
             self._candidates[record.digest] = Candidate(record, wanted, len(stores))
 
     def _is_outgrown(self, digest: Digest) -> bool:
         """Whether newer ones have taken the place of these bytes, whatever their names."""
-        return self.members.policies_agree() and all(map(self.series.is_outgrown, self.ctx.catalogue.sharers(digest)))
+        return self.members.policies_agree() and all(map(self.series.is_outgrown, self.ctx.catalog.sharers(digest)))
 
     def _is_time(self) -> bool:
         if not self.members.policies_agree():
@@ -151,7 +153,7 @@ class Eviction:
         """Whether our copy of these bytes is one that we made for others, and that nobody here needs."""
         if digest in self._asking or not self.deletions.may_evict(digest):
             return False
-        sharers = self.ctx.catalogue.sharers(digest)
+        sharers = self.ctx.catalog.sharers(digest)
         if not sharers or any(self._ours(record) for record in sharers):
             return False
         return not self.inbound.publications.is_moving(digest)
@@ -213,14 +215,14 @@ class Eviction:
     def _other_holders(self, digest: Digest) -> list[NodeId]:
         """One live node for each other store that states these bytes."""
         nodes: dict[StoreId, NodeId] = {}
-        for holding in self.ctx.catalogue.holdings(digest):
+        for holding in self.ctx.catalog.holdings(digest):
             if holding.store != self.ctx.store and holding.node in self.members.alive:
                 nodes.setdefault(holding.store, holding.node)
         return sorted(nodes.values())
 
     def _origins(self, digest: Digest) -> list[NodeId]:
         """Who may have these bytes at risk, though it does not state them: also one that is away, and comes back."""
-        origins = [record.origin for record in self.ctx.catalogue.sharers(digest)]
+        origins = [record.origin for record in self.ctx.catalog.sharers(digest)]
         return [node for node in origins if node != self.ctx.node and self.members.is_around(node)]
 
     def on_confirmed(self, peer: NodeId, message: Confirmed) -> None:
@@ -233,8 +235,8 @@ class Eviction:
             del asking.asked[peer]
             asking.spared = asking.spared and digest in message.spared
             if digest in named and peer in self.members.alive:
-                seat = seat_of(self.members.alive[peer])
-                asking.confirmed[seat.store] = seat
+                candidate = candidate_of(self.members.alive[peer])
+                asking.confirmed[candidate.store] = candidate
             if self._is_safe(asking):
                 self._drop(asking)
             elif not asking.asked:
@@ -244,12 +246,16 @@ class Eviction:
         """K over d by confirmed copies alone, the origin's and ours left out, for every name of these bytes. One is
         enough once all have spared them."""
         spared = asking.spared and not asking.asked and self._is_outgrown(asking.record.digest)
-        for record in self.ctx.catalogue.sharers(asking.record.digest):
-            copies, seats = 1 if spared else self.ctx.min_copies(record), self.debts.seats_of(record)
-            origin = self.debts.origin_store(record)
-            others = [seat for seat in asking.confirmed.values() if origin != seat.store and seat.node != record.origin]
-            receipts = {seat.store: seat for seat in others if not self.members.may_end(seat.node)}
-            if not durable(receipts, unranked(seats, copies), seats):
+        for record in self.ctx.catalog.sharers(asking.record.digest):
+            copies, candidates = 1 if spared else self.ctx.min_copies(record), self.backlog.candidates_of(record)
+            origin = self.backlog.origin_store(record)
+            others = [
+                candidate
+                for candidate in asking.confirmed.values()
+                if origin != candidate.store and candidate.node != record.origin
+            ]
+            receipts = {candidate.store: candidate for candidate in others if not self.members.may_end(candidate.node)}
+            if not durable(receipts, unranked(candidates, copies), candidates):
                 return False
         return True
 
@@ -281,7 +287,7 @@ class Eviction:
     def _stays(self, peer: NodeId, digest: Digest) -> bool:
         if self.inbound.stopping or self.members.may_end(self.ctx.node) or len(self._promised) >= PROMISES_MAX:
             return False
-        if not any(h.node == self.ctx.node for h in self.ctx.catalogue.holdings(digest)):
+        if not any(h.node == self.ctx.node for h in self.ctx.catalog.holdings(digest)):
             return False
         if digest in self._asking:
             if self.ctx.node < peer:
@@ -295,14 +301,19 @@ class Eviction:
         held = tuple(
             digest
             for digest in event.held
-            if digest in self._promised and any(h.node == self.ctx.node for h in self.ctx.catalogue.holdings(digest))
+            if digest in self._promised and any(h.node == self.ctx.node for h in self.ctx.catalog.holdings(digest))
         )
         if event.peer in self.members.sessions:
             self.ctx.send(event.peer, Confirmed(event.asked, held, tuple(filter(self._spares, event.asked))))
 
     def _spares(self, digest: Digest) -> bool:
         """Whether we make no new copy while there is one: not while it is at risk here, nor before we leave."""
-        if self.inbound.stopping or self.ctx.coming(digest) or self.debts.of(digest) or self.debts.owes_for(digest):
+        if (
+            self.inbound.stopping
+            or self.ctx.coming(digest)
+            or self.backlog.of(digest)
+            or self.backlog.has_pending(digest)
+        ):
             return False
-        sharers = self.ctx.catalogue.sharers(digest)
+        sharers = self.ctx.catalog.sharers(digest)
         return self.series.is_known and bool(sharers) and all(map(self.series.copies_needed, sharers))

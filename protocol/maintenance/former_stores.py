@@ -28,5 +28,5 @@ def _is_doubtful(ctx: Context, members: Membership, holding: Holding) -> bool:
     root without the hosts file saying so, and therefore the last known copy stays listed."""
     if any(row.store == holding.store and ctx.fleet.host(node).nfs_group for node, row in members.alive.items()):
         return False
-    others = (h for h in ctx.catalogue.holdings(holding.digest) if h.store != holding.store)
+    others = (h for h in ctx.catalog.holdings(holding.digest) if h.store != holding.store)
     return any(members.counts(h.node, h.store) for h in others)

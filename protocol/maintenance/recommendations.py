@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from protocol.placement.explanation import Candidate, Plan
+from protocol.placement.explanation import NodeView, Plan
 from protocol.placement.prices import cost, money
 from protocol.replication.repair import Danger
 from protocol.values import Member, NodeId, Record
@@ -44,7 +44,7 @@ class Advice:
 
 
 def recommend(
-    candidates: Sequence[Candidate],
+    candidates: Sequence[NodeView],
     caps: dict[NodeId, float],
     own_hash: str,
     newest: Iterable[Newest],
@@ -64,7 +64,7 @@ def recommend(
     return found[:ROWS_MAX]
 
 
-def _hosts_files(candidates: Iterable[Candidate], own_hash: str) -> list[Advice]:
+def _hosts_files(candidates: Iterable[NodeView], own_hash: str) -> list[Advice]:
     """While they differ, nothing is given up anywhere."""
     differing = [
         each.member.node for each in candidates if each.alive and each.member.policy_hash not in ("", own_hash)
@@ -122,7 +122,7 @@ def upload(
     return [priced(replace(move, why=why, by_itself=False), record.size, prices)]
 
 
-def _domains(candidates: Iterable[Candidate]) -> list[Advice]:
+def _domains(candidates: Iterable[NodeView]) -> list[Advice]:
     lasting = [each.member for each in candidates if each.eligible and not each.member.ephemeral]
     if len({member.store for member in lasting}) < 2 or len({member.domain for member in lasting}) != 1:
         return []
@@ -131,7 +131,7 @@ def _domains(candidates: Iterable[Candidate]) -> list[Advice]:
     return [Advice("spread", "", "", "", why)]
 
 
-def _disks(candidates: Iterable[Candidate], caps: dict[NodeId, float]) -> list[Advice]:
+def _disks(candidates: Iterable[NodeView], caps: dict[NodeId, float]) -> list[Advice]:
     found = []
     for each in candidates:
         member, cap = each.member, caps.get(each.member.node, 100.0)
@@ -148,7 +148,7 @@ def _disks(candidates: Iterable[Candidate], caps: dict[NodeId, float]) -> list[A
     return found
 
 
-def _away(candidates: Iterable[Candidate]) -> list[Advice]:
+def _away(candidates: Iterable[NodeView]) -> list[Advice]:
     why = (
         "it is down and did not say goodbye; what it held is copied again, but what it had at risk is on its disk alone"
     )
@@ -159,7 +159,7 @@ def _away(candidates: Iterable[Candidate]) -> list[Advice]:
     ]
 
 
-def members_summary(candidates: Sequence[Candidate]) -> dict[str, int]:
+def members_summary(candidates: Sequence[NodeView]) -> dict[str, int]:
     """The cluster in sums, as `status --cluster` shows it."""
     alive = [each.member for each in candidates if each.alive]
     disks: dict[bytes, Member] = {member.store: member for member in alive}

@@ -19,18 +19,18 @@ from protocol.context import Context
 from protocol.effects import ClaimFiles, Index, LookForMark, Mark
 from protocol.events import Indexed, MarkSeen
 from protocol.gossip.members import Membership
-from protocol.messages import MateHello
+from protocol.messages import RootPeerHello
 from protocol.replication.policy import Policy
 from protocol.values import Batch, Holding, NodeId, State
 
 LOOK_MS = 5_000  # between looks for a mark
 CACHED_MS_MAX = 90_000  # an NFS client keeps what it knows of a folder for 60 s (acdirmax), and a listing as long
 NONCE_BITS = 128
-MATES_MAX = 256  # of one root; further ones are no more looked for
+ROOT_PEERS_MAX = 256  # of one root; further ones are no more looked for
 
 
 @dataclass(slots=True)
-class Mate:
+class RootPeer:
     """A node whose store has our UUID, and what came of looking for its mark."""
 
     nonce: bytes
@@ -41,7 +41,7 @@ class Mate:
     missed: bool = False  # for so long that it is a contradiction
 
 
-class Mates:
+class SharedRootPeers:
     """Finds mates, reports contradictions, indexes what mates publish."""
 
     def __init__(self, ctx: Context, members: Membership, policy: Policy, random: Random) -> None:
@@ -49,7 +49,7 @@ class Mates:
         self.members = members
         self.policy = policy
         self.nonce = random.getrandbits(NONCE_BITS).to_bytes(NONCE_BITS // 8, "big")
-        self.mates: dict[NodeId, Mate] = {}
+        self.root_peers: dict[NodeId, RootPeer] = {}
         self._told: dict[NodeId, None] = {}  # who has heard our nonce over the session that stands
         self._contradictions: dict[NodeId, str] = {}
 
@@ -62,50 +62,50 @@ class Mates:
         self._told.pop(peer, None)
 
     def tick(self) -> None:
-        for node in self.members.mates():
+        for node in self.members.root_peers():
             if node not in self._told:
                 self._tell(node)
-        for node, mate in self.mates.items():
-            if not (mate.seen or mate.looking) and mate.next_ms <= self.ctx.now_ms:
-                self._look(node, mate)
+        for node, root_peer in self.root_peers.items():
+            if not (root_peer.seen or root_peer.looking) and root_peer.next_ms <= self.ctx.now_ms:
+                self._look(node, root_peer)
         self._compare_with_the_hosts_file()
 
     def _tell(self, node: NodeId) -> None:
         if self.members.connect(node):
             self._told[node] = None
-            self.ctx.send(node, MateHello(self.ctx.store, self.nonce))
+            self.ctx.send(node, RootPeerHello(self.ctx.store, self.nonce))
 
-    def on_mate_hello(self, peer: NodeId, message: MateHello) -> None:
+    def on_root_peer_hello(self, peer: NodeId, message: RootPeerHello) -> None:
         """A node says that it has our store: look for the mark that it says it wrote."""
-        known = self.mates.get(peer)
-        if message.store != self.ctx.store or len(self.mates) >= MATES_MAX:
+        known = self.root_peers.get(peer)
+        if message.store != self.ctx.store or len(self.root_peers) >= ROOT_PEERS_MAX:
             return
         if known is None or known.nonce != message.nonce:
-            self.mates[peer] = Mate(message.nonce, self.ctx.now_ms, self.ctx.now_ms)
-            self._look(peer, self.mates[peer])
+            self.root_peers[peer] = RootPeer(message.nonce, self.ctx.now_ms, self.ctx.now_ms)
+            self._look(peer, self.root_peers[peer])
 
-    def _look(self, node: NodeId, mate: Mate) -> None:
-        mate.looking = True
-        mate.next_ms = self.ctx.now_ms + LOOK_MS
-        self.ctx.emit(LookForMark(node, mate.nonce))
+    def _look(self, node: NodeId, root_peer: RootPeer) -> None:
+        root_peer.looking = True
+        root_peer.next_ms = self.ctx.now_ms + LOOK_MS
+        self.ctx.emit(LookForMark(node, root_peer.nonce))
 
     def on_mark_seen(self, event: MarkSeen) -> None:
-        mate = self.mates.get(event.peer)
-        if mate is None or mate.nonce != event.nonce:
+        root_peer = self.root_peers.get(event.peer)
+        if root_peer is None or root_peer.nonce != event.nonce:
             return
-        mate.looking = False
+        root_peer.looking = False
         if event.found:
-            self._found(event.peer, mate)
-        elif not mate.missed and self.ctx.now_ms - mate.since_ms >= CACHED_MS_MAX:
-            mate.missed = True
+            self._found(event.peer, root_peer)
+        elif not root_peer.missed and self.ctx.now_ms - root_peer.since_ms >= CACHED_MS_MAX:
+            root_peer.missed = True
             self._contradict(
                 event.peer,
                 f"the root of {event.peer} has the UUID of ours and is another folder, one is a copy: stop an agent, "
                 "remove .spore/store from its root, and start it again",
             )
 
-    def _found(self, node: NodeId, mate: Mate) -> None:
-        mate.seen, mate.missed = True, False
+    def _found(self, node: NodeId, root_peer: RootPeer) -> None:
+        root_peer.seen, root_peer.missed = True, False
         self._contradictions.pop(node, None)
         self.ctx.emit(ClaimFiles())
         if node not in self.ctx.fleet.nfs_members(self.ctx.node):
@@ -117,7 +117,7 @@ class Mates:
             if member is None:
                 continue
             if member.store == self.ctx.store:
-                if not self.mates.get(node, Mate(b"", 0, 0)).missed:
+                if not self.root_peers.get(node, RootPeer(b"", 0, 0)).missed:
                     self._contradictions.pop(node, None)
             else:
                 self._contradict(
@@ -143,7 +143,7 @@ class Mates:
             theirs = holding.store == self.ctx.store and holding.node != self.ctx.node and holding.present
             if not theirs or self.ctx.places(holding.digest):
                 continue
-            for record in self.ctx.catalogue.sharers(holding.digest):
+            for record in self.ctx.catalog.sharers(holding.digest):
                 for path in self.policy.paths(record) if record.state is State.LIVE else ():
                     self.ctx.emit(Index(record, path))
 

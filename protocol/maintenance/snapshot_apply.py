@@ -21,25 +21,25 @@ from protocol.context import Context
 from protocol.effects import ServeTable, TakeRows
 from protocol.events import RowsTaken
 from protocol.fleet import RESERVED_KIND
-from protocol.gossip.rumors import News, pages
+from protocol.gossip.rumors import Rumors, pages
 from protocol.names import called, kind_in
 from protocol.placement.ranking import wanted_by_role
 from protocol.transfers.inbound import Inbound
-from protocol.values import DELETED_BYTES, SIBLING_OF, Holding, NodeId, RecordKey, Rows
+from protocol.values import CONFLICT_OF, DELETED_BYTES, Holding, NodeId, RecordKey, Rows
 from protocol.wire.codec import record_of
 
 WANTED_AT_ONCE = 10_000  # of a kind that is to lie here: enough to fetch until the sweep that follows finds the rest
-_SIBLING, _REMOVAL = SIBLING_OF.encode(), DELETED_BYTES.encode()  # in a packed meta: other versions have a say
+_SIBLING, _REMOVAL = CONFLICT_OF.encode(), DELETED_BYTES.encode()  # in a packed meta: other versions have a say
 
 
-class TableIntake:
+class SnapshotApplier:
     """Sorts each page, and acts on it once its plain rows are committed."""
 
-    def __init__(self, ctx: Context, news: News, inbound: Inbound) -> None:
+    def __init__(self, ctx: Context, rumors: Rumors, inbound: Inbound) -> None:
         self.ctx = ctx
-        self.news = news
+        self.rumors = rumors
         self.inbound = inbound
-        self.tables = news.anti_entropy.tables
+        self.tables = rumors.anti_entropy.tables
         self._others: deque[tuple[NodeId, m.TableRows]] = deque()  # of each page that waits
         self._wanted: Counter[str] = Counter()  # by kind, in this reading
 
@@ -90,7 +90,7 @@ class TableIntake:
         return inf if kind.expire_after_seconds is None else kind.expire_after_seconds * 1000
 
     def on_taken(self, event: RowsTaken) -> None:
-        self.ctx.catalogue.forget()
+        self.ctx.catalog.forget()
         peer, others = self._others.popleft()
         if event.error:
             self._others.clear()
@@ -98,23 +98,23 @@ class TableIntake:
             self.ctx.report("error", "commit_failed", f"the rows of {peer} are asked for again later: {event.error}")
             return
         self.tables.taken()
-        self.news.anti_entropy.fed()
+        self.rumors.anti_entropy.fed()
         self._observe([row[1] for row in event.new.records])
         if event.new.holdings:
-            self.news.heard(Rows(holdings=self._standing(_as_values(event.new.holdings))), True)
+            self.rumors.heard(Rows(holdings=self._standing(_as_values(event.new.holdings))), True)
         left = Rows(
             tuple(map(record_of, sorted([*others.records, *event.known.records]))),
             _as_values([*others.holdings, *event.known.holdings]),
         )
         for rows in pages(left) if left else ():
-            self.news.on_rows(peer, rows, backlog=True)
+            self.rumors.on_rows(peer, rows, backlog=True)
 
     def _standing(self, holdings: tuple[Holding, ...]) -> tuple[Holding, ...]:
         """Other commits were heard of since these were taken: what they withdrew must not count as a receipt now."""
-        debts, catalogue = self.inbound.policy.debts, self.ctx.catalogue
-        if not debts.open:
+        backlog, catalog = self.inbound.policy.backlog, self.ctx.catalog
+        if not backlog.open:
             return holdings
-        return tuple([h for h in holdings if not debts.awaits(h.digest) or catalogue.holding(h.key) == h])
+        return tuple([h for h in holdings if not backlog.awaits(h.digest) or catalog.holding(h.key) == h])
 
     def _observe(self, stamps: list[int]) -> None:
         """Our clock follows the highest that it may follow."""

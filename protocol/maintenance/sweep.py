@@ -15,7 +15,7 @@ from protocol.events import Scanned
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
 from protocol.maintenance.eviction import Eviction
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.repair import Repair
 from protocol.replication.retention import Retention
 from protocol.transfers.inbound import Inbound
@@ -39,7 +39,7 @@ class Sweep:
         self,
         ctx: Context,
         members: Membership,
-        debts: Debts,
+        backlog: ReplicationBacklog,
         retention: Retention,
         inbound: Inbound,
         repair: Repair,
@@ -47,7 +47,7 @@ class Sweep:
     ) -> None:
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.retention = retention
         self.inbound = inbound
         self.repair = repair
@@ -85,7 +85,7 @@ class Sweep:
         if self._fed and not fed:
             self.hurry(self.ctx.now_ms)
         self._fed = fed
-        if self._new_records >= BURST_RECORDS or len(self.debts.open) + len(self.inbound.arriving) >= PAGE:
+        if self._new_records >= BURST_RECORDS or len(self.backlog.open) + len(self.inbound.arriving) >= PAGE:
             self._calm_ms = self.ctx.now_ms + BURST_GAP_MS
         self._new_records = 0
         regular_ms = min(max(self._due_ms, self._calm_ms), self._due_ms + BURST_MS_MAX)
@@ -100,7 +100,7 @@ class Sweep:
         self._before = ""
         self.eviction.begin()
         self.series.begin()
-        self.debts.recount(at_once=False)  # whoever is away counts for less after the grace, which no event tells
+        self.backlog.recount(at_once=False)  # whoever is away counts for less after the grace, which no event tells
         self.ctx.emit(Scan(self._op, START, self._page, unhurried=True))
 
     def on_records(self, count: int) -> None:
@@ -112,7 +112,7 @@ class Sweep:
             return
         self._pushing = self.inbound.pushing()
         disorder = [(record, holdings) for record, holdings in event.page if not self._look_at(record, holdings)]
-        self.ctx.catalogue.expect([r.name for r, _ in disorder], [r.digest for r, _ in disorder])
+        self.ctx.catalog.expect([r.name for r, _ in disorder], [r.digest for r, _ in disorder])
         for record, holdings in disorder:
             self._examine(record, holdings)
         self.repair.pump()
@@ -129,7 +129,7 @@ class Sweep:
 
     def _look_at(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
         """Whether it is in order, as far as the page alone tells."""
-        lost = not holdings and bool(record.sibling_of)
+        lost = not holdings and bool(record.conflict_of)
         if record.name == self._before or record.state is not State.LIVE or self.ctx.expired(record) or lost:
             self.retention.committed(record)  # a name of several versions: one may be too many
         self._before = record.name
@@ -143,12 +143,12 @@ class Sweep:
         """The common case, told from the page alone: it is durable, not owed, and lies in our store or need not. What
         is on its way, from here or to here, is in order as well: whoever sends it sees to it."""
         here = any(holding.store == self.ctx.store for holding in holdings)
-        if record.key in self.debts.open:
+        if record.key in self.backlog.open:
             return here and record.origin == self.ctx.node
         if record.size <= SMALL_BYTES and record.origin in self._pushing:
             return True
         copies = self.series.copies_needed(record)
-        return self.debts.durable_by(record, holdings, copies) and (here or not self.inbound.policy.wants(record))
+        return self.backlog.durable_by(record, holdings, copies) and (here or not self.inbound.policy.wants(record))
 
     def _lies_here_unsaid(self, digest: Digest) -> bool:
         """Whether a private file has these bytes, which nobody but us touches, and nobody of our store says so."""
@@ -158,7 +158,7 @@ class Sweep:
 
     def _is_adopted_without_copy(self, record: Record) -> bool:
         """Whether another node's version is only in our log, because its publication failed or was interrupted."""
-        waiting = record.key in self.ctx.adopted and record.key in self.debts.open and record.origin != self.ctx.node
+        waiting = record.key in self.ctx.adopted and record.key in self.backlog.open and record.origin != self.ctx.node
         if not waiting or self.ctx.excluded:
             return False
         return not self.ctx.holds(record.digest) and not self.inbound.publications.is_due(record)
@@ -172,7 +172,7 @@ class Sweep:
             return
         if self._is_adopted_without_copy(record):
             self.inbound.publications.publish_later(record)
-        if record.key in self.debts.open or self.inbound.policy.enough(record) or not self.repair.is_ours(record):
+        if record.key in self.backlog.open or self.inbound.policy.enough(record) or not self.repair.is_ours(record):
             self.inbound.consider(record)
         else:
             self.repair.add(record, holdings)

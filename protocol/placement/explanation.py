@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from hashlib import blake2b
 
 from protocol.fleet import Fleet, Kind, Priority
-from protocol.placement.ranking import Pool, Seat, eligible, pool, targets, wanted_by_role
+from protocol.placement.ranking import PlacementCandidate, Pool, eligible, pool, targets, wanted_by_role
 from protocol.values import STORE_BYTES, Digest, Member, NodeId, StoreId
 
 PRIORITIES: tuple[Priority, ...] = ("critical", "high", "normal", "low")  # who is served first
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class NodeView:
     """One node as the plan sees it: what it says of itself, and what others know of it."""
 
     member: Member
@@ -67,15 +67,19 @@ class Plan:
 
 
 def plan(
-    digest: Digest, kind: Kind, copies: int, candidates: Collection[Candidate], origin: NodeId, origin_store: StoreId
+    digest: Digest, kind: Kind, copies: int, views: Collection[NodeView], origin: NodeId, origin_store: StoreId
 ) -> Plan:
     """The plan of one artifact. `origin_store` is that of the node that wrote it; its copy never counts."""
-    known = {candidate.member.node: candidate for candidate in candidates}
-    can = [candidate.member for candidate in candidates if candidate.eligible and candidate.member.node != origin]
-    seats = eligible(can, origin_store)
-    around = pool(digest, seats, copies, 0, kind)
-    first = targets(around.seats, copies, around.domains)
-    chosen = [*(_own(known, origin, origin_store)), *_targets(known, first, kind), *_further(known, seats, first, kind)]
+    known = {view.member.node: view for view in views}
+    can = [view.member for view in views if view.eligible and view.member.node != origin]
+    candidates = eligible(can, origin_store)
+    around = pool(digest, candidates, copies, 0, kind)
+    first = targets(around.candidates, copies, around.domains)
+    chosen = [
+        *(_own(known, origin, origin_store)),
+        *_targets(known, first, kind),
+        *_further(known, candidates, first, kind),
+    ]
     holding = {holder.node for holder in chosen}
     others = [Refused(node, _why_not(known, node, around, first, chosen, kind)) for node in sorted(known)]
     return Plan(
@@ -87,10 +91,10 @@ def plan(
     )
 
 
-def candidates_of(fleet: Fleet, members: Collection[Member], kind: str) -> list[Candidate]:
+def candidates_of(fleet: Fleet, members: Collection[Member], kind: str) -> list[NodeView]:
     """Members as candidates for a kind, all of them alive."""
     return [
-        Candidate(m, receives=fleet.receives(m.node, kind), priority=fleet.host(m.node).sync_priority) for m in members
+        NodeView(m, receives=fleet.receives(m.node, kind), priority=fleet.host(m.node).sync_priority) for m in members
     ]
 
 
@@ -115,7 +119,7 @@ def _imagined(fleet: Fleet, node: NodeId) -> Member:
     )
 
 
-def _own(known: dict[NodeId, Candidate], origin: NodeId, store: StoreId) -> list[Holder]:
+def _own(known: dict[NodeId, NodeView], origin: NodeId, store: StoreId) -> list[Holder]:
     """The node that wrote it keeps it, unless it is excluded."""
     own = known.get(origin)
     if own is None or own.member.excluded or not own.receives:
@@ -123,28 +127,33 @@ def _own(known: dict[NodeId, Candidate], origin: NodeId, store: StoreId) -> list
     return [_holder(own, store, False, "it wrote it; receipts are counted elsewhere")]
 
 
-def _targets(known: dict[NodeId, Candidate], first: Sequence[Seat], kind: Kind) -> list[Holder]:
+def _targets(known: dict[NodeId, NodeView], first: Sequence[PlacementCandidate], kind: Kind) -> list[Holder]:
     found = []
-    for seat in first:
-        role = f", and the kind wants every {seat.role} node" if wanted_by_role(kind, seat.role) else ""
-        lasting = "it can vanish, and there are too few that last" if seat.ephemeral else "it lasts"
+    for candidate in first:
+        role = f", and the kind wants every {candidate.role} node" if wanted_by_role(kind, candidate.role) else ""
+        lasting = "it can vanish, and there are too few that last" if candidate.ephemeral else "it lasts"
         why = f"one of the copies that make it durable: {lasting}{role}"
-        found.append(_holder(known[seat.node], seat.store, True, why))
+        found.append(_holder(known[candidate.node], candidate.store, True, why))
     return sorted(found, key=lambda holder: PRIORITIES.index(known[holder.node].priority))
 
 
-def _further(known: dict[NodeId, Candidate], seats: Iterable[Seat], first: Sequence[Seat], kind: Kind) -> list[Holder]:
+def _further(
+    known: dict[NodeId, NodeView],
+    candidates: Iterable[PlacementCandidate],
+    first: Sequence[PlacementCandidate],
+    kind: Kind,
+) -> list[Holder]:
     """Beyond the K: whom the strategy or a pin gives a copy."""
-    taken = {seat.store for seat in first}
+    taken = {candidate.store for candidate in first}
     found = []
-    for seat in seats:
-        candidate = known[seat.node]
-        if seat.store in taken:
+    for candidate in candidates:
+        view = known[candidate.node]
+        if candidate.store in taken:
             continue
-        if wanted_by_role(kind, seat.role):
-            found.append(_holder(candidate, seat.store, False, _by_strategy(kind, seat.role)))
-        elif candidate.pinned:
-            found.append(_holder(candidate, seat.store, False, "it is pinned there"))
+        if wanted_by_role(kind, candidate.role):
+            found.append(_holder(view, candidate.store, False, _by_strategy(kind, candidate.role)))
+        elif view.pinned:
+            found.append(_holder(view, candidate.store, False, "it is pinned there"))
     return sorted(found, key=lambda holder: (PRIORITIES.index(known[holder.node].priority), holder.node))
 
 
@@ -152,50 +161,50 @@ def _by_strategy(kind: Kind, role: str) -> str:
     return f"the kind wants every {role} node" if kind.roles else "the kind is broadcast to every node"
 
 
-def _holder(candidate: Candidate, store: StoreId, counts: bool, why: str) -> Holder:
-    member = candidate.member
-    return Holder(member.node, store, member.domain, member.role, counts, candidate.holds, why)
+def _holder(view: NodeView, store: StoreId, counts: bool, why: str) -> Holder:
+    member = view.member
+    return Holder(member.node, store, member.domain, member.role, counts, view.holds, why)
 
 
 def _why_not(
-    known: dict[NodeId, Candidate],
+    known: dict[NodeId, NodeView],
     node: NodeId,
     around: Pool,
-    first: Sequence[Seat],
+    first: Sequence[PlacementCandidate],
     chosen: Sequence[Holder],
     kind: Kind,
 ) -> str:
-    candidate = known[node]
-    absolute = _cannot(candidate, kind)
+    view = known[node]
+    absolute = _cannot(view, kind)
     if absolute:
         return absolute
-    mates = [holder.node for holder in chosen if holder.store == candidate.member.store]
-    if mates:
-        return f"it shares the store of {mates[0]}, which holds for both"
-    stores = [seat.store for seat in around.seats]
-    if candidate.member.store not in stores:
+    root_peers = [holder.node for holder in chosen if holder.store == view.member.store]
+    if root_peers:
+        return f"it shares the store of {root_peers[0]}, which holds for both"
+    stores = [candidate.store for candidate in around.candidates]
+    if view.member.store not in stores:
         return f"it can vanish, and {around.copies} or more stores that last can hold it"
-    return _outranked(candidate.member, stores.index(candidate.member.store), around, first, kind)
+    return _outranked(view.member, stores.index(view.member.store), around, first, kind)
 
 
-def _cannot(candidate: Candidate, kind: Kind) -> str:
+def _cannot(view: NodeView, kind: Kind) -> str:
     """Why a node may not hold at all, "" where it may."""
-    if candidate.member.excluded:
+    if view.member.excluded:
         return "it is excluded from sync"
-    if not candidate.receives:
+    if not view.receives:
         return f"it does not receive the kind {kind.name}"
-    if candidate.left:
+    if view.left:
         return "it said goodbye"
-    if not candidate.alive:
+    if not view.alive:
         return "it is down"
-    return "" if candidate.member.accepting else "its disk is at its cap, or failed"
+    return "" if view.member.accepting else "its disk is at its cap, or failed"
 
 
-def _outranked(member: Member, before: int, around: Pool, first: Sequence[Seat], kind: Kind) -> str:
+def _outranked(member: Member, before: int, around: Pool, first: Sequence[PlacementCandidate], kind: Kind) -> str:
     """It could hold, and others come first."""
     if kind.strategy == "pull":
         return "beyond the copies that make it durable the kind is held on request only: `spore get`, or `spore pin`"
     roles = f"its role {member.role} is not among {', '.join(kind.roles)}; " if kind.roles else ""
-    if before < len(first) and member.domain in {seat.domain for seat in first}:
+    if before < len(first) and member.domain in {candidate.domain for candidate in first}:
         return f"{roles}its domain {member.domain} has a copy already, and copies lie in {around.domains} domains"
     return f"{roles}{before} stores come before it, and {around.copies} make it durable"

@@ -20,7 +20,7 @@ from protocol.fleet import Kind
 from protocol.values import Digest, Member, NodeId, StoreId
 
 
-class Seat(NamedTuple):
+class PlacementCandidate(NamedTuple):
     """A store as placement sees it, with the node that receives for it. Every node has one for every store."""
 
     node: NodeId
@@ -30,62 +30,64 @@ class Seat(NamedTuple):
     role: str = ""
 
 
-class SeatTable:
+class CandidateTable:
     """A seat for each store, and what is asked of all of them for each artifact, worked out once."""
 
-    def __init__(self, seats: Iterable[Seat]) -> None:
-        self.by_store = {seat.store: seat for seat in seats}
-        self._latest: tuple[StoreId, Seats] | None = None
+    def __init__(self, candidates: Iterable[PlacementCandidate]) -> None:
+        self.by_store = {candidate.store: candidate for candidate in candidates}
+        self._latest: tuple[StoreId, PlacementCandidates] | None = None
 
     @cached_property
-    def persistent(self) -> SeatTable:
+    def persistent(self) -> CandidateTable:
         """Itself where all are."""
-        lasting = [seat for seat in self.by_store.values() if not seat.ephemeral]
-        return SeatTable(lasting) if len(lasting) < len(self.by_store) else self
+        lasting = [candidate for candidate in self.by_store.values() if not candidate.ephemeral]
+        return CandidateTable(lasting) if len(lasting) < len(self.by_store) else self
 
     @cached_property
     def domains(self) -> Counter[str]:
         """With how many seats each has."""
-        return Counter([seat.domain for seat in self.by_store.values()])
+        return Counter([candidate.domain for candidate in self.by_store.values()])
 
     @cached_property
     def roles(self) -> dict[str, None]:
-        return dict.fromkeys([seat.role for seat in self.by_store.values()])
+        return dict.fromkeys([candidate.role for candidate in self.by_store.values()])
 
-    def without(self, store: StoreId) -> Seats:
+    def without(self, store: StoreId) -> PlacementCandidates:
         """The same ones for the same store, as long as no other is asked for: artifacts come many from one origin."""
         if self._latest is None or self._latest[0] != store:
-            self._latest = (store, Seats(self, self.by_store.get(store)))
+            self._latest = (store, PlacementCandidates(self, self.by_store.get(store)))
         return self._latest[1]
 
-    def changed(self, seats: Mapping[StoreId, Seat | None]) -> SeatTable:
+    def changed(self, candidates: Mapping[StoreId, PlacementCandidate | None]) -> CandidateTable:
         """With these seats instead of what their stores had; None takes it from them."""
-        return SeatTable(seat for seat in {**self.by_store, **seats}.values() if seat is not None)
+        return CandidateTable(
+            candidate for candidate in {**self.by_store, **candidates}.values() if candidate is not None
+        )
 
 
-class Seats:
+class PlacementCandidates:
     """The seats of a table in any order, perhaps but one: artifacts come from everywhere, and each is judged without
     the store of its origin."""
 
-    def __init__(self, table: SeatTable, but: Seat | None = None) -> None:
+    def __init__(self, table: CandidateTable, but: PlacementCandidate | None = None) -> None:
         self._table, self._but = table, but
 
     def __len__(self) -> int:
         return len(self._table.by_store) - (self._but is not None)
 
-    def __iter__(self) -> Iterator[Seat]:
-        return (seat for seat in self._table.by_store.values() if seat is not self._but)
+    def __iter__(self) -> Iterator[PlacementCandidate]:
+        return (candidate for candidate in self._table.by_store.values() if candidate is not self._but)
 
-    def at(self, store: StoreId) -> Seat | None:
-        seat = self._table.by_store.get(store)
-        return None if seat is self._but else seat
+    def at(self, store: StoreId) -> PlacementCandidate | None:
+        candidate = self._table.by_store.get(store)
+        return None if candidate is self._but else candidate
 
     @cached_property
-    def persistent(self) -> Seats:
+    def persistent(self) -> PlacementCandidates:
         table = self._table.persistent
         if table is self._table:
             return self
-        return Seats(table) if self._but is None else table.without(self._but.store)
+        return PlacementCandidates(table) if self._but is None else table.without(self._but.store)
 
     @cached_property
     def domains(self) -> int:
@@ -103,29 +105,29 @@ class Seats:
 class Pool:
     """The stores that may count for one artifact, best first, and over how many domains K of them must lie."""
 
-    seats: tuple[Seat, ...]
+    candidates: tuple[PlacementCandidate, ...]
     copies: int
     domains: int
 
     @property
     def enough(self) -> bool:
-        return len(self.seats) >= self.copies
+        return len(self.candidates) >= self.copies
 
 
-def seat_of(member: Member) -> Seat:
-    return Seat(member.node, member.store, member.domain, member.ephemeral, member.role)
+def candidate_of(member: Member) -> PlacementCandidate:
+    return PlacementCandidate(member.node, member.store, member.domain, member.ephemeral, member.role)
 
 
-def seated(members: Iterable[Member], receives: Callable[[NodeId], bool] = lambda node: True) -> SeatTable:
+def seated(members: Iterable[Member], receives: Callable[[NodeId], bool] = lambda node: True) -> CandidateTable:
     """One seat for each eligible store. Of an NFS group, the member first in name order receives."""
-    seats: dict[StoreId, Seat] = {}
+    candidates: dict[StoreId, PlacementCandidate] = {}
     for member in sorted(members, key=lambda m: m.node):
         if member.accepting and not member.excluded and receives(member.node):
-            seats.setdefault(member.store, seat_of(member))
-    return SeatTable(seats.values())
+            candidates.setdefault(member.store, candidate_of(member))
+    return CandidateTable(candidates.values())
 
 
-def eligible(members: Iterable[Member], own_store: StoreId) -> Seats:
+def eligible(members: Iterable[Member], own_store: StoreId) -> PlacementCandidates:
     """The same without the origin's store, for one artifact."""
     return seated(members).without(own_store)
 
@@ -137,99 +139,122 @@ def wanted_by_role(kind: Kind, role: str) -> bool:
     return kind.strategy == "hybrid" and role in kind.roles
 
 
-def pool(digest: Digest, seats: Seats, copies: int, domains: int = 0, kind: Kind | None = None) -> Pool:
+def pool(
+    digest: Digest, candidates: PlacementCandidates, copies: int, domains: int = 0, kind: Kind | None = None
+) -> Pool:
     """Rank the eligible seats for one artifact. `domains` 0 asks for min(copies, domains there are)."""
-    counted = counting_seats(seats, copies)
+    counted = counting_candidates(candidates, copies)
     return Pool(
         tuple(sorted(counted, key=_order(digest, counted, kind))), copies, domains or domains_needed(counted, copies)
     )
 
 
-def unranked(seats: Seats, copies: int, domains: int = 0) -> Pool:
+def unranked(candidates: PlacementCandidates, copies: int, domains: int = 0) -> Pool:
     """How many copies, over how many domains: to count receipts nobody need be ranked."""
-    return Pool((), copies, domains or domains_needed(counting_seats(seats, copies), copies))
+    return Pool((), copies, domains or domains_needed(counting_candidates(candidates, copies), copies))
 
 
-def _order(digest: Digest, counted: Seats, kind: Kind | None) -> Callable[[Seat], tuple[bool, bool, bytes]]:
+def _order(
+    digest: Digest, counted: PlacementCandidates, kind: Kind | None
+) -> Callable[[PlacementCandidate], tuple[bool, bool, bytes]]:
     """What ranks these seats for one artifact: the least comes first."""
     later = {role: kind is not None and not wanted_by_role(kind, role) for role in counted.roles}
-    return lambda seat: (seat.ephemeral, later[seat.role], weight(digest, seat.store))
+    return lambda candidate: (candidate.ephemeral, later[candidate.role], weight(digest, candidate.store))
 
 
-def is_target(store: StoreId, digest: Digest, seats: Seats, copies: int, kind: Kind | None = None) -> bool:
+def is_target(
+    store: StoreId, digest: Digest, candidates: PlacementCandidates, copies: int, kind: Kind | None = None
+) -> bool:
     """Whether a store is among the first K. Every node asks this of every record: it need not rank a thousand stores,
     for as soon as enough better ones are found, in enough domains, all K lie among these."""
-    counted = counting_seats(seats, copies)
+    counted = counting_candidates(candidates, copies)
     own = counted.at(store)
     if own is None:
         return False
     order, domains = _order(digest, counted, kind), domains_needed(counted, copies)
     rank, better, used = order(own), 0, dict[str, None]()
-    for seat in counted:
-        if order(seat) < rank:
+    for candidate in counted:
+        if order(candidate) < rank:
             better += 1
-            used[seat.domain] = None
+            used[candidate.domain] = None
             if better >= copies and len(used) >= domains:
                 return False
-    around = pool(digest, seats, copies, domains, kind)
-    return any(seat.store == store for seat in targets(around.seats, copies, domains))
+    around = pool(digest, candidates, copies, domains, kind)
+    return any(candidate.store == store for candidate in targets(around.candidates, copies, domains))
 
 
-def counting_seats(seats: Seats, copies: int) -> Seats:
+def counting_candidates(candidates: PlacementCandidates, copies: int) -> PlacementCandidates:
     """Those that may count for K copies: ephemeral ones only where persistent ones are too few."""
-    return seats.persistent if len(seats.persistent) >= copies else seats
+    return candidates.persistent if len(candidates.persistent) >= copies else candidates
 
 
-def domains_needed(counted: Seats, copies: int) -> int:
+def domains_needed(counted: PlacementCandidates, copies: int) -> int:
     """Over how many domains K copies are to lie: as many as there are, at most K."""
     return min(copies, counted.domains)
 
 
-def targets(ranked: Sequence[Seat], copies: int, domains: int, have: Sequence[Seat] = ()) -> list[Seat]:
+def targets(
+    ranked: Sequence[PlacementCandidate], copies: int, domains: int, have: Sequence[PlacementCandidate] = ()
+) -> list[PlacementCandidate]:
     """The seats still needed so that, with those in `have`, `copies` stores over `domains` domains hold.
 
     Goes down the ranking, and passes over a seat in a domain already used while the domains still missing would
     otherwise not find room among the copies left. Adds a copy when what is held lies in too few domains.
     """
-    held = {seat.store for seat in have}
-    used = {seat.domain for seat in have}
+    held = {candidate.store for candidate in have}
+    used = {candidate.domain for candidate in have}
     missing = lacking(copies, domains, have)
-    chosen: list[Seat] = []
-    for seat in ranked:
+    chosen: list[PlacementCandidate] = []
+    for candidate in ranked:
         if len(chosen) == missing:
             break
         must_spread = domains - len(used) >= missing - len(chosen)
-        if seat.store not in held and not (must_spread and seat.domain in used):
-            chosen.append(seat)
-            used.add(seat.domain)
-    for seat in ranked:  # fewer domains than asked for: copies come first
+        if candidate.store not in held and not (must_spread and candidate.domain in used):
+            chosen.append(candidate)
+            used.add(candidate.domain)
+    for candidate in ranked:  # fewer domains than asked for: copies come first
         if len(held) + len(chosen) >= copies:
             break
-        if seat.store not in held and seat not in chosen:
-            chosen.append(seat)
+        if candidate.store not in held and candidate not in chosen:
+            chosen.append(candidate)
     return chosen
 
 
-def lacking(copies: int, domains: int, have: Sequence[Seat]) -> int:
+def lacking(copies: int, domains: int, have: Sequence[PlacementCandidate]) -> int:
     """How many more stores it takes at least."""
-    return max(copies - len({seat.store for seat in have}), domains - len({seat.domain for seat in have}), 0)
+    return max(
+        copies - len({candidate.store for candidate in have}),
+        domains - len({candidate.domain for candidate in have}),
+        0,
+    )
 
 
-def durable(receipts: Mapping[StoreId, Seat], around: Pool, seats: Seats, explicit_domains: int = 0) -> bool:
+def durable(
+    receipts: Mapping[StoreId, PlacementCandidate],
+    around: Pool,
+    candidates: PlacementCandidates,
+    explicit_domains: int = 0,
+) -> bool:
     """Whether these receipts (the origin's store left out) make K over d; `around` is the pool of eligible seats."""
-    counting = counted(receipts, around, seats)
+    counting = counted(receipts, around, candidates)
     needed = explicit_domains or around.domains
-    if not explicit_domains and len(seats.persistent) < around.copies and not any(seat.ephemeral for seat in counting):
+    if (
+        not explicit_domains
+        and len(candidates.persistent) < around.copies
+        and not any(candidate.ephemeral for candidate in counting)
+    ):
         # Full persistent stores make up K, so ephemeral receipts do not count. Then their domains are not required.
-        needed = min(needed, len({seat.domain for seat in (*counting, *seats.persistent)}))
-    return len(counting) >= around.copies and len({seat.domain for seat in counting}) >= needed
+        needed = min(needed, len({candidate.domain for candidate in (*counting, *candidates.persistent)}))
+    return len(counting) >= around.copies and len({candidate.domain for candidate in counting}) >= needed
 
 
-def counted(receipts: Mapping[StoreId, Seat], around: Pool, seats: Seats) -> list[Seat]:
+def counted(
+    receipts: Mapping[StoreId, PlacementCandidate], around: Pool, candidates: PlacementCandidates
+) -> list[PlacementCandidate]:
     """The receipts that count: ephemeral ones only while persistent stores, eligible or holding, are fewer than K."""
-    others = [r for r in receipts.values() if not r.ephemeral and seats.persistent.at(r.store) is None]
-    all_count = len(seats.persistent) + len({receipt.store for receipt in others}) < around.copies
-    return [seat for seat in receipts.values() if all_count or not seat.ephemeral]
+    others = [r for r in receipts.values() if not r.ephemeral and candidates.persistent.at(r.store) is None]
+    all_count = len(candidates.persistent) + len({receipt.store for receipt in others}) < around.copies
+    return [candidate for candidate in receipts.values() if all_count or not candidate.ephemeral]
 
 
 def weight(digest: Digest, store: StoreId | NodeId) -> bytes:

@@ -13,10 +13,18 @@ from protocol.context import Context
 from protocol.effects import Answer, Entry, Inline, Referenced, Release
 from protocol.events import Await, Declare, Put, Remove, Withdrawn
 from protocol.fleet import RESERVED_KIND
-from protocol.names import NameRefused, called, check_name, check_publishable, name_apart, publication_path, publishable
+from protocol.names import (
+    InvalidNameError,
+    called,
+    check_name,
+    check_publishable,
+    name_apart,
+    publication_path,
+    publishable,
+)
 from protocol.replication.conflicts import apart_sentence, lacking, set_apart
 from protocol.replication.lineage import Lineages, lineage_fields
-from protocol.replication.pending import Debts, Wait
+from protocol.replication.pending import ReplicationBacklog, Wait
 from protocol.replication.removals import recorded_again, standing
 from protocol.replication.save_times import with_save_time
 from protocol.replication.series import Series
@@ -47,17 +55,17 @@ class Acceptance:
     def __init__(
         self,
         ctx: Context,
-        debts: Debts,
+        backlog: ReplicationBacklog,
         series: Series,
         tell: Callable[[Rows], None],
-        owe: Callable[[Record, bool], None],
+        enqueue: Callable[[Record, bool], None],
     ) -> None:
         self.ctx = ctx
-        self.debts = debts
+        self.backlog = backlog
         self.series = series
         self.tell = tell
-        self.owe = owe
-        self.room = True  # the local disk has room to accept
+        self.enqueue = enqueue
+        self.space = True  # the local disk has room to accept
         self.healthy = True  # the last group commit reached the disk
         self.stopping = False
         self.spare: Callable[[Digest], None] = lambda digest: None  # told of private copies that were made in vain
@@ -94,14 +102,14 @@ class Acceptance:
             check_name(put.name)
             if kind is not None:
                 check_publishable(put.name, self.ctx.node, kind.namespace == "node")
-        except NameRefused as refused:
+        except InvalidNameError as refused:
             return str(refused)
         if put.name.startswith(RESERVED_KIND + "/") or kind is None:
             kinds = ", ".join(kind.name for kind in self.ctx.fleet.kinds)
             return f"{put.name}: there is no such kind; use one of {kinds}, or add it to the hosts file"
         if refusal := self.refuses():
             return refusal
-        if not self.room and put.place is None:
+        if not self.space and put.place is None:
             return "the disk of this node is below min_free_bytes; free some room or put it on another node"
         return ""
 
@@ -122,15 +130,15 @@ class Acceptance:
         if current.state is not State.LIVE or copies_asked(put.meta) > self.ctx.min_copies(current):
             return False
         stays = _lies_here(put) and not self.ctx.excluded
-        return stays or self._protected(put) or self.debts.enough(current, 0, 0)
+        return stays or self._protected(put) or self.backlog.enough(current, 0, 0)
 
     def _protected(self, put: Put) -> bool:
         """Whether our own store has these bytes, or our log answers for them under this very name.
 
         An entry of another name goes when that name is deleted, and its bytes with it.
         """
-        owed = any(debt.own and debt.record.name == put.name for debt in self.debts.of(put.digest))
-        return owed or bool(self.ctx.places(put.digest)) or self.ctx.logging(put.digest, put.name)
+        unreplicated = any(pending.own and pending.record.name == put.name for pending in self.backlog.of(put.digest))
+        return unreplicated or bool(self.ctx.places(put.digest)) or self.ctx.logging(put.digest, put.name)
 
     def _published_before(self, put: Put, versions: list[Record]) -> Record | None:
         """The version that a scan has found again at a path of which the manifest knows nothing.
@@ -150,9 +158,9 @@ class Acceptance:
         if not versions or versions[0].state is not State.LIVE or versions[0].digest == put.digest:
             return None
         writer = self.ctx.writer(self.ctx.node)
-        mates = [v for v in versions if v.origin != self.ctx.node and self.ctx.writer(v.origin) == writer]
-        same = (v for v in self.ctx.catalogue.sharers(put.digest) if put.name in (v.name, v.sibling_of))
-        return next((v for v in same if v.state is State.LIVE and all(m.order <= v.order for m in mates)), None)
+        root_peers = [v for v in versions if v.origin != self.ctx.node and self.ctx.writer(v.origin) == writer]
+        same = (v for v in self.ctx.catalog.sharers(put.digest) if put.name in (v.name, v.conflict_of))
+        return next((v for v in same if v.state is State.LIVE and all(m.order <= v.order for m in root_peers)), None)
 
     def _put_scanned(self, put: Put, versions: list[Record]) -> None:
         """A file found without knowledge: known bytes become a holding, others a version below all that is known.
@@ -188,7 +196,7 @@ class Acceptance:
         """Whether it lies in the folder of a bucket, on a node that is alone. Only earlier runs can have had its name,
         and a job that began before the agent has written after them."""
         folders = tuple(f"{each.folder}/" for each in self.ctx.routing.allowed_external_storage if each.folder)
-        return place.path.startswith(folders) and self.debts.is_alone
+        return place.path.startswith(folders) and self.backlog.is_alone
 
     def _leave_alone(self, put: Put) -> None:
         """Remember the file, so that it is not looked at again, and say what its user can do."""
@@ -267,11 +275,11 @@ class Acceptance:
         self._report_replaced(replaced)
         self._report_siblings(rows)
         self.tell(rows)
-        self.owe(record, not isinstance(put.source, Referenced))
+        self.enqueue(record, not isinstance(put.source, Referenced))
         self._answer(put, record)
 
     def _held_again(self, put: Put, record: Record, rows: Rows, replaced: Place | None, copied: bool) -> None:
-        if copied and self.debts.enough(record, 0, 0):
+        if copied and self.backlog.enough(record, 0, 0):
             self.spare(put.digest)
         self._report_replaced(replaced)
         self.tell(rows)
@@ -283,16 +291,16 @@ class Acceptance:
         if put.wait_copies:
             if put.request in self._will_wait:
                 self._will_wait.remove(put.request)
-                self.debts.wait(Wait(put.request, record, put.wait_copies, put.wait_domains, put.deadline_ms))
+                self.backlog.wait(Wait(put.request, record, put.wait_copies, put.wait_domains, put.deadline_ms))
         else:
-            debt = self.debts.open.get(record.key)
-            receipts = self.debts.counting(debt.receipts) if debt else self.debts.receipts(record)
+            pending = self.backlog.open.get(record.key)
+            receipts = self.backlog.counting(pending.receipts) if pending else self.backlog.receipts(record)
             self.ctx.emit(Answer(put.request, "", record, copies=len(receipts)))
 
     def cancel(self, request: int) -> None:
         """Whoever asked is gone: there is nobody to wait, whether the put is durable by now or not."""
         self._will_wait.discard(request)
-        self.debts.cancel(request)
+        self.backlog.cancel(request)
 
     def _refuse(self, request: int, why: str) -> None:
         self._will_wait.discard(request)
@@ -302,19 +310,19 @@ class Acceptance:
             self.ctx.report("error", "not_accepted", why)
 
     def await_copies(self, event: Await) -> None:
-        record = self.own_debt(event.name) or self.ctx.current(event.name)
+        record = self.own_pending(event.name) or self.ctx.current(event.name)
         if record is None or record.state is not State.LIVE:
             self._refuse(event.request, f"there is no artifact {event.name}; `spore ls` shows what there is")
             return
-        self.debts.wait(Wait(event.request, record, event.copies, event.domains, event.deadline_ms))
+        self.backlog.wait(Wait(event.request, record, event.copies, event.domains, event.deadline_ms))
 
-    def own_debt(self, name: str) -> Record | None:
+    def own_pending(self, name: str) -> Record | None:
         """What was written here under a name and is not safe yet, though others may have written it anew: whoever waits
         for a name means what they made."""
         own = name_apart(name, self.ctx.writer(self.ctx.node))
-        versions = [*self.ctx.versions(name), *(v for v in self.ctx.versions(own) if v.sibling_of == name)]
-        debts = (self.debts.open.get(version.key) for version in versions)
-        return next((debt.record for debt in debts if debt is not None and debt.own), None)
+        versions = [*self.ctx.versions(name), *(v for v in self.ctx.versions(own) if v.conflict_of == name)]
+        backlog = (self.backlog.open.get(version.key) for version in versions)
+        return next((pending.record for pending in backlog if pending is not None and pending.own), None)
 
     # --- deletes and declarations ---
 
@@ -385,9 +393,9 @@ class Acceptance:
         withdrawn before, and what a mate of our store holds is for the mate to see.
         """
         digest, path = event.place.digest, event.place.path
-        if not any(holding.node == self.ctx.node for holding in self.ctx.catalogue.holdings(digest)):
+        if not any(holding.node == self.ctx.node for holding in self.ctx.catalog.holdings(digest)):
             return []
-        names = dict.fromkeys(r.name for r in self.ctx.catalogue.sharers(digest) if self._stands_for(r, path))
+        names = dict.fromkeys(r.name for r in self.ctx.catalog.sharers(digest) if self._stands_for(r, path))
         newest = {name: self.ctx.current(name) for name in names}
         return [name for name, record in newest.items() if record is not None and record.digest == digest]
 
@@ -413,7 +421,9 @@ class Acceptance:
         def done() -> None:
             self.tell(rows)
             if record.digest != NO_DIGEST and self.ctx.holds(record.digest):
-                self.owe(record, True)  # whoever has the bytes is asked: an older release gives them their path then
+                self.enqueue(
+                    record, True
+                )  # whoever has the bytes is asked: an older release gives them their path then
             if request:
                 self.ctx.emit(Answer(request, "", record, durable=True))
 
@@ -437,8 +447,8 @@ class Acceptance:
 
         def done() -> None:
             self.tell(rows)
-            for debt in self.debts.of(place.digest) if not (event.damaged or place.private) else ():
-                debt.removed = place
+            for pending in self.backlog.of(place.digest) if not (event.damaged or place.private) else ():
+                pending.removed = place
             if not others:
                 self._report_loss(place.digest, event.why)
 
@@ -455,7 +465,7 @@ class Acceptance:
 
     def _report_siblings(self, rows: Rows) -> None:
         for record in rows.records:
-            if record.sibling_of and record.origin != self.ctx.node:
+            if record.conflict_of and record.origin != self.ctx.node:
                 self.ctx.report("info", "set_apart", apart_sentence(record))
 
     def _report_loss(self, digest: Digest, why: str) -> None:
@@ -464,14 +474,14 @@ class Acceptance:
         What stands in the log or in a private file is not: no user changes that, and what cannot be read today may be
         readable tomorrow, so its entry stays and it stays at risk. Nor is what rests in a bucket, or was sent.
         """
-        for debt in self.debts.of(digest):
-            rests = debt.removed is not None and self.debts.rests_outside(debt.record)
-            if debt.own and not debt.receipts and (rests or not debt.kept):
-                said = f"{debt.record.name} ({digest.hex()[:12]}) was lost before it was sent: {why}"
-                if not (self.debts.rests_outside(debt.record) or self.debts.was_sent(debt.record)):
+        for pending in self.backlog.of(digest):
+            rests = pending.removed is not None and self.backlog.rests_outside(pending.record)
+            if pending.own and not pending.receipts and (rests or not pending.kept):
+                said = f"{pending.record.name} ({digest.hex()[:12]}) was lost before it was sent: {why}"
+                if not (self.backlog.rests_outside(pending.record) or self.backlog.was_sent(pending.record)):
                     self.ctx.report("error", "lost", said)
-                self.debts.drop(debt.record.key)
-                self.ctx.emit(Release(self.debts.released_with(debt.record)))
+                self.backlog.drop(pending.record.key)
+                self.ctx.emit(Release(self.backlog.released_with(pending.record)))
 
 
 def _lies_here(put: Put) -> bool:

@@ -40,6 +40,6 @@ class Backups:
 
     def has(self, record: Record) -> bool:
         """Whether a bucket has this version. For a file that was still open, a later state of the file counts too."""
-        versions = self.ctx.catalogue.versions(record.name) if self._verified and OPEN_MARK in record.meta else ()
+        versions = self.ctx.catalog.versions(record.name) if self._verified and OPEN_MARK in record.meta else ()
         meant = [record, *(v for v in versions if v.origin == record.origin and v.order > record.order)]
         return any(version.key in keys for keys in self._verified.values() for version in meant)

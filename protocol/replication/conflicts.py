@@ -23,7 +23,7 @@ from protocol.gossip.members import Membership
 from protocol.names import name_apart
 from protocol.replication.lineage import descends
 from protocol.replication.removals import removed_of
-from protocol.values import ROOM_MARK, SIBLING_OF, Batch, Record, RecordKey, Rows, State
+from protocol.values import CONFLICT_OF, SPACE_MARK, Batch, Record, RecordKey, Rows, State
 
 WRITER_MS = 10_000  # a writer that has heard of the newer version has named its own by then
 LABELS_MAX = 9  # numbered names for a writer's versions of one name; further ones are named by their stamps
@@ -32,14 +32,14 @@ LACKING_MAX = 100_000  # versions without a name of their own that are timed; th
 
 def set_apart(record: Record, label: str) -> Record:
     """The same version under a name of its own."""
-    meta = {**dict(record.meta), SIBLING_OF: record.name}
+    meta = {**dict(record.meta), CONFLICT_OF: record.name}
     return replace(record, name=name_apart(record.name, label), meta=tuple(sorted(meta.items())))
 
 
 def apart_sentence(sibling: Record) -> str:
     """Where a version is from now on, and how it goes."""
     stays = f"what {sibling.origin} wrote stays as {sibling.name}, until `spore rm '{sibling.name}'`"
-    return f"{sibling.sibling_of} goes on with another version; {stays}"
+    return f"{sibling.conflict_of} goes on with another version; {stays}"
 
 
 def are_kept(ctx: Context, name: str) -> bool:
@@ -71,7 +71,7 @@ def outranked(ctx: Context, versions: Sequence[Record]) -> list[Record]:
         if version.digest != versions[0].digest  # its bytes have a name
         and not any(continues(ctx, newer, version) for newer in live)
         and not is_meant(ctx, versions, version)
-        and sibling_of(ctx, version) is None
+        and conflict_of(ctx, version) is None
     ]
 
 
@@ -80,17 +80,19 @@ def is_meant(ctx: Context, versions: Sequence[Record], version: Record) -> bool:
     deleted the name may not have heard of any other. A version may have been removed alone, too."""
     if version in removed_of(versions):
         return True
-    graves = (grave for grave in versions if grave.state is State.DELETED and grave.order > version.order)
-    return any(_means(ctx, grave, versions, version) for grave in graves)
+    tombstones = (
+        tombstone for tombstone in versions if tombstone.state is State.DELETED and tombstone.order > version.order
+    )
+    return any(_means(ctx, tombstone, versions, version) for tombstone in tombstones)
 
 
-def _means(ctx: Context, grave: Record, versions: Sequence[Record], version: Record) -> bool:
-    if grave.deletes(version.digest) and ROOM_MARK not in grave.meta:
+def _means(ctx: Context, tombstone: Record, versions: Sequence[Record], version: Record) -> bool:
+    if tombstone.deletes(version.digest) and SPACE_MARK not in tombstone.meta:
         return True
-    if grave.deleted_version is None:  # then it means all, unless what it names is known, and is another
-        return not any(grave.deletes(known.digest) for known in versions)
-    stamp, origin = grave.deleted_version
-    return version.hlc <= stamp and ctx.writer(version.origin) == ctx.writer(origin) and descends(grave, version)
+    if tombstone.deleted_version is None:  # then it means all, unless what it names is known, and is another
+        return not any(tombstone.deletes(known.digest) for known in versions)
+    stamp, origin = tombstone.deleted_version
+    return version.hlc <= stamp and ctx.writer(version.origin) == ctx.writer(origin) and descends(tombstone, version)
 
 
 def lacking(ctx: Context, versions: Sequence[Record]) -> list[Record]:
@@ -98,7 +100,7 @@ def lacking(ctx: Context, versions: Sequence[Record]) -> list[Record]:
     return [set_apart(version, _label(ctx, version)[0]) for version in outranked(ctx, versions)]
 
 
-def sibling_of(ctx: Context, version: Record) -> Record | None:
+def conflict_of(ctx: Context, version: Record) -> Record | None:
     """This version, or a later one of its writer, under the name of its own; or its delete there."""
     return _label(ctx, version)[1]
 
@@ -117,7 +119,7 @@ def _label(ctx: Context, version: Record) -> tuple[str, Record | None]:
                 return label, there
             if there.order < version.order:
                 return label, None
-        elif there.sibling_of == version.name:
+        elif there.conflict_of == version.name:
             if there.digest == version.digest or continues(ctx, there, version):
                 return label, there
             if continues(ctx, version, there):
@@ -127,18 +129,18 @@ def _label(ctx: Context, version: Record) -> tuple[str, Record | None]:
 
 def logged_as(record: Record) -> tuple[Record, ...]:
     """Under which names our log may answer for a version: it was accepted under the first one."""
-    return (record, replace(record, name=record.sibling_of, meta=())) if record.sibling_of else (record,)
+    return (record, replace(record, name=record.conflict_of, meta=())) if record.conflict_of else (record,)
 
 
 def is_void(ctx: Context, record: Record) -> bool:
     """Whether it is a sibling that was recorded while a user deleted those very bytes, and nobody has them any more."""
-    if not record.sibling_of or ctx.catalogue.holdings(record.digest):
+    if not record.conflict_of or ctx.catalog.holdings(record.digest):
         return False
-    graves = (version for version in ctx.versions(record.sibling_of) if version.state is State.DELETED)
-    return any(grave.hlc > record.hlc and grave.deletes(record.digest) for grave in graves)
+    tombstones = (version for version in ctx.versions(record.conflict_of) if version.state is State.DELETED)
+    return any(tombstone.hlc > record.hlc and tombstone.deletes(record.digest) for tombstone in tombstones)
 
 
-class Siblings:
+class ConflictCopies:
     """Names what nobody has named: looked at by `retention`, name by name, until none is lacking."""
 
     def __init__(self, ctx: Context, members: Membership, tell: Callable[[Rows], None]) -> None:
@@ -149,7 +151,7 @@ class Siblings:
 
     def on_record(self, record: Record) -> None:
         """A version that this node wrote has a name of its own now: its user is told."""
-        if record.sibling_of and record.origin == self.ctx.node:
+        if record.conflict_of and record.origin == self.ctx.node:
             self.ctx.report("info", "set_apart", apart_sentence(record))
 
     def complete(self, versions: Sequence[Record]) -> bool:
@@ -174,5 +176,5 @@ class Siblings:
 
     def _is_away(self, sibling: Record) -> bool:
         """Whether nobody who is there has its bytes. They may come back with their machine, or never."""
-        holders = self.ctx.catalogue.holdings(sibling.digest)
+        holders = self.ctx.catalog.holdings(sibling.digest)
         return bool(holders) and not self.ctx.excluded and not any(self.members.is_alive(h.node) for h in holders)

@@ -34,7 +34,7 @@ def version_meta(record: Record) -> tuple[tuple[str, str | int], ...]:
     return (("hlc", record.hlc), ("origin", record.origin))
 
 
-class Declarations:
+class ControlRecords:
     """Pins and broadcasts, as they are committed."""
 
     def __init__(self, ctx: Context) -> None:
@@ -87,13 +87,13 @@ class _Remembered:
 
     def boot(self) -> None:
         """Remember all there are."""
-        records = self.ctx.catalogue.below(self.folder, REMEMBERED_MAX + 1)
+        records = self.ctx.catalog.below(self.folder, REMEMBERED_MAX + 1)
         self.complete = len(records) <= REMEMBERED_MAX
         self._metas = {record.name: _meta(record) for record in records} if self.complete else {}
 
     def on_record(self, record: Record) -> None:
         if self.complete:
-            self._metas[record.name] = _meta(self.ctx.catalogue.versions(record.name)[0])
+            self._metas[record.name] = _meta(self.ctx.catalog.versions(record.name)[0])
             if len(self._metas) > REMEMBERED_MAX:
                 self.complete = False
                 self._metas.clear()

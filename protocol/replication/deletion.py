@@ -24,10 +24,10 @@ from protocol.context import Context, Continuation, Failure
 from protocol.effects import Release, Unlink
 from protocol.events import DiskChanged
 from protocol.names import PEERS_FOLDER, called, folder_name, is_folder_path, is_held, publication_path, publishable
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import removed_of
 from protocol.replication.series import Series
-from protocol.values import NO_DIGEST, ROOM_MARK, Batch, Digest, Place, Record, RecordKey, Rows, State, StoreId
+from protocol.values import NO_DIGEST, SPACE_MARK, Batch, Digest, Place, Record, RecordKey, Rows, State, StoreId
 
 BACKED_UP_MS = 2_000  # between checks for removed files that a bucket has: the trainer needs that disk space soon
 UNLINK_MS = 30_000  # on a full disk, an unlink that the driver has not confirmed by then has failed
@@ -38,9 +38,9 @@ DISK_FULL = "its file had been removed, and the disk fell below min_free_bytes"
 class Deletions:
     """Commits deletions, and unlinks the files that are still unneeded afterwards."""
 
-    def __init__(self, ctx: Context, debts: Debts, tell: Callable[[Rows], None]) -> None:
+    def __init__(self, ctx: Context, backlog: ReplicationBacklog, tell: Callable[[Rows], None]) -> None:
         self.ctx = ctx
-        self.debts = debts
+        self.backlog = backlog
         self.tell = tell
         self.promised: dict[Digest, int] = {}  # copies that this node confirmed to a peer, and until when it keeps them
         self.dropping: dict[RecordKey, None] = {}  # versions whose removal from the manifest is being committed
@@ -58,10 +58,10 @@ class Deletions:
         dropped = {record.key: None for record in drops}
         live = tuple(record for record in drops if record.state is State.LIVE)
         digests = [digest for digest in dict.fromkeys(r.digest for r in live) if not self._is_shared(digest, dropped)]
-        gone = [place for digest in digests for place in self.ctx.catalogue.places(digest)]
+        gone = [place for digest in digests for place in self.ctx.catalog.places(digest)]
         rows = Rows(holdings=tuple(self.ctx.holding(digest, False) for digest in digests if self._is_stated(digest)))
-        grave = versions[0] if versions and versions[0].state is State.DELETED else None
-        removable = tuple(p for p in gone if is_ours(p) or (grave and self._is_meant(grave, p, drops)))
+        tombstone = versions[0] if versions and versions[0].state is State.DELETED else None
+        removable = tuple(p for p in gone if is_ours(p) or (tombstone and self._is_meant(tombstone, p, drops)))
         stayed = [place for place in gone if place not in removable]
 
         def ended() -> None:
@@ -71,8 +71,8 @@ class Deletions:
         def done() -> None:
             ended()
             for key in dropped:  # a repair that began during the commit would otherwise never end
-                self.debts.drop(key)
-                self.debts.backups.forget(key)
+                self.backlog.drop(key)
+                self.backlog.backups.forget(key)
             self.tell(rows)
             kept = {*(r.digest for r in live if r.origin == self.ctx.node), *(place.digest for place in stayed)}
             unlinked = self.unlink_unreferenced(removable, live, [d for d in digests if d not in kept])
@@ -86,10 +86,10 @@ class Deletions:
         # A named file stays in the manifest until it is gone from the disk. Forgotten sooner, the next scan would take
         # it for a new version, above what replaced it, or bring a deleted name back.
         # But what was changed after the name was deleted is a user's new one, and the next scan shall find it.
-        stays = stayed if grave else []
-        news = [place.path for place in stays if grave and _is_news(grave, place)]
-        alone = tuple(place.left_alone() for place in stays if place.path not in news)
-        forget = (*(place.path for place in removable if place.private), *news)
+        stays = stayed if tombstone else []
+        rumors = [place.path for place in stays if tombstone and _is_news(tombstone, place)]
+        alone = tuple(place.left_alone() for place in stays if place.path not in rumors)
+        forget = (*(place.path for place in removable if place.private), *rumors)
         self.dropping |= dropped
         self.ctx.commit(Batch(rows, alone, tuple(dropped), forget), done, not_done)
 
@@ -114,10 +114,10 @@ class Deletions:
         origin = called(tombstone.name).split("/")[1] if per_node else tombstone.origin
         if not publishable(tombstone.name, origin, per_node):
             return
-        place = self.ctx.catalogue.place(publication_path(tombstone.name, origin, self.ctx.node, per_node))
+        place = self.ctx.catalog.place(publication_path(tombstone.name, origin, self.ctx.node, per_node))
         if place is None or place.digest == NO_DIGEST or self._is_referenced(place.digest):
             return
-        if is_ours(place) or (tombstone.deletes(place.digest) and ROOM_MARK not in tombstone.meta):
+        if is_ours(place) or (tombstone.deletes(place.digest) and SPACE_MARK not in tombstone.meta):
             version = replace(
                 tombstone, state=State.LIVE, hlc=tombstone.hlc - 1, digest=place.digest, size=place.size, meta=()
             )
@@ -125,27 +125,27 @@ class Deletions:
 
     def _is_shared(self, digest: Digest, dropped: Collection[RecordKey]) -> bool:
         """Whether a version that is not being dropped has these bytes."""
-        staying = (r for r in self.ctx.catalogue.sharers(digest) if r.key not in self.dropping)
+        staying = (r for r in self.ctx.catalog.sharers(digest) if r.key not in self.dropping)
         return self.ctx.coming(digest) or any(r.key not in dropped for r in staying)
 
     def _is_referenced(self, digest: Digest) -> bool:
-        return self.ctx.coming(digest) or bool(self.ctx.catalogue.sharers(digest)) or self.debts.owes_for(digest)
+        return self.ctx.coming(digest) or bool(self.ctx.catalog.sharers(digest)) or self.backlog.has_pending(digest)
 
     def _is_stated(self, digest: Digest) -> bool:
-        return any(h.node == self.ctx.node for h in self.ctx.catalogue.holdings(digest))
+        return any(h.node == self.ctx.node for h in self.ctx.catalog.holdings(digest))
 
-    def _is_meant(self, grave: Record, place: Place, drops: Sequence[Record]) -> bool:
+    def _is_meant(self, tombstone: Record, place: Place, drops: Sequence[Record]) -> bool:
         """Whether a delete also covers the user's own file at this place.
 
         It does not cover a file that a scan found after the delete, the file of a sibling, or a file whose own name
         was never deleted.
         """
         digest = place.digest
-        if ROOM_MARK in grave.meta or not self._was_deleted(place.path):
+        if SPACE_MARK in tombstone.meta or not self._was_deleted(place.path):
             return False
-        stated = next((h.seq for h in self.ctx.catalogue.holdings(digest) if h.node == self.ctx.node), grave.hlc)
-        meant = (r for r in drops if r.digest == digest and not r.sibling_of)
-        return any(r.hlc >= SCANNED_MAX or stated < grave.hlc for r in meant)
+        stated = next((h.seq for h in self.ctx.catalog.holdings(digest) if h.node == self.ctx.node), tombstone.hlc)
+        meant = (r for r in drops if r.digest == digest and not r.conflict_of)
+        return any(r.hlc >= SCANNED_MAX or stated < tombstone.hlc for r in meant)
 
     def _was_deleted(self, path: str) -> bool:
         """Whether a name of any kind that maps to this path has a tombstone."""
@@ -158,11 +158,11 @@ class Deletions:
         """Log a deleted or expired version on each node that had its bytes. Superseded versions are routine."""
         if not unlinked:
             return
-        grave = next((v for v in versions if v.state is State.DELETED and v.order > record.order), None)
-        if grave is not None and ROOM_MARK in grave.meta:
-            event, why = "deleted", f"was deleted by {grave.origin} to make room for newer checkpoints"
-        elif grave is not None:
-            event, why = "deleted", f"was deleted on {grave.origin}"
+        tombstone = next((v for v in versions if v.state is State.DELETED and v.order > record.order), None)
+        if tombstone is not None and SPACE_MARK in tombstone.meta:
+            event, why = "deleted", f"was deleted by {tombstone.origin} to make room for newer checkpoints"
+        elif tombstone is not None:
+            event, why = "deleted", f"was deleted on {tombstone.origin}"
         elif record in removed_of(versions):
             event, why = "deleted", "was deleted with `spore rm --version`"
         elif self.ctx.expired(record):
@@ -178,11 +178,11 @@ class Deletions:
 
     def may_evict(self, digest: Digest) -> bool:
         """Whether this node's copy is a replica that no promise, pending replication or running put depends on."""
-        if digest in self.promised or self.debts.of(digest) or self.debts.owes_for(digest):
+        if digest in self.promised or self.backlog.of(digest) or self.backlog.has_pending(digest):
             return False
         if self.ctx.coming(digest) or self.ctx.logging(digest):
             return False
-        ours = [h.node for h in self.ctx.catalogue.holdings(digest) if h.store == self.ctx.store]
+        ours = [h.node for h in self.ctx.catalog.holdings(digest) if h.store == self.ctx.store]
         return ours == [self.ctx.node] and all(map(is_ours, self.ctx.places(digest)))
 
     def evict(self, digest: Digest, confirmed: Collection[StoreId], then: Continuation) -> bool:
@@ -202,7 +202,7 @@ class Deletions:
         def done() -> None:
             self.tell(rows)
             if not (self.ctx.coming(digest) or self.ctx.holds(digest)):
-                own = any(record.origin == self.ctx.node for record in self.ctx.catalogue.sharers(digest))
+                own = any(record.origin == self.ctx.node for record in self.ctx.catalog.sharers(digest))
                 self.ctx.emit(Unlink(places, replicas=() if own or not places else (digest,)))
                 then()
 
@@ -212,32 +212,34 @@ class Deletions:
 
     def unlink_spare(self, places: Iterable[Place]) -> None:
         """Unlink copies that spore made and that the manifest has forgotten, unless they are needed again."""
-        spare = (place for place in places if is_ours(place) and self.ctx.catalogue.place(place.path) is None)
-        self.ctx.emit(Unlink(tuple(place for place in spare if not (place.private and self.debts.of(place.digest)))))
+        spare = (place for place in places if is_ours(place) and self.ctx.catalog.place(place.path) is None)
+        self.ctx.emit(Unlink(tuple(place for place in spare if not (place.private and self.backlog.of(place.digest)))))
 
     # --- backed-up bytes ---
 
     def tick(self) -> None:
         """On a node without peers, delete the private copies of removed files once a bucket has them."""
-        if self.ctx.now_ms < self._backed_up_due_ms or not self.debts.is_alone:
+        if self.ctx.now_ms < self._backed_up_due_ms or not self.backlog.is_alone:
             return
         self._backed_up_due_ms = self.ctx.now_ms + BACKED_UP_MS
-        for digest in dict.fromkeys(debt.record.digest for debt in self.debts.open.values() if debt.removed):
+        for digest in dict.fromkeys(pending.record.digest for pending in self.backlog.open.values() if pending.removed):
             if self._is_backed_up(digest):
                 self._drop_backed_up(digest)
 
     def _is_backed_up(self, digest: Digest) -> bool:
         if self.ctx.coming(digest) or not all(place.private for place in self.ctx.places(digest)):
             return False
-        return all(debt.removed and self.debts.rests_outside(debt.record) for debt in self.debts.of(digest))
+        return all(
+            pending.removed and self.backlog.rests_outside(pending.record) for pending in self.backlog.of(digest)
+        )
 
     def _drop_backed_up(self, digest: Digest) -> None:
-        records = [debt.record for debt in self.debts.of(digest)]
+        records = [pending.record for pending in self.backlog.of(digest)]
 
         def release() -> None:
             for record in records:
-                self.debts.drop(record.key)
-                self.ctx.emit(Release(self.debts.released_with(record)))
+                self.backlog.drop(record.key)
+                self.ctx.emit(Release(self.backlog.released_with(record)))
 
         self._withdraw(digest, release)
 
@@ -273,10 +275,14 @@ class Deletions:
     def _removed_files(self, sole_links: Collection[str]) -> list[tuple[Record, Place]]:
         """Return the pending versions that only a hard link keeps on this node, in the order of deletion."""
         found: list[tuple[Record, Place]] = []
-        for debt in sorted(self.debts.own_open(), key=lambda d: (not self.debts.counting(d.receipts), d.record.hlc)):
-            places = [] if debt.kept or self.ctx.coming(debt.record.digest) else self.ctx.places(debt.record.digest)
+        for pending in sorted(
+            self.backlog.own_open(), key=lambda d: (not self.backlog.counting(d.receipts), d.record.hlc)
+        ):
+            places = (
+                [] if pending.kept or self.ctx.coming(pending.record.digest) else self.ctx.places(pending.record.digest)
+            )
             if all(is_held(place.path) for place in places):
-                found += [(debt.record, place) for place in places if place.path in sole_links]
+                found += [(pending.record, place) for place in places if place.path in sole_links]
         return found
 
 
@@ -285,6 +291,6 @@ def is_ours(place: Place) -> bool:
     return place.private or place.published or place.path.startswith(f"{PEERS_FOLDER}/")
 
 
-def _is_news(grave: Record, place: Place) -> bool:
+def _is_news(tombstone: Record, place: Place) -> bool:
     """Whether a user wrote this file after its name was deleted."""
-    return place.mtime_ns > stamp_ms(grave.hlc) * 1_000_000 and not grave.deletes(place.digest)
+    return place.mtime_ns > stamp_ms(tombstone.hlc) * 1_000_000 and not tombstone.deletes(place.digest)

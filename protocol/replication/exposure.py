@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from protocol.replication.pending import Debt
+from protocol.replication.pending import PendingReplication
 
 USABLE = 0.8  # of notice times uplink: what was seen to be saved in every run, the rest syncs and starts
 URGENT = 0.5  # of what the notice can carry
@@ -17,7 +17,7 @@ CARRIED_BYTES_MIN = 8 << 20  # without a notice a node must still have something
 
 
 @dataclass(frozen=True, slots=True)
-class Survival:
+class Exposure:
     """If this node died now: so many artifacts, bytes and kinds would be gone, and a notice could save so many."""
 
     lost_artifacts: int
@@ -29,19 +29,21 @@ class Survival:
     savable_bytes: int
 
 
-def measure(debts: Iterable[Debt], notice_seconds: float, uplink_bytes_per_second: int | None) -> Survival:
+def measure(
+    backlog: Iterable[PendingReplication], notice_seconds: float, uplink_bytes_per_second: int | None
+) -> Exposure:
     """Of these open debts of our own, those that nobody else has any copy of."""
-    alone = [debt.record for debt in debts if not debt.receipts]
-    room = carried_bytes(notice_seconds, uplink_bytes_per_second)
+    alone = [pending.record for pending in backlog if not pending.receipts]
+    space = carried_bytes(notice_seconds, uplink_bytes_per_second)
     saved = saved_bytes = 0
     sizes = sorted([record.size for record in alone])
     for size in sizes:
-        if room is not None and saved_bytes + size > room:
+        if space is not None and saved_bytes + size > space:
             break
         saved, saved_bytes = saved + 1, saved_bytes + size
     kinds = tuple(sorted({record.kind for record in alone}))
     lost_bytes = sum(sizes)
-    return Survival(len(alone), lost_bytes, kinds, notice_seconds, uplink_bytes_per_second, saved, saved_bytes)
+    return Exposure(len(alone), lost_bytes, kinds, notice_seconds, uplink_bytes_per_second, saved, saved_bytes)
 
 
 def carried_bytes(notice_seconds: float, uplink_bytes_per_second: int | None) -> int | None:
@@ -51,13 +53,13 @@ def carried_bytes(notice_seconds: float, uplink_bytes_per_second: int | None) ->
     return None if uplink_bytes_per_second is None else int(notice_seconds * uplink_bytes_per_second * USABLE)
 
 
-def is_urgent(debt_bytes: int, notice_seconds: float, uplink_bytes_per_second: int | None) -> bool:
+def is_urgent(backlog_bytes: int, notice_seconds: float, uplink_bytes_per_second: int | None) -> bool:
     """Whether the debt nears what the notice can carry."""
-    room = carried_bytes(notice_seconds, uplink_bytes_per_second)
-    return room is not None and debt_bytes > max(room, CARRIED_BYTES_MIN) * URGENT
+    space = carried_bytes(notice_seconds, uplink_bytes_per_second)
+    return space is not None and backlog_bytes > max(space, CARRIED_BYTES_MIN) * URGENT
 
 
-def is_too_much(debt_bytes: int, notice_seconds: float, uplink_bytes_per_second: int | None) -> bool:
+def is_too_much(backlog_bytes: int, notice_seconds: float, uplink_bytes_per_second: int | None) -> bool:
     """Whether a put that waits for copies should wait before it is accepted: the debt passes what can be carried."""
-    room = carried_bytes(notice_seconds, uplink_bytes_per_second)
-    return room is not None and debt_bytes > max(room, CARRIED_BYTES_MIN)
+    space = carried_bytes(notice_seconds, uplink_bytes_per_second)
+    return space is not None and backlog_bytes > max(space, CARRIED_BYTES_MIN)

@@ -83,7 +83,7 @@ class Lineages:
             or version.digest.hex()[:KNOWN_HEX] in compared_with(record)
         ):
             return True
-        statements = ctx.catalogue.statements(version.digest)
+        statements = ctx.catalog.statements(version.digest)
         if ctx.places(version.digest) or any(holding.store == ctx.store for holding in statements):
             return True
         return not lineage and (version.origin != ctx.node or all(holding.node != ctx.node for holding in statements))

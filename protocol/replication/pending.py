@@ -17,7 +17,7 @@ from protocol.context import Context
 from protocol.effects import Answer
 from protocol.gossip.members import Membership
 from protocol.multimap import Multimap
-from protocol.placement.ranking import Pool, Seat, Seats, durable, pool, unranked
+from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, Pool, durable, pool, unranked
 from protocol.replication.backups import Backups
 from protocol.replication.conflicts import logged_as
 from protocol.values import Digest, Holding, NodeId, Place, Record, RecordKey, StoreId
@@ -28,7 +28,7 @@ WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or o
 
 
 @dataclass(slots=True)
-class Debt:
+class PendingReplication:
     """One artifact at risk: its receipts so far, and why the missing ones are missing."""
 
     record: Record
@@ -38,7 +38,7 @@ class Debt:
     kept: bool = False  # the bytes stand in the WAL or in a private file, whatever becomes of the user's
     stated: tuple[NodeId, ...] = ()  # who says that it has these bytes, and may not know this record: it is asked
     knowing: tuple[StoreId, ...] | None = None  # who answered an offer of this record; None: all that is stated counts
-    receipts: dict[StoreId, Seat] = field(default_factory=dict)
+    receipts: dict[StoreId, PlacementCandidate] = field(default_factory=dict)
     asked: tuple[NodeId, ...] = ()  # queued for, or offered to (a burst leaves ten thousand debts: they are small)
     refused: dict[NodeId, tuple[int, str]] = field(default_factory=dict)  # until when, and why
     since_ms: int = 0
@@ -66,18 +66,18 @@ class Wait:
     deadline_ms: int
 
 
-class Debts:
+class ReplicationBacklog:
     """Opens, counts and settles debts; answers waits."""
 
-    def __init__(self, ctx: Context, members: Membership, settled: Callable[[Debt], None]) -> None:
+    def __init__(self, ctx: Context, members: Membership, settled: Callable[[PendingReplication], None]) -> None:
         self.ctx = ctx
         self.members = members
         self.settled = settled
-        self.open: dict[RecordKey, Debt] = {}
+        self.open: dict[RecordKey, PendingReplication] = {}
         self.bytes = 0
         self.without: StoreId = b""  # our own store while this node is drained: soon it is no copy any more
         self.backups = Backups(ctx)
-        self._withheld: dict[RecordKey, Debt] = {}
+        self._withheld: dict[RecordKey, PendingReplication] = {}
         self._by_digest: Multimap[Digest, RecordKey] = Multimap()
         self._uncounted: dict[Digest, None] = {}  # to be counted anew: at most what is open or waited for
         self._waits: dict[Digest, dict[int, Wait]] = {}
@@ -86,90 +86,94 @@ class Debts:
 
     # --- debts ---
 
-    def add(self, record: Record, own: bool, kept: bool = False, anew: bool = False, copies: int = 0) -> Debt | None:
+    def add(
+        self, record: Record, own: bool, kept: bool = False, anew: bool = False, copies: int = 0
+    ) -> PendingReplication | None:
         """Open a debt, unless the receipts are there already. Returns it while it is open.
 
         `anew`: it was accepted just now. Who has these bytes, or had them, need not know of it yet: no statement counts
         but of those who answer an offer of it. `copies`: as many are enough; 0: as policy says, which then holds.
         """
         self._withheld.pop(record.key, None)
-        debt = self.open.get(record.key)
-        if debt is None:
-            debt = self.open[record.key] = Debt(record, own, self.origin_store(record), since_ms=self.ctx.now_ms)
+        pending = self.open.get(record.key)
+        if pending is None:
+            pending = self.open[record.key] = PendingReplication(
+                record, own, self.origin_store(record), since_ms=self.ctx.now_ms
+            )
             self._by_digest.add(record.digest, record.key)
             self.bytes += record.size
-        elif not anew or debt.knowing is not None:
-            debt.was_durable = debt.was_durable and not anew
-            debt.copies = min(debt.copies, copies)
-            return debt
-        debt.copies, debt.kept, debt.receipts = copies, kept, {}
+        elif not anew or pending.knowing is not None:
+            pending.was_durable = pending.was_durable and not anew
+            pending.copies = min(pending.copies, copies)
+            return pending
+        pending.copies, pending.kept, pending.receipts = copies, kept, {}
         if anew:  # perhaps repair has found it in the manifest before we were told that it is there
-            debt.knowing = (self.ctx.store,)
+            pending.knowing = (self.ctx.store,)
         for holding in self.copies_of(record.digest):
-            self._count(debt, holding)
-        return None if self.settle_if_durable(debt) else debt
+            self._count(pending, holding)
+        return None if self.settle_if_durable(pending) else pending
 
     def withhold(self, record: Record) -> None:
         """It is owed, and becomes a debt like others (see `add`) once its record is on the disk."""
-        debt = Debt(record, True, self.origin_store(record), since_ms=self.ctx.now_ms, withheld=True)
-        self._withheld[record.key] = debt
+        pending = PendingReplication(record, True, self.origin_store(record), since_ms=self.ctx.now_ms, withheld=True)
+        self._withheld[record.key] = pending
 
-    def drop(self, key: RecordKey) -> Debt | None:
+    def drop(self, key: RecordKey) -> PendingReplication | None:
         """Close a debt without settling it: the version was superseded or deleted."""
         self._withheld.pop(key, None)
-        debt = self.open.pop(key, None)
-        if debt is not None:
-            self.bytes -= debt.record.size
-            self._by_digest.discard(debt.record.digest, key)
-        return debt
+        pending = self.open.pop(key, None)
+        if pending is not None:
+            self.bytes -= pending.record.size
+            self._by_digest.discard(pending.record.digest, key)
+        return pending
 
     def is_unsent(self, record: Record) -> bool:
         """Whether the bytes of this version were accepted here and have never been durable. A repair does not count."""
-        accepted = (debt for debt in self.of(record.digest) if debt.own and debt.knowing is not None)
-        return record.key in self._withheld or any(not debt.was_durable for debt in accepted)
+        accepted = (pending for pending in self.of(record.digest) if pending.own and pending.knowing is not None)
+        return record.key in self._withheld or any(not pending.was_durable for pending in accepted)
 
     def awaits(self, digest: Digest) -> bool:
         """Whether a debt is open for these bytes, or somebody waits for their copies."""
         return digest in self._by_digest or digest in self._waits
 
-    def of(self, digest: Digest) -> list[Debt]:
+    def of(self, digest: Digest) -> list[PendingReplication]:
         """The open debts for these bytes."""
         return [self.open[key] for key in self._by_digest.get(digest)]
 
-    def on_holding(self, holding: Holding) -> list[Debt]:
+    def on_holding(self, holding: Holding) -> list[PendingReplication]:
         """A holding was committed: count it. Returns the debts that are still open, to be planned anew."""
-        still_open = [debt for debt in self.of(holding.digest) if self._hears(debt, holding)]
+        still_open = [pending for pending in self.of(holding.digest) if self._hears(pending, holding)]
         self._answer_waits(holding.digest)
         return still_open
 
-    def _hears(self, debt: Debt, holding: Holding) -> bool:
+    def _hears(self, pending: PendingReplication, holding: Holding) -> bool:
         """Count a holding for one debt; whether it is still open."""
-        self._count(debt, holding)
-        if not holding.present or holding.store in debt.receipts:
-            debt.unask(holding.node)
-        return not self.settle_if_durable(debt)
+        self._count(pending, holding)
+        if not holding.present or holding.store in pending.receipts:
+            pending.unask(holding.node)
+        return not self.settle_if_durable(pending)
 
-    def on_have(self, node: NodeId, record: Record) -> list[Debt]:
+    def on_have(self, node: NodeId, record: Record) -> list[PendingReplication]:
         """A peer that was offered this record says that its store has the bytes: what it states counts, from now on.
         Returns what `on_holding` does, for what it stated before."""
-        member, debt = self.members.row(node), self.open.get(record.key)
-        if member is None or debt is None or debt.knowing is None:
+        member, pending = self.members.row(node), self.open.get(record.key)
+        if member is None or pending is None or pending.knowing is None:
             return []
-        debt.stated = tuple(other for other in debt.stated if other != node)
+        pending.stated = tuple(other for other in pending.stated if other != node)
         store = self.members.peers[node].store if node in self.members.sessions else member.store
-        if store in debt.knowing:  # a mate of its store has answered
+        if store in pending.knowing:  # a mate of its store has answered
             return []
-        debt.knowing += (store,)
+        pending.knowing += (store,)
         stated = [holding for holding in self.copies_of(record.digest) if holding.store == store]
-        still_open = all(self._hears(debt, holding) for holding in stated)
+        still_open = all(self._hears(pending, holding) for holding in stated)
         self._answer_waits(record.digest)
-        return [debt] if stated and still_open else []
+        return [pending] if stated and still_open else []
 
-    def settle_if_durable(self, debt: Debt) -> bool:
-        if not self._is_durable(debt.record, debt.receipts, debt.copies, 0):
+    def settle_if_durable(self, pending: PendingReplication) -> bool:
+        if not self._is_durable(pending.record, pending.receipts, pending.copies, 0):
             return False
-        self.drop(debt.record.key)
-        self.settled(debt)
+        self.drop(pending.record.key)
+        self.settled(pending)
         return True
 
     def recount(self, *, at_once: bool = True) -> None:
@@ -184,21 +188,21 @@ class Debts:
     def _recount_some(self) -> None:
         for digest in list(islice(self._uncounted, RECOUNTS_PER_TICK)):
             del self._uncounted[digest]
-            for debt in self.of(digest):
-                self.settle_if_durable(debt)
+            for pending in self.of(digest):
+                self.settle_if_durable(pending)
             self._answer_waits(digest)
 
     def pool_of(self, record: Record, copies: int = 0, domains: int = 0) -> Pool:
         needed = copies or self.ctx.min_copies(record)
-        return pool(record.ranked_by, self.seats_of(record), needed, domains, self.ctx.kind(record.name))
+        return pool(record.ranked_by, self.candidates_of(record), needed, domains, self.ctx.kind(record.name))
 
-    def seats_of(self, record: Record) -> Seats:
+    def candidates_of(self, record: Record) -> PlacementCandidates:
         """The stores whose receipts count for a record: the origin's does not, ours does when it is another's."""
-        return self.members.seats(self.origin_store(record), record.kind)
+        return self.members.candidates(self.origin_store(record), record.kind)
 
     def own_bytes(self) -> int:
         """Of what was accepted here and has no copy anywhere else."""
-        return sum(debt.record.size for debt in self.open.values() if debt.own and not debt.receipts)
+        return sum(pending.record.size for pending in self.open.values() if pending.own and not pending.receipts)
 
     def released_with(self, record: Record) -> tuple[Record, ...]:
         """What our log need not answer for any more, now that a version is safe or goes: under its other name it may be
@@ -223,14 +227,14 @@ class Debts:
         others = (holding for holding in self.copies_of(record.digest) if holding.store != self.ctx.store)
         return any(holding.seq > record.hlc or self.members.counts(holding.node, holding.store) for holding in others)
 
-    def owes_for(self, digest: Digest) -> bool:
+    def has_pending(self, digest: Digest) -> bool:
         """Whether these bytes were accepted here and are at risk, under whichever name."""
-        withheld = any(debt.record.digest == digest for debt in self._withheld.values())
-        return withheld or any(debt.own for debt in self.of(digest))
+        withheld = any(pending.record.digest == digest for pending in self._withheld.values())
+        return withheld or any(pending.own for pending in self.of(digest))
 
-    def own_open(self) -> list[Debt]:
+    def own_open(self) -> list[PendingReplication]:
         """All that was accepted here and is at risk, what is withheld too."""
-        return [*(debt for debt in self.open.values() if debt.own), *self._withheld.values()]
+        return [*(pending for pending in self.open.values() if pending.own), *self._withheld.values()]
 
     def origin_store(self, record: Record) -> StoreId:
         """Where the origin's own copy lies, which is no receipt; b"" while nothing else is known of it."""
@@ -239,96 +243,104 @@ class Debts:
         member = self.members.row(record.origin)
         return member.store if member else b""
 
-    def _count(self, debt: Debt, holding: Holding) -> None:
-        if holding.store in (debt.origin_store, self.without) or holding.node == debt.record.origin:
+    def _count(self, pending: PendingReplication, holding: Holding) -> None:
+        if holding.store in (pending.origin_store, self.without) or holding.node == pending.record.origin:
             return  # (of an origin that was just heard of, the store is not known)
-        if holding.present and debt.knowing is not None and holding.store not in debt.knowing:
-            self._doubt(debt, holding)
+        if holding.present and pending.knowing is not None and holding.store not in pending.knowing:
+            self._doubt(pending, holding)
         elif holding.present:
-            debt.receipts[holding.store] = self._seat(holding)
+            pending.receipts[holding.store] = self._candidate(holding)
         else:
-            debt.stated = tuple(node for node in debt.stated if node != holding.node)
+            pending.stated = tuple(node for node in pending.stated if node != holding.node)
             if not any(h.store == holding.store for h in self.copies_of(holding.digest)):
-                debt.receipts.pop(holding.store, None)
+                pending.receipts.pop(holding.store, None)
 
     def copies_of(self, digest: Digest) -> list[Holding]:
         """Who holds a digest. What a node said that is gone does not count once a mate of its store who is there has
         said that the store has it no more."""
-        statements = self.ctx.catalogue.statements(digest)
+        statements = self.ctx.catalog.statements(digest)
         denied = {h.store: h.seq for h in statements if not h.present and self.members.is_alive(h.node)}
         return [
             h for h in statements if h.present and (h.seq > denied.get(h.store, 0) or self.members.is_around(h.node))
         ]
 
-    def _doubt(self, debt: Debt, holding: Holding) -> None:
+    def _doubt(self, pending: PendingReplication, holding: Holding) -> None:
         """It may not know this record: it is asked."""
-        if holding.node not in debt.stated:
-            debt.stated += (holding.node,)
+        if holding.node not in pending.stated:
+            pending.stated += (holding.node,)
         if holding.node not in self.members.sessions:
-            self.out_of_reach(debt, holding.node)
+            self.out_of_reach(pending, holding.node)
 
-    def out_of_reach(self, debt: Debt, node: NodeId) -> None:
+    def out_of_reach(self, pending: PendingReplication, node: NodeId) -> None:
         """There is no session with it: what it states is asked for by way of others (see inquiries.py)."""
-        if node in debt.stated:
-            self.unreached.setdefault(node, {})[debt.record.key] = None
+        if node in pending.stated:
+            self.unreached.setdefault(node, {})[pending.record.key] = None
 
-    def _seat(self, holding: Holding) -> Seat:
+    def _candidate(self, holding: Holding) -> PlacementCandidate:
         member = self.members.row(holding.node)
         if member is None:
             host = self.ctx.fleet.host(holding.node)
-            return Seat(holding.node, holding.store, self.ctx.fleet.domain(holding.node), host.ephemeral, host.role)
-        return Seat(holding.node, holding.store, member.domain, member.ephemeral, member.role)
+            return PlacementCandidate(
+                holding.node, holding.store, self.ctx.fleet.domain(holding.node), host.ephemeral, host.role
+            )
+        return PlacementCandidate(holding.node, holding.store, member.domain, member.ephemeral, member.role)
 
     # --- waits ---
 
-    def receipts(self, record: Record) -> dict[StoreId, Seat]:
+    def receipts(self, record: Record) -> dict[StoreId, PlacementCandidate]:
         """The receipts of any record, at risk here or not, from committed holdings."""
         if record.key in self.open:
             return self.counting(self.open[record.key].receipts)
-        debt = Debt(record, False, self.origin_store(record))
+        pending = PendingReplication(record, False, self.origin_store(record))
         for holding in self.copies_of(record.digest):
-            self._count(debt, holding)
-        return self.counting(debt.receipts)
+            self._count(pending, holding)
+        return self.counting(pending.receipts)
 
-    def counting(self, receipts: dict[StoreId, Seat]) -> dict[StoreId, Seat]:
+    def counting(self, receipts: dict[StoreId, PlacementCandidate]) -> dict[StoreId, PlacementCandidate]:
         """Of these receipts, those of nodes that are there or not away for long: a dead disk is no copy.
 
         Asked at each use, since time alone takes a node out. Retention then keeps more, and never drops more.
         """
-        if all(self.members.counts(seat.node, store) for store, seat in receipts.items()):
+        if all(self.members.counts(candidate.node, store) for store, candidate in receipts.items()):
             return receipts
-        return {store: seat for store, seat in receipts.items() if self.members.counts(seat.node, store)}
+        return {store: candidate for store, candidate in receipts.items() if self.members.counts(candidate.node, store)}
 
     def durable_by(self, record: Record, holdings: Collection[Holding], copies: int = 0) -> bool:
         """As `enough(record, copies, 0)`, for a caller that has the present holdings. No if a holder is gone while a
         node of its store is alive: that node may have denied the copy, and these holdings do not show it."""
         if any(not self.members.is_around(h.node) and self.members.counts(h.node, h.store) for h in holdings):
             return False
-        debt = Debt(record, False, self.origin_store(record))
+        pending = PendingReplication(record, False, self.origin_store(record))
         for holding in holdings:
-            self._count(debt, holding)
-        return self._is_durable(record, debt.receipts, copies, 0)
+            self._count(pending, holding)
+        return self._is_durable(record, pending.receipts, copies, 0)
 
     def enough(self, record: Record, copies: int, domains: int) -> bool:
         return self._is_durable(record, self.receipts(record), copies, domains)
 
     def stays_durable(self, record: Record) -> bool:
         """Whether a version is durable without the nodes that may end because they were just audited."""
-        receipts = {store: seat for store, seat in self.receipts(record).items() if not self.members.may_end(seat.node)}
+        receipts = {
+            store: candidate
+            for store, candidate in self.receipts(record).items()
+            if not self.members.may_end(candidate.node)
+        }
         return self._is_durable(record, receipts, 0, 0)
 
-    def _is_durable(self, record: Record, receipts: dict[StoreId, Seat], copies: int, domains: int) -> bool:
+    def _is_durable(
+        self, record: Record, receipts: dict[StoreId, PlacementCandidate], copies: int, domains: int
+    ) -> bool:
         """K over d, the cheap parts of the question first: most are asked while receipts are still missing, or when
         there are so many, so far apart, that no other store can make a difference."""
         needed = copies or self.ctx.min_copies(record)
         if len(receipts) < needed:
             return False
         receipts = self.counting(receipts)
-        lasting = [seat for seat in receipts.values() if not seat.ephemeral]
-        if len(lasting) >= needed and len({seat.domain for seat in lasting}) >= max(domains, needed):
+        lasting = [candidate for candidate in receipts.values() if not candidate.ephemeral]
+        if len(lasting) >= needed and len({candidate.domain for candidate in lasting}) >= max(domains, needed):
             return True
-        seats = self.seats_of(record)
-        return durable(receipts, unranked(seats, needed, domains), seats, domains)
+        candidates = self.candidates_of(record)
+        return durable(receipts, unranked(candidates, needed, domains), candidates, domains)
 
     def wait(self, wait: Wait) -> None:
         """Answer now, or when enough receipts are committed, or with an error at the deadline (see `tick`)."""
@@ -359,32 +371,32 @@ class Debts:
     def waiting(self) -> int:
         return len(self._wait_digest)
 
-    def why(self, debt: Debt, around: Pool) -> str:
+    def why(self, pending: PendingReplication, around: Pool) -> str:
         """Why an artifact is at risk: who has no room is told from who cannot be reached. `around`: the stores that may
         hold it now."""
-        if debt.withheld:
+        if pending.withheld:
             return NOT_RECORDED
         if not around.enough:
             closed = sorted(node for node, row in self.members.alive.items() if not (row.accepting or row.excluded))
             if not closed:
-                return f"only {len(around.seats)} eligible stores of the {around.copies} needed are reachable"
+                return f"only {len(around.candidates)} eligible stores of the {around.copies} needed are reachable"
             return (
                 f"{', '.join(closed)} can be reached and take nothing for others: what is left of their disks is "
                 "reserved (see `spore recommend`), or they are drained; "
-                f"{len(around.seats)} of the {around.copies} stores needed have room"
+                f"{len(around.candidates)} of the {around.copies} stores needed have room"
             )
-        if debt.asked:
-            return f"being sent to {', '.join(sorted(debt.asked))}"
-        if debt.refused:
-            node, (_, reason) = sorted(debt.refused.items())[-1]
+        if pending.asked:
+            return f"being sent to {', '.join(sorted(pending.asked))}"
+        if pending.refused:
+            node, (_, reason) = sorted(pending.refused.items())[-1]
             return f"{node}: {reason}"
         return "waiting for its turn"
 
     def _too_late(self, wait: Wait) -> str:
-        debt = self.open.get(wait.record.key)
+        pending = self.open.get(wait.record.key)
         around = self.pool_of(wait.record, wait.copies, wait.domains)
         have = len(self.receipts(wait.record))
-        why = f" ({self.why(debt, around)})" if debt else ""
+        why = f" ({self.why(pending, around)})" if pending else ""
         return f"{wait.record.name} has {have} of {around.copies} receipts{why}; it stays accepted here"
 
     def _answer_waits(self, digest: Digest) -> None:

@@ -12,8 +12,8 @@ from protocol.gossip.members import Membership
 from protocol.names import PEERS_FOLDER, beside_path, is_hidden, publication_path, publishable
 from protocol.placement.ranking import is_target, wanted_by_role
 from protocol.replication.conflicts import continues
-from protocol.replication.control_records import Declarations
-from protocol.replication.pending import Debts
+from protocol.replication.control_records import ControlRecords
+from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import names_removed
 from protocol.replication.series import Series
 from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, SNAPSHOT_MARK, Digest, Place, Record, State
@@ -22,12 +22,14 @@ from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, SNAPSHOT_MARK, Dige
 class Policy:
     """Answers for one node; decides nothing, changes nothing."""
 
-    def __init__(self, ctx: Context, members: Membership, debts: Debts, declarations: Declarations) -> None:
+    def __init__(
+        self, ctx: Context, members: Membership, backlog: ReplicationBacklog, declarations: ControlRecords
+    ) -> None:
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.declarations = declarations
-        self.series = Series(ctx, debts, declarations)
+        self.series = Series(ctx, backlog, declarations)
 
     def boot(self) -> None:
         """Remember what users have declared; also after a commit has failed, since what was heard may not stand."""
@@ -35,7 +37,7 @@ class Policy:
 
     def enough(self, record: Record) -> bool:
         """Whether a version that was durable still has the copies that it needs."""
-        return self.debts.enough(record, self.copies_needed(record), 0)
+        return self.backlog.enough(record, self.copies_needed(record), 0)
 
     def copies_needed(self, record: Record) -> int:
         """How many copies elsewhere a version that was durable needs: one where newer ones of its series are safe."""
@@ -45,7 +47,7 @@ class Policy:
         """Whether our store holds a digest. A departed mate's claim stops counting once a live mate denies it."""
         if not self.ctx.holds(digest):
             return False
-        return self.ctx.states(digest) or any(h.store == self.ctx.store for h in self.debts.copies_of(digest))
+        return self.ctx.states(digest) or any(h.store == self.ctx.store for h in self.backlog.copies_of(digest))
 
     def receives(self, kind: str) -> bool:
         """Whether this node may become a holder of a kind: said by the hosts file, or by how it joined."""
@@ -78,7 +80,7 @@ class Policy:
             return True
         if not (wanted_by_role(kind, role) or self.declarations.is_broadcast(record, kind, role)):
             return False
-        return not (record.sibling_of or self.series.copies_needed(record))  # such is no newer than what readers have
+        return not (record.conflict_of or self.series.copies_needed(record))  # such is no newer than what readers have
 
     def places_here(self, record: Record) -> bool:
         """Whether policy places this record's bytes in our store."""
@@ -100,7 +102,7 @@ class Policy:
     def replaces_file(self, record: Record) -> bool:
         """Whether a user's own file, at the path of this version, has the bytes of one that was removed since."""
         path = self.wished_path(record) if names_removed(record) else None
-        place = self.ctx.catalogue.place(path) if path else None
+        place = self.ctx.catalog.place(path) if path else None
         return place is not None and not place.published and record.deletes(place.digest)
 
     def drops(self, record: Record) -> bool:
@@ -114,7 +116,7 @@ class Policy:
         free = [path for path in paths if self._may_take(path, record)]
         if not free:
             return Publication(record, None)
-        place = self.ctx.catalogue.place(free[0])
+        place = self.ctx.catalog.place(free[0])
         return Publication(record, free[0], place.digest if place else NO_DIGEST, *free[1:])
 
     def paths(self, record: Record) -> list[str]:
@@ -128,7 +130,7 @@ class Policy:
 
     def wished_path(self, record: Record) -> str | None:
         """The path that the name stands for, unless a newer version has it."""
-        if record.sibling_of:
+        if record.conflict_of:
             return None
         kind = self.ctx.kind(record.name)
         newest = next((v for v in self.ctx.versions(record.name) if v.state is State.LIVE), None)
@@ -140,13 +142,13 @@ class Policy:
 
     def _may_take(self, path: str, record: Record) -> bool:
         """Whether what we know to lie at a path may make room. Where we know nothing, the depot looks."""
-        place = self.ctx.catalogue.place(path)
+        place = self.ctx.catalog.place(path)
         if place is None or place.digest == record.digest:
             return True
         if place.digest == NO_DIGEST or not self._is_copy(place, record):
             return False
         # Names of two kinds can share a path: whoever has it keeps it, or they would push each other out for ever.
-        sharers = self.ctx.catalogue.sharers(place.digest)
+        sharers = self.ctx.catalog.sharers(place.digest)
         others = [sharer for sharer in sharers if sharer.name != record.name]
         return len(others) < len(sharers) or all(self.wished_path(other) != path for other in others)
 
@@ -159,23 +161,23 @@ class Policy:
             return True
         if names_removed(record) and record.deletes(place.digest):
             return True
-        known = [*self.ctx.versions(record.name), *self.ctx.catalogue.sharers(place.digest)]
-        versions = [v for v in known if v.digest == place.digest and record.name in (v.name, v.sibling_of)]
+        known = [*self.ctx.versions(record.name), *self.ctx.catalog.sharers(place.digest)]
+        versions = [v for v in known if v.digest == place.digest and record.name in (v.name, v.conflict_of)]
         # The first save of these bytes is the original. A first scan may have found a replica, so it proves nothing.
         saved = sorted((v for v in versions if v.hlc >= SCANNED_MAX), key=lambda v: v.order)
-        if any(self.debts.origin_store(version) not in (b"", store) for version in saved[:1] or versions):
+        if any(self.backlog.origin_store(version) not in (b"", store) for version in saved[:1] or versions):
             return True
-        return self.debts.origin_store(record) == store and any(continues(self.ctx, record, v) for v in versions)
+        return self.backlog.origin_store(record) == store and any(continues(self.ctx, record, v) for v in versions)
 
     def is_target(self, record: Record) -> bool:
         """Whether we are among the first K stores of this record, as its origin sees it."""
-        seats, copies = self.debts.seats_of(record), self.ctx.min_copies(record)
-        return is_target(self.ctx.store, record.ranked_by, seats, copies, self.ctx.kind(record.name))
+        candidates, copies = self.backlog.candidates_of(record), self.ctx.min_copies(record)
+        return is_target(self.ctx.store, record.ranked_by, candidates, copies, self.ctx.kind(record.name))
 
     def receives_for_store(self) -> bool:
         """In an NFS group, of the members that may receive the first in name order fetches for all."""
-        mates = [node for node, x in self.members.alive.items() if x.store == self.ctx.store]
-        able = [n for n in mates if self.members.alive[n].accepting and not self.members.alive[n].excluded]
+        root_peers = [node for node, x in self.members.alive.items() if x.store == self.ctx.store]
+        able = [n for n in root_peers if self.members.alive[n].accepting and not self.members.alive[n].excluded]
         return all(self.ctx.node < node for node in able)
 
     def _completes(self, kind: Kind, record: Record) -> bool:

@@ -16,7 +16,7 @@ from protocol.clock import stamp_ms
 from protocol.context import Context
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
 from protocol.placement.ranking import weight
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import Policy
 from protocol.values import Holding, Record, RecordKey
 
@@ -41,15 +41,16 @@ class Repair:
     """A queue by danger, emptied at a bounded rate."""
 
     def __init__(
-        self, ctx: Context, members: Membership, debts: Debts, policy: Policy, can_send: Callable[[Record], bool],
-        owe: Callable[[Record, int], None],
+        self, ctx: Context, members: Membership, backlog: ReplicationBacklog, policy: Policy,
+        can_send: Callable[[Record], bool],
+        enqueue: Callable[[Record, int], None],
     ) -> None:  # fmt: skip
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.policy = policy
         self.can_send = can_send
-        self.owe = owe
+        self.enqueue = enqueue
         self._queue: list[Danger] = []
         self._waiting: dict[RecordKey, Record] = {}
         self._open: dict[RecordKey, None] = {}  # debts that this machine opened
@@ -79,13 +80,13 @@ class Repair:
 
     def _working_copies(self, record: Record) -> list[Holding]:
         """The holdings of a version, without those of stores that have failed or were replaced."""
-        return [h for h in self.ctx.catalogue.holdings(record.digest) if self.members.counts(h.node, h.store)]
+        return [h for h in self.ctx.catalog.holdings(record.digest) if self.members.counts(h.node, h.store)]
 
     # --- the queue ---
 
     def add(self, record: Record, holdings: Iterable[Holding]) -> None:
         """An artifact with too few copies, of which this node is to make more."""
-        if record.key in self._waiting or record.key in self.debts.open or len(self._waiting) >= QUEUE_MAX:
+        if record.key in self._waiting or record.key in self.backlog.open or len(self._waiting) >= QUEUE_MAX:
             return
         there = {h.store: h.node for h in holdings if h.present and self.members.counts(h.node, h.store)}
         lasting = sum(not self.members.is_ephemeral(node) for node in there.values())
@@ -116,17 +117,19 @@ class Repair:
     def pump(self) -> None:
         """Open the debts that there is egress for."""
         self._refill()
-        for debt in [debt for debt in self.debts.open.values() if debt.knowing is None]:  # of a repair or a drain
-            if not self.ctx.places(debt.record.digest):  # our copy is gone: another holder repairs it
-                self.debts.drop(debt.record.key)
-        self._open = {key: None for key in self._open if key in self.debts.open}
+        for pending in [
+            pending for pending in self.backlog.open.values() if pending.knowing is None
+        ]:  # of a repair or a drain
+            if not self.ctx.places(pending.record.digest):  # our copy is gone: another holder repairs it
+                self.backlog.drop(pending.record.key)
+        self._open = {key: None for key in self._open if key in self.backlog.open}
         while self._queue and self._tokens >= 0 and len(self._open) < OPEN_MAX:
             danger = heappop(self._queue)
             record = self._waiting.pop(danger.key)
             if not self._still_needed(record):
                 continue
-            self.owe(record, self.policy.series.copies_needed(record))
-            if record.key in self.debts.open:
+            self.enqueue(record, self.policy.series.copies_needed(record))
+            if record.key in self.backlog.open:
                 self._open[record.key] = None
                 self._tokens -= record.size
 
@@ -143,5 +146,5 @@ class Repair:
 
     def _bytes_per_second(self) -> float:
         egress = self.ctx.fleet.egress_bytes_per_second(self.ctx.node) or UNLIMITED_BYTES_PER_SECOND
-        fresh = any(debt.own and debt.record.key not in self._open for debt in self.debts.open.values())
+        fresh = any(pending.own and pending.record.key not in self._open for pending in self.backlog.open.values())
         return egress * (SHARE_BESIDE_FRESH if fresh else SHARE)

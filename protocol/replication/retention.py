@@ -21,9 +21,9 @@ from protocol.context import Context
 from protocol.effects import Release
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS, Membership
-from protocol.replication.conflicts import Siblings, are_kept, continues, is_void, outranked, sibling_of
+from protocol.replication.conflicts import ConflictCopies, are_kept, conflict_of, continues, is_void, outranked
 from protocol.replication.deletion import Deletions
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.removals import removed_of
 from protocol.replication.series import Series
 from protocol.replication.withdrawals import Withdrawals
@@ -41,22 +41,22 @@ class Retention:
         self,
         ctx: Context,
         members: Membership,
-        debts: Debts,
+        backlog: ReplicationBacklog,
         series: Series,
         deletions: Deletions,
         tell: Callable[[Rows], None],
-        owe: Callable[[Record, bool], None],
+        enqueue: Callable[[Record, bool], None],
         name_held: Callable[[Record], None],
     ) -> None:
         """`name_held` gives the newest version the path of its name, if what lies there turned out to be a copy."""
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.series = series
         self.deletions = deletions
-        self.owe = owe
+        self.enqueue = enqueue
         self._name_held = name_held
-        self.siblings = Siblings(ctx, members, tell)
+        self.siblings = ConflictCopies(ctx, members, tell)
         self.withdrawals = Withdrawals(ctx)
         self._names: dict[str, None] = {}
         self._dropping = deletions.dropping
@@ -76,7 +76,7 @@ class Retention:
     def committed(self, record: Record) -> None:
         """A record was committed: its name may now have a version too many. One that stands alone is not remembered: a
         newcomer hears of a million such."""
-        alone = len(self.ctx.versions(record.name)) == 1 and not record.sibling_of
+        alone = len(self.ctx.versions(record.name)) == 1 and not record.conflict_of
         if record.state is not State.LIVE or self.ctx.expired(record) or not alone:
             self._names[record.name] = None
 
@@ -99,10 +99,10 @@ class Retention:
         if self.ctx.now_ms < self._from_ms:
             return
         names = list(self._names)[:NAMES_PER_TICK]
-        self.ctx.catalogue.expect(names)
+        self.ctx.catalog.expect(names)
         for name in names:
             del self._names[name]
-            versions = list(self.ctx.catalogue.versions(name))
+            versions = list(self.ctx.catalog.versions(name))
             if len(versions) <= 1 and not any(
                 self._outlived(v) or self._goes_alone(v) for v in versions
             ):  # the common case
@@ -125,13 +125,13 @@ class Retention:
     def _is_under_way(self, version: Record) -> bool:
         """A version may stand in the manifest before its `Durable` was handled, and its bytes under their name before
         the manifest knows of it; and what it is called from now on may not be on the disk yet. That comes first."""
-        apart = sibling_of(self.ctx, version)
+        apart = conflict_of(self.ctx, version)
         return self.ctx.under_way(version) or (apart is not None and self.ctx.under_way(apart))
 
     def _hides_sharers(self, version: Record, drops: list[Record]) -> bool:
         """Whether more versions may have its bytes than one look shows, and all that it shows are going: whether any
         stays is seen once those drops are written."""
-        sharers = self.ctx.catalogue.sharers(version.digest) if self._dropping else ()
+        sharers = self.ctx.catalog.sharers(version.digest) if self._dropping else ()
         return len(sharers) >= SHARERS_MAX and all(r.key in self._dropping or r in drops for r in sharers)
 
     def _may_drop_later(self, name: str, left: int) -> bool:
@@ -148,7 +148,7 @@ class Retention:
         if not self._has_expired(version):
             return False
         # A repair does not count: the peers refuse an expired version, so it would never end.
-        return not self.debts.is_unsent(version)
+        return not self.backlog.is_unsent(version)
 
     def _has_expired(self, version: Record) -> bool:
         return version.state is State.LIVE and self.series.expired(version) and self.members.policies_agree()
@@ -191,9 +191,9 @@ class Retention:
             return []  # a kind of a hosts file that we have not got yet: its policy is not ours to guess
         keep = kind.versions if kind else 1
         newest = ranked[0]
-        if resting := [version for version in ranked[keep:] if self.debts.rests_outside(version)]:
+        if resting := [version for version in ranked[keep:] if self.backlog.rests_outside(version)]:
             return resting
-        if len(ranked) <= keep or (kind is not None and not self.debts.enough(newest, 0, 0)):
+        if len(ranked) <= keep or (kind is not None and not self.backlog.enough(newest, 0, 0)):
             return []
         return [version for index, version in enumerate(ranked) if index >= keep and self._is_succeeded(ranked, index)]
 
@@ -202,12 +202,12 @@ class Retention:
         version, newer = ranked[index], ranked[:index]
         if not are_kept(self.ctx, version.name) or ranked[0].digest == version.digest:
             return True
-        if any(continues(self.ctx, v, version) and self.debts.enough(v, 0, 0) for v in newer):
+        if any(continues(self.ctx, v, version) and self.backlog.enough(v, 0, 0) for v in newer):
             return True
-        apart = sibling_of(self.ctx, version)
+        apart = conflict_of(self.ctx, version)
         if apart is not None and (apart.state is State.DELETED or apart.digest == version.digest):
             return True  # the bytes stay for that name, and are owed under it
-        if apart is not None and self.debts.enough(apart, 0, 0):
+        if apart is not None and self.backlog.enough(apart, 0, 0):
             return True
         return self._is_nowhere(version)
 
@@ -215,8 +215,8 @@ class Retention:
         """Whether nobody has its bytes any more, and our log does not answer for them: an older release drops them by
         the count alone. Who has just written it may not have said so yet; to a clock that is behind nothing is new."""
         fresh = 0 <= self.ctx.now_ms - stamp_ms(version.hlc) < REPAIR_GRACE_MS
-        owed = any(debt.own for debt in self.debts.of(version.digest))
-        return not (fresh or owed or self.ctx.catalogue.holdings(version.digest))
+        unreplicated = any(pending.own for pending in self.backlog.of(version.digest))
+        return not (fresh or unreplicated or self.ctx.catalog.holdings(version.digest))
 
     def _drop(self, drops: list[Record], versions: list[Record]) -> None:
         def failed(error: str) -> None:
@@ -225,38 +225,44 @@ class Retention:
                 self.committed(record)
 
         for record in drops:
-            debt = self.debts.open.get(record.key)
-            here = debt is not None or self.ctx.holds(record.digest)  # a machine that was set back forgot what it had
-            unsent = debt is not None and not self.debts.rests_outside(record)
-            if self.let_go(record, debt is not None and debt.kept, here) and unsent:
+            pending = self.backlog.open.get(record.key)
+            here = pending is not None or self.ctx.holds(
+                record.digest
+            )  # a machine that was set back forgot what it had
+            unsent = pending is not None and not self.backlog.rests_outside(record)
+            if self.let_go(record, pending is not None and pending.kept, here) and unsent:
                 self.ctx.report("info", "superseded", f"{record.name}: an older version is dropped before it was sent")
         self.deletions.drop_versions(drops, versions, failed)
 
-    def let_go(self, record: Record, kept: bool, here: bool = True, owed: bool = False) -> bool:
+    def let_go(self, record: Record, kept: bool, here: bool = True, unreplicated: bool = False) -> bool:
         """Nothing is owed for a version any more, and its log entry may go; whether that is so. What stays under a name
         of its own, and is not safe yet, is owed under that name, and the entry answers for its bytes until then. So it
         is `owed` after a start: who has the bytes may have them for another name, and not know of this one."""
-        unsent = owed or self.debts.is_unsent(record)
-        owed = owed or record.key in self.debts.open
-        self.debts.drop(record.key)
+        unsent = unreplicated or self.backlog.is_unsent(record)
+        unreplicated = unreplicated or record.key in self.backlog.open
+        self.backlog.drop(record.key)
         apart = self._named_apart(record) if self.ctx.accepted_here(record) else None
         if apart is not None and apart.key in self._dropping:
             apart = None  # its user has removed that name, and nobody would take it
-        if apart is not None and here and (owed or not (self.debts.enough(apart, 0, 0) or self._is_aged(apart))):
+        if (
+            apart is not None
+            and here
+            and (unreplicated or not (self.backlog.enough(apart, 0, 0) or self._is_aged(apart)))
+        ):
             if record.key in self.ctx.adopted:
                 self.ctx.adopted[apart.key] = None
-            self.owe(apart, kept)
-            if apart.key in self.debts.open:
-                self.debts.open[apart.key].was_durable = not unsent
+            self.enqueue(apart, kept)
+            if apart.key in self.backlog.open:
+                self.backlog.open[apart.key].was_durable = not unsent
             return False
         if self.ctx.accepted_here(record):
-            self.ctx.emit(Release(self.debts.released_with(record)))
+            self.ctx.emit(Release(self.backlog.released_with(record)))
         return True
 
     def _named_apart(self, record: Record) -> Record | None:
         """This version under a name of its own: that of its writer, or of a database that was begun anew."""
-        apart = sibling_of(self.ctx, record)
+        apart = conflict_of(self.ctx, record)
         if apart is not None and apart.digest == record.digest:
             return apart
-        known = (r for r in self.ctx.catalogue.sharers(record.digest) if r.sibling_of == record.name)
+        known = (r for r in self.ctx.catalog.sharers(record.digest) if r.conflict_of == record.name)
         return next((r for r in known if (r.hlc, r.origin) == (record.hlc, record.origin)), None)

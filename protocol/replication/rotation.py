@@ -8,7 +8,7 @@ checkpoint of the same series only if all of these hold:
 - No user pinned it, broadcast it, undeleted it or asked for its copies.
 
 The oldest are deleted first, and only as many as the pending checkpoints need. A deletion is a tombstone with
-`ROOM_MARK`. The origin then waits until the holders have freed the space before it deletes more. An older release
+`SPACE_MARK`. The origin then waits until the holders have freed the space before it deletes more. An older release
 applies such a tombstone only from a persistent node, and otherwise keeps its copy until it is upgraded.
 """
 
@@ -26,16 +26,16 @@ from protocol.replication.acceptance import Acceptance
 from protocol.replication.conflicts import are_kept
 from protocol.replication.deletion import is_ours
 from protocol.replication.lineage import LINEAGE
-from protocol.replication.pending import Debt, Debts
+from protocol.replication.pending import PendingReplication, ReplicationBacklog
 from protocol.replication.series import Series, series_of
 from protocol.replication.undeletion import UNDELETED_MARK
 from protocol.replication.user_files import IN_ROOT_MARK
 from protocol.values import (
     LINK_MARK,
     OPEN_MARK,
-    ROOM_MARK,
     ROTATED_MARK,
     SNAPSHOT_MARK,
+    SPACE_MARK,
     Digest,
     NodeId,
     Record,
@@ -50,10 +50,10 @@ FREED_MS = 2_000  # after a holder has retracted its copy, it has unlinked the f
 REPORTED_MS = 6_000  # a holder that accepts nothing measures its disk and tells its peers within this time
 STUCK_MS = 600_000  # a holder that still has a deleted checkpoint by then needs the bytes for another name
 CHECK_MS = 1_000  # between checks of the pending checkpoints, at least
-DEBTS_PER_MS = 5  # a long backlog is checked less often, so that the check takes about 1% of the time
+PENDING_PER_MS = 5  # a long backlog is checked less often, so that the check takes about 1% of the time
 RESUME_POINTS = 2.0  # a full disk accepts again this far below its cap
 # Every release refuses an offer that does not fit with one of these phrases; the wire format has no code for it.
-_NO_ROOM = re.compile(r"used and its cap is|less than min_free_bytes|holds its limit of")
+_NO_SPACE = re.compile(r"used and its cap is|less than min_free_bytes|holds its limit of")
 
 
 @dataclass(slots=True)
@@ -73,15 +73,15 @@ class Rotation:
         self,
         ctx: Context,
         members: Membership,
-        debts: Debts,
+        backlog: ReplicationBacklog,
         series: Series,
         acceptance: Acceptance,
-        offer: Callable[[Debt], None],
+        offer: Callable[[PendingReplication], None],
     ) -> None:
         """`offer` plans the replication of a pending version again."""
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.series = series
         self.acceptance = acceptance
         self.offer = offer
@@ -91,73 +91,73 @@ class Rotation:
     def tick(self) -> None:
         if self.ctx.now_ms < self._due_ms or not self.members.policies_agree() or not self.acceptance.healthy:
             return
-        self._due_ms = self.ctx.now_ms + max(CHECK_MS, len(self.debts.open) // DEBTS_PER_MS)
+        self._due_ms = self.ctx.now_ms + max(CHECK_MS, len(self.backlog.open) // PENDING_PER_MS)
         waiting = self._waiting()
         self._rounds = {series: each for series, each in self._rounds.items() if series in waiting}
-        for series, debts in waiting.items():
+        for series, backlog in waiting.items():
             if series in self._rounds:
-                self._await_room(series, debts)
+                self._await_space(series, backlog)
             else:
-                self._make_room(series, debts)
+                self._make_space(series, backlog)
 
-    def _waiting(self) -> dict[str, list[Debt]]:
+    def _waiting(self) -> dict[str, list[PendingReplication]]:
         """Return this node's pending checkpoints that some store refuses, by series."""
         closed = any(not (row.accepting or row.excluded) for row in self.members.alive.values())
-        waiting: dict[str, list[Debt]] = {}
-        for debt in self.debts.open.values():
-            kind = self.ctx.kind(debt.record.name) if debt.own and (closed or debt.refused) else None
-            if kind is not None and kind.newest_kept and (found := series_of(debt.record.name)):
-                waiting.setdefault(found[0], []).append(debt)
+        waiting: dict[str, list[PendingReplication]] = {}
+        for pending in self.backlog.open.values():
+            kind = self.ctx.kind(pending.record.name) if pending.own and (closed or pending.refused) else None
+            if kind is not None and kind.newest_kept and (found := series_of(pending.record.name)):
+                waiting.setdefault(found[0], []).append(pending)
         return waiting
 
     # --- which nodes are full ---
 
-    def _full_nodes(self, debt: Debt, checkpoints: Sequence[Record]) -> list[NodeId]:
+    def _full_nodes(self, pending: PendingReplication, checkpoints: Sequence[Record]) -> list[NodeId]:
         """Return the nodes that could store a pending checkpoint if they had room. Empty while it is being sent."""
-        if debt.asked:
+        if pending.asked:
             return []
         nodes = [
             node
             for node, row in sorted(self.members.alive.items())
-            if row.store != self.ctx.store and row.store not in debt.receipts and not row.excluded
+            if row.store != self.ctx.store and row.store not in pending.receipts and not row.excluded
         ]
-        allowed = (node for node in nodes if self.ctx.fleet.receives(node, debt.record.kind))
-        return [node for node in allowed if self._is_full(node, debt, checkpoints)]
+        allowed = (node for node in nodes if self.ctx.fleet.receives(node, pending.record.kind))
+        return [node for node in allowed if self._is_full(node, pending, checkpoints)]
 
-    def _is_full(self, node: NodeId, debt: Debt, checkpoints: Sequence[Record]) -> bool:
+    def _is_full(self, node: NodeId, pending: PendingReplication, checkpoints: Sequence[Record]) -> bool:
         """Whether a node lacks room. A node that is draining or has failed also accepts nothing, but is not full."""
         row, routing = self.members.alive[node], self.ctx.fleet.routing_for(node)
         if row.accepting:
-            return bool(_NO_ROOM.search(debt.refused.get(node, (0, ""))[1]))
+            return bool(_NO_SPACE.search(pending.refused.get(node, (0, ""))[1]))
         if not row.capacity_bytes:
             return False
         if 100 * row.used_bytes >= (routing.disk_cap_percent - RESUME_POINTS) * row.capacity_bytes:
             return True
-        if row.capacity_bytes - row.used_bytes - debt.record.size < routing.min_free_bytes:
+        if row.capacity_bytes - row.used_bytes - pending.record.size < routing.min_free_bytes:
             return True
         held = (record.size for record in checkpoints if self._holds(node, record.digest))
-        return routing.max_bytes is not None and sum(held) + debt.record.size > routing.max_bytes
+        return routing.max_bytes is not None and sum(held) + pending.record.size > routing.max_bytes
 
     def _holds(self, node: NodeId, digest: Digest) -> bool:
         row = self.members.alive.get(node)
-        return row is not None and any(holding.store == row.store for holding in self.ctx.catalogue.holdings(digest))
+        return row is not None and any(holding.store == row.store for holding in self.ctx.catalog.holdings(digest))
 
     # --- deleting ---
 
-    def _make_room(self, series: str, debts: Sequence[Debt]) -> None:
-        if all(debt.asked for debt in debts):
+    def _make_space(self, series: str, backlog: Sequence[PendingReplication]) -> None:
+        if all(pending.asked for pending in backlog):
             return
-        checkpoints = self.series.members(debts[0].record.name)
+        checkpoints = self.series.members(backlog[0].record.name)
         missing_bytes: dict[NodeId, int] = {}
         wanted: list[Record] = []
-        for debt in debts:
-            full = self._full_nodes(debt, checkpoints)
-            if full and self._is_expendable(debt.record):
-                self._abandon(debt)
+        for pending in backlog:
+            full = self._full_nodes(pending, checkpoints)
+            if full and self._is_expendable(pending.record):
+                self._abandon(pending)
             elif full:
-                wanted.append(debt.record)
+                wanted.append(pending.record)
                 for node in full:
-                    missing_bytes[node] = missing_bytes.get(node, 0) + debt.record.size
+                    missing_bytes[node] = missing_bytes.get(node, 0) + pending.record.size
         newest = next((index for index, record in enumerate(checkpoints) if record in wanted), len(checkpoints))
         made = Round([], sorted(missing_bytes), self.ctx.now_ms)
         for record in reversed(checkpoints[newest + 1 :]):
@@ -172,24 +172,24 @@ class Rotation:
         if made.deleted:
             self._rounds[series] = made
 
-    def _abandon(self, debt: Debt) -> None:
+    def _abandon(self, pending: PendingReplication) -> None:
         """Stop replicating a pending checkpoint that newer ones have overtaken. One remote copy of it is kept."""
-        if self.debts.counting(debt.receipts):
-            debt.copies = 1
-            self.debts.settle_if_durable(debt)
+        if self.backlog.counting(pending.receipts):
+            pending.copies = 1
+            self.backlog.settle_if_durable(pending)
         else:
-            self._delete(debt.record, "before it was replicated, to leave the room to newer checkpoints")
+            self._delete(pending.record, "before it was replicated, to leave the room to newer checkpoints")
 
     def _delete(self, record: Record, purpose: str) -> None:
         """Delete every name of these bytes: a run whose directory was renamed has two."""
-        for sharer in self.ctx.catalogue.sharers(record.digest):
+        for sharer in self.ctx.catalog.sharers(record.digest):
             why = f"the trainer had deleted it, and {self.series.kept(sharer)} newer checkpoints are durable"
             self.ctx.report(
                 "warning", "made_room", f"the fleet is full: deleted {called(sharer.name)} {purpose}; {why}"
             )
-            self.acceptance.delete(0, sharer, ROOM_MARK)
+            self.acceptance.delete(0, sharer, SPACE_MARK)
 
-    def _await_room(self, series: str, debts: Sequence[Debt]) -> None:
+    def _await_space(self, series: str, backlog: Sequence[PendingReplication]) -> None:
         """Offer the pending checkpoints again, newest first, once the holders have deleted their copies."""
         made, now = self._rounds[series], self.ctx.now_ms
         if any(self._holds(node, digest) for node in made.nodes for digest in made.deleted):
@@ -201,23 +201,23 @@ class Rotation:
         if now - made.freed_ms < (REPORTED_MS if closed else FREED_MS):
             return
         del self._rounds[series]
-        for debt in sorted(debts, key=lambda debt: debt.record.hlc, reverse=True):
+        for pending in sorted(backlog, key=lambda pending: pending.record.hlc, reverse=True):
             for node in made.nodes:
-                debt.refused.pop(node, None)
-            self.offer(debt)
+                pending.refused.pop(node, None)
+            self.offer(pending)
 
     # --- which checkpoints may be deleted ---
 
     def _is_expendable(self, record: Record) -> bool:
         """Whether these bytes may be deleted under every name that they have."""
-        sharers = self.ctx.catalogue.sharers(record.digest)
+        sharers = self.ctx.catalog.sharers(record.digest)
         return bool(sharers) and not self.ctx.coming(record.digest) and all(map(self._is_rotated_out, sharers))
 
     def _is_rotated_out(self, record: Record) -> bool:
         versions, keep = self.ctx.versions(record.name), self.series.kept(record)
         if UNDELETED_MARK in record.meta:
             return False
-        if not keep or record.sibling_of or not versions or versions[0].key != record.key:
+        if not keep or record.conflict_of or not versions or versions[0].key != record.key:
             return False
         ephemeral = self.members.own.ephemeral or self.members.is_ephemeral(self.ctx.node)
         covered = [record] if are_kept(self.ctx, record.name) else versions  # a handover keeps no siblings
@@ -235,7 +235,7 @@ class Rotation:
         """Yield the name of each newer durable checkpoint once: several versions of a name are one checkpoint."""
         names: set[str] = set()
         for newer in self.series.successors(record):
-            if newer.name not in names and self.debts.enough(newer, 0, 0):
+            if newer.name not in names and self.backlog.enough(newer, 0, 0):
                 names.add(newer.name)
                 yield newer.name
 
@@ -260,8 +260,8 @@ class Rotation:
         on_disk = next((each for each in same_disk if self._has_original(each)), None)
         if on_disk is None or self._has_original(record):
             return False
-        if debt := self.debts.open.get(record.key):
-            return debt.removed is not None or IN_ROOT_MARK in record.meta
+        if pending := self.backlog.open.get(record.key):
+            return pending.removed is not None or IN_ROOT_MARK in record.meta
         if self.ctx.excluded:  # it states no holdings
             return True
         return self._origin_says(record) is False
@@ -271,5 +271,5 @@ class Rotation:
 
     def _origin_says(self, record: Record) -> bool | None:
         """Return whether the origin states that it has the bytes, or None if it never had them."""
-        said = [h.present for h in self.ctx.catalogue.statements(record.digest) if h.node == record.origin]
+        said = [h.present for h in self.ctx.catalog.statements(record.digest) if h.node == record.origin]
         return any(said) if said else None

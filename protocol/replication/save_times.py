@@ -39,9 +39,9 @@ def _of_original(ctx: Context, record: Record) -> Hlc | None:
 
     Bytes that repeat under one name or within one series were saved again, and are not a copy.
     """
-    if not ctx.catalogue.holdings(record.digest):  # already cached, unlike the query below
+    if not ctx.catalog.holdings(record.digest):  # already cached, unlike the query below
         return None
-    originals = [other for other in ctx.catalogue.sharers(record.digest) if other.state is State.LIVE]
+    originals = [other for other in ctx.catalog.sharers(record.digest) if other.state is State.LIVE]
     if not originals or any(_series_or_name(other) == _series_or_name(record) for other in originals):
         return None
     base_name = record.name.rpartition("/")[2]

@@ -29,8 +29,8 @@ from protocol.clock import SCANNED_MAX, modified_ns, saved_stamp, stamp_ms
 from protocol.context import Context
 from protocol.fleet import Kind
 from protocol.names import RESERVED_KIND, is_folder, kind_in
-from protocol.replication.control_records import Declarations
-from protocol.replication.pending import Debts
+from protocol.replication.control_records import ControlRecords
+from protocol.replication.pending import ReplicationBacklog
 from protocol.values import OPEN_MARK, Holding, NodeId, Record, RecordKey, State
 
 MEMBERS_MAX = 50_000  # remembered of all series, some 15 MB; what does not fit has no successor, and keeps its copies
@@ -81,9 +81,9 @@ def series_of(name: str) -> tuple[str, int] | None:
 class Series:
     """Knows the newest members of each series, as the last whole sweep read them."""
 
-    def __init__(self, ctx: Context, debts: Debts, declarations: Declarations) -> None:
+    def __init__(self, ctx: Context, backlog: ReplicationBacklog, declarations: ControlRecords) -> None:
         self.ctx = ctx
-        self.debts = debts
+        self.backlog = backlog
         self.declarations = declarations
         self._newest: dict[SeriesKey, dict[str, SeriesEntry]] = {}
         self._read: dict[SeriesKey, dict[str, SeriesEntry]] = {}  # by the sweep that runs
@@ -108,7 +108,7 @@ class Series:
         place = self._place_of(record)
         if place is None or self._is_full or OPEN_MARK in record.meta:
             return
-        own = self.debts.origin_store(record)
+        own = self.backlog.origin_store(record)
         if all(holding.node == record.origin or holding.store == own for holding in holdings):
             return
         series, order = place
@@ -128,9 +128,9 @@ class Series:
     def end(self) -> bool:
         """All records were read; whether it is known only now what was left alone until then."""
         self._forget_lone_ones()
-        news = not self.is_known and bool(self._read)
+        rumors = not self.is_known and bool(self._read)
         self._newest, self._read, self.is_known = self._read, {}, True
-        return news
+        return rumors
 
     def _forget_lone_ones(self) -> None:
         self._read = {series: members for series, members in self._read.items() if len(members) > 1}
@@ -160,10 +160,10 @@ class Series:
         return [member for member in self._newest.get(series, {}).values() if _supersedes(member, record, order)]
 
     def _is_durable(self, member: SeriesEntry) -> bool:
-        record = self.ctx.catalogue.record(member.key)
+        record = self.ctx.catalog.record(member.key)
         if record is None or record.state is not State.LIVE or self.ctx.deleted(record):
             return False
-        return self.debts.stays_durable(record)
+        return self.backlog.stays_durable(record)
 
     def _place_of(self, record: Record) -> tuple[SeriesKey, Order] | None:
         """Its series, and what sorts it there; None where its kind keeps all."""
@@ -198,7 +198,7 @@ class Series:
 
     def _list(self, folder: str) -> dict[str, list[Record]]:
         found: dict[str, list[tuple[Order, Record]]] = {}
-        for record in self.ctx.catalogue.below(folder, LISTING_MAX):
+        for record in self.ctx.catalog.below(folder, LISTING_MAX):
             if record.state is State.LIVE and (member := series_of(record.name)):
                 found.setdefault(member[0], []).append((_order(record, member[1]), record))
         ranked = {series: sorted(members, key=lambda each: each[0], reverse=True) for series, members in found.items()}
@@ -206,9 +206,9 @@ class Series:
 
     def successors(self, record: Record) -> Iterator[Record]:
         """Yield the complete, undeleted checkpoints that the same writer saved after this one, newest first."""
-        name, kind = record.sibling_of or record.name, self.ctx.kind(record.name)
+        name, kind = record.conflict_of or record.name, self.ctx.kind(record.name)
         order, writer = _order(record, _number(name)), self.ctx.writer(record.origin)
-        for member in self.members(name) if series_of(name) else self.ctx.catalogue.versions(name):
+        for member in self.members(name) if series_of(name) else self.ctx.catalog.versions(name):
             entry = SeriesEntry(_order(member, _number(member.name)), member.size, member.key)
             if entry.order <= order:
                 return
@@ -227,21 +227,21 @@ class Series:
     def outlives_expiry(self, record: Record) -> bool:
         """Whether this is the checkpoint that its run would resume from: no newer one has a copy."""
         kind = self.ctx.kind(record.name)
-        if kind is None or kind.expire_newest or not _is_checkpoint(kind, record.sibling_of or record.name):
+        if kind is None or kind.expire_newest or not _is_checkpoint(kind, record.conflict_of or record.name):
             return False
         return not any(map(self._has_copy, self.successors(record)))
 
     def is_newest_checkpoint(self, record: Record) -> bool:
         """Whether this is a checkpoint, and no newer one of its series exists on this node or elsewhere."""
         kind = self.ctx.kind(record.name)
-        if kind is None or not _is_checkpoint(kind, record.sibling_of or record.name):
+        if kind is None or not _is_checkpoint(kind, record.conflict_of or record.name):
             return False
         return not any(self.ctx.places(newer.digest) or self._has_copy(newer) for newer in self.successors(record))
 
     def _has_copy(self, record: Record) -> bool:
-        if self.debts.is_alone:
-            return self.ctx.holds(record.digest) or self.debts.rests_outside(record)
-        return bool(self.debts.receipts(record))
+        if self.backlog.is_alone:
+            return self.ctx.holds(record.digest) or self.backlog.rests_outside(record)
+        return bool(self.backlog.receipts(record))
 
 
 def _order(record: Record, number: int) -> Order:

@@ -53,8 +53,8 @@ def receivers(ctx: Context, members: Membership, kind: Kind, name: str) -> list[
     if not members.own.address:
         return []
     copies = ctx.fleet.min_copies(kind, ctx.node)
-    around = pool(stand_in(name).encode(), members.seats(ctx.store, kind.name), copies, 0, kind)
-    return [seat.node for seat in targets(around.seats, copies, around.domains)]
+    around = pool(stand_in(name).encode(), members.candidates(ctx.store, kind.name), copies, 0, kind)
+    return [candidate.node for candidate in targets(around.candidates, copies, around.domains)]
 
 
 @dataclass(slots=True)

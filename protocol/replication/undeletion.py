@@ -41,7 +41,7 @@ def restored_record(ctx: Context, version: Record, replace_newest: bool) -> Reco
         return sibling if keeps_stamp else replace(sibling, hlc=_new_stamp(ctx, sibling.name))
     record = replace(record, meta=tuple(sorted({*record.meta, UNDELETED_MARK})))
     kind = ctx.kind(version.name)
-    if kind is not None and kind.namespace != "node" and not version.sibling_of and version.origin != ctx.node:
+    if kind is not None and kind.namespace != "node" and not version.conflict_of and version.origin != ctx.node:
         # An origin does not fetch its own versions. With this node as the origin, the writer gets a replica again.
         marks_of_writer = (LINK_MARK, OPEN_MARK)
         record = replace(record, origin=ctx.node, meta=tuple(m for m in record.meta if m not in marks_of_writer))
@@ -50,7 +50,7 @@ def restored_record(ctx: Context, version: Record, replace_newest: bool) -> Reco
 
 def _was_deleted(ctx: Context, sibling: Record) -> bool:
     """Whether a tombstone of the original name covers these bytes: other nodes would discard such a sibling."""
-    return any(version.deletes(sibling.digest) for version in ctx.versions(sibling.sibling_of))
+    return any(version.deletes(sibling.digest) for version in ctx.versions(sibling.conflict_of))
 
 
 def _label(version: Record) -> str:

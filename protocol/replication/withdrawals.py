@@ -39,9 +39,9 @@ class Withdrawals:
         due = [digest for digest, due_ms in first if due_ms <= self.ctx.now_ms]
         if not due:
             return
-        self.ctx.catalogue.expect(digests=due)
-        unneeded = [digest for digest in due if not self.ctx.catalogue.sharers(digest) and not self.ctx.coming(digest)]
-        gone = [h.key for digest in unneeded for h in self.ctx.catalogue.statements(digest) if not h.present]
+        self.ctx.catalog.expect(digests=due)
+        unneeded = [digest for digest in due if not self.ctx.catalog.sharers(digest) and not self.ctx.coming(digest)]
+        gone = [h.key for digest in unneeded for h in self.ctx.catalog.statements(digest) if not h.present]
         for digest in due:
             del self._due_ms[digest]
         if gone:

@@ -21,7 +21,7 @@ from protocol.events import Audit
 from protocol.fleet import RESERVED_KIND, ExternalStorage, matches_any
 from protocol.messages import BUSY, HAVE, Confirmed
 from protocol.placement.backup import path_in
-from protocol.placement.ranking import Seat, seat_of, weight
+from protocol.placement.ranking import PlacementCandidate, candidate_of, weight
 from protocol.replication.policy import Policy
 from protocol.replication.retention import Retention
 from protocol.shutdown.bulk_checks import BulkChecks
@@ -53,7 +53,7 @@ class Item:
 
     record: Record
     wanted: int  # copies to confirm where possible
-    confirmed: dict[StoreId, Seat] = field(default_factory=dict)
+    confirmed: dict[StoreId, PlacementCandidate] = field(default_factory=dict)
     asked: tuple[NodeId, ...] = ()  # the nodes whose answer is outstanding
     sending_to: NodeId = ""
     failures: dict[NodeId, Failure] | None = None
@@ -64,7 +64,7 @@ class AuditRun:
 
     def __init__(self, event: Audit, number: int, policy: Policy, retention: Retention, outbound: Outbound) -> None:
         self.event, self.policy, self.retention, self.outbound = event, policy, retention, outbound
-        self.ctx, self.members, self.debts = policy.ctx, policy.members, policy.debts
+        self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         group = [node for node in self.members.peers if event.ending and matches_any(event.ending, node)]
         self.ending = {self.ctx.node, *group}
         named = () if event.brief else (self.ctx.node, *sorted(group))[:ENDING_MAX]
@@ -87,65 +87,65 @@ class AuditRun:
 
     def begin_listing(self) -> None:
         """Take into scope what the store does not list, and then its first page."""
-        for debt in self.debts.own_open():  # small artifacts exist only in the log
-            self.add(debt.record, ())
+        for pending in self.backlog.own_open():  # small artifacts exist only in the log
+            self.add(pending.record, ())
         self._add_contents(self._represented)
         self.list_page()
 
     def list_page(self) -> None:
         """Take the next contents of our store into scope. Those with the same origin, kind and holders go together."""
-        page = self.ctx.catalogue.stored(self._listed_upto, PAGE)
+        page = self.ctx.catalog.stored(self._listed_upto, PAGE)
         self.listed = page.last is None
         self._listed_upto = page.last or b""
         rows = Counter(row[0] for row in page.rows)
         alike: dict[tuple[NodeId, str, Holders], list[Digest]] = {}
         special: dict[Digest, None] = {}
         for digest, origin, kind, holders in page.rows:
-            if rows[digest] > 1 or digest in self._items or self.debts.awaits(digest):
+            if rows[digest] > 1 or digest in self._items or self.backlog.awaits(digest):
                 special[digest] = None
             else:
                 alike.setdefault((origin, kind, holders), []).append(digest)
         for (_, _, holders), digests in alike.items():
-            if seats := self._sufficient(digests[0], holders):
-                self._bulk.add(digests, seats)
+            if candidates := self._sufficient(digests[0], holders):
+                self._bulk.add(digests, candidates)
             else:
                 special |= dict.fromkeys(digests)
         self._add_contents(special)
 
-    def _sufficient(self, sample: Digest, holders: Holders) -> list[Seat]:
+    def _sufficient(self, sample: Digest, holders: Holders) -> list[PlacementCandidate]:
         """The holders whose confirmations would prove contents like this one; none if the recorded ones are too few."""
-        record = next(iter(self.ctx.catalogue.sharers(sample)), None)  # a commit may just have dropped it
-        if record is None or record.kind == RESERVED_KIND or (self.event.drain and self.members.has_mates()):
+        record = next(iter(self.ctx.catalog.sharers(sample)), None)  # a commit may just have dropped it
+        if record is None or record.kind == RESERVED_KIND or (self.event.drain and self.members.has_root_peers()):
             return []
         wanted = self.event.copies or (self.ctx.min_copies(record) if record.origin == self.ctx.node else 1)
-        seats = self._ranked(Holding(node, store, sample, 0) for node, store in holders)
-        chosen = [seat for seat in seats if not self.questions.is_silent(seat.node)][:wanted]
+        candidates = self._ranked(Holding(node, store, sample, 0) for node, store in holders)
+        chosen = [candidate for candidate in candidates if not self.questions.is_silent(candidate.node)][:wanted]
         needs_persistent = self._needs_persistent(record) or bool(self._buckets())
         return chosen if len(chosen) == wanted and survives(chosen, needs_persistent) else []
 
     def _add_contents(self, digests: Collection[Digest]) -> None:
-        catalogue = self.ctx.catalogue
-        catalogue.expect(digests=digests)
+        catalog = self.ctx.catalog
+        catalog.expect(digests=digests)
         for digest in digests:
-            for record in catalogue.sharers(digest):
-                self.add(record, catalogue.holdings(digest))
+            for record in catalog.sharers(digest):
+                self.add(record, catalog.holdings(digest))
 
     def add(self, record: Record, holdings: Iterable[Holding]) -> None:
         """Take a version into scope if its bytes are here, and ask its holders."""
         if record.state is not State.LIVE or record.kind == RESERVED_KIND:
             return
-        debt, own = self.debts.open.get(record.key), self.ctx.accepted_here(record)
+        pending, own = self.backlog.open.get(record.key), self.ctx.accepted_here(record)
         if not any(holding.store == self.ctx.store for holding in holdings):
             if not self._is_here(record):
                 return
-        elif self.event.drain and self.members.has_mates() and not (debt and own):
+        elif self.event.drain and self.members.has_root_peers() and not (pending and own):
             return  # a node that shares the root goes on serving it
-        if record.digest in self._proven and not (debt and own):
+        if record.digest in self._proven and not (pending and own):
             return
         wanted = self.event.copies or (self.policy.copies_needed(record) if own else 1)
         known = self._items.get(record.digest)
         if known is not None:
-            if (debt and own) or wanted > known.wanted:
+            if (pending and own) or wanted > known.wanted:
                 known.record, known.wanted = record, max(wanted, known.wanted)
             return
         item = self._items[record.digest] = Item(record, wanted)
@@ -157,18 +157,18 @@ class AuditRun:
         return record.digest in self._represented or self._can_send(record)
 
     def _can_send(self, record: Record) -> bool:
-        return bool(self.ctx.places(record.digest)) or self.debts.owes_for(record.digest)
+        return bool(self.ctx.places(record.digest)) or self.backlog.has_pending(record.digest)
 
     def _is_replicating(self, item: Item) -> bool:
         """Whether ordinary replication of a version written here is still in progress."""
-        return not self.event.copies and self.debts.owes_for(item.record.digest)
+        return not self.event.copies and self.backlog.has_pending(item.record.digest)
 
     def _is_obsolete(self, item: Item) -> bool:
         """Whether the version was dropped or its bytes have left this node. Its successor then takes its place."""
         record, ctx = item.record, self.ctx
-        if self.debts.owes_for(record.digest):
+        if self.backlog.has_pending(record.digest):
             return False
-        kept = (r for r in ctx.catalogue.sharers(record.digest) if not self.retention.beyond(r))
+        kept = (r for r in ctx.catalog.sharers(record.digest) if not self.retention.beyond(r))
         other = record if ctx.knows_record(record) and not self.retention.beyond(record) else next(kept, None)
         if other is not None and self._is_here(other):
             item.record = other
@@ -178,7 +178,7 @@ class AuditRun:
         if successor is not None and successor.digest != record.digest:
             if record.digest in self._represented:
                 self._represented[successor.digest] = None
-            self.add(successor, ctx.catalogue.holdings(successor.digest))
+            self.add(successor, ctx.catalog.holdings(successor.digest))
         return True
 
     # --- requirements ---
@@ -209,51 +209,60 @@ class AuditRun:
     def _buckets(self) -> list[ExternalStorage]:
         return [storage for storage in self.ctx.routing.allowed_external_storage if storage.url]
 
-    def _counts(self, node: NodeId) -> Seat | None:
+    def _counts(self, node: NodeId) -> PlacementCandidate | None:
         """The store of a node whose confirmation would count."""
         row = self.members.alive.get(node)
         if row is None or node in self.ending or row.store in self._ending_stores:
             return None
-        seat = seat_of(row)
-        return seat if seat.ephemeral or not self.ctx.fleet.host(node).ephemeral else seat._replace(ephemeral=True)
+        candidate = candidate_of(row)
+        return (
+            candidate
+            if candidate.ephemeral or not self.ctx.fleet.host(node).ephemeral
+            else candidate._replace(ephemeral=True)
+        )
 
-    def _lacks(self, item: Item, seats: Iterable[Seat]) -> tuple[int, bool]:
+    def _lacks(self, item: Item, candidates: Iterable[PlacementCandidate]) -> tuple[int, bool]:
         """How many more copies are wanted beside these, and whether the minimum is still missing."""
-        stores = {seat.store: seat for seat in seats}
+        stores = {candidate.store: candidate for candidate in candidates}
         return item.wanted - len(stores), not survives(stores.values(), self._needs_persistent(item.record))
 
     # --- asking ---
 
-    def _expected(self, item: Item) -> list[Seat]:
+    def _expected(self, item: Item) -> list[PlacementCandidate]:
         """The confirmed copies, and those whose holders are expected to answer."""
         waiting = (self._counts(node) for node in item.asked if not self.questions.is_silent(node))
-        return [*item.confirmed.values(), *(seat for seat in waiting if seat is not None)]
+        return [*item.confirmed.values(), *(candidate for candidate in waiting if candidate is not None)]
 
     def _ask_holders(self, item: Item, holdings: Iterable[Holding]) -> None:
         """Ask just enough of the recorded holders."""
         expected = self._expected(item)
-        for seat in self._ranked(holdings):
-            if seat.node in item.asked or not self._may_retry(item, seat.node) or seat in expected:
+        for candidate in self._ranked(holdings):
+            if candidate.node in item.asked or not self._may_retry(item, candidate.node) or candidate in expected:
                 continue
             count, minimum = self._lacks(item, expected)
-            if count > 0 or (minimum and not seat.ephemeral):
-                self._ask(item, seat.node)
-                expected += [] if self.questions.is_silent(seat.node) else [seat]
+            if count > 0 or (minimum and not candidate.ephemeral):
+                self._ask(item, candidate.node)
+                expected += [] if self.questions.is_silent(candidate.node) else [candidate]
 
-    def _ranked(self, holdings: Iterable[Holding]) -> list[Seat]:
+    def _ranked(self, holdings: Iterable[Holding]) -> list[PlacementCandidate]:
         """One node to ask for each store that counts: persistent and connected ones first."""
-        seats = {seat.store: seat for holding in holdings if (seat := self._holder(holding)) is not None}
-        return sorted(seats.values(), key=lambda seat: (seat.ephemeral, seat.node not in self.members.sessions))
+        candidates = {
+            candidate.store: candidate for holding in holdings if (candidate := self._holder(holding)) is not None
+        }
+        return sorted(
+            candidates.values(),
+            key=lambda candidate: (candidate.ephemeral, candidate.node not in self.members.sessions),
+        )
 
-    def _holder(self, holding: Holding) -> Seat | None:
+    def _holder(self, holding: Holding) -> PlacementCandidate | None:
         """The node to ask about a holding: its author or, if that is down, a node that shares its root."""
         if holding.store in self._ending_stores:
             return None
-        seat = self._counts(holding.node)
-        if seat is not None and seat.store == holding.store:
-            return seat
-        mates = (node for node, row in self.members.alive.items() if row.store == holding.store)
-        return next(filter(None, map(self._counts, mates)), None)
+        candidate = self._counts(holding.node)
+        if candidate is not None and candidate.store == holding.store:
+            return candidate
+        root_peers = (node for node, row in self.members.alive.items() if row.store == holding.store)
+        return next(filter(None, map(self._counts, root_peers)), None)
 
     def _may_retry(self, item: Item, node: NodeId) -> bool:
         failure = item.failures.get(node) if item.failures else None
@@ -266,9 +275,9 @@ class AuditRun:
     def on_confirmed(self, node: NodeId, answer: Confirmed) -> None:
         if not self.questions.accept(node, answer):
             return
-        seat = self._counts(node)
-        held = set(answer.held) if seat is not None else set()
-        if answer.held and seat is not None:
+        candidate = self._counts(node)
+        held = set(answer.held) if candidate is not None else set()
+        if answer.held and candidate is not None:
             self._witnesses[node] = (answer.held[-1], self.ctx.now_ms)
         if self._closing and self._closing.get(node) in answer.asked:
             self.void |= self._closing.pop(node) not in held
@@ -278,10 +287,10 @@ class AuditRun:
             if item is None or node not in item.asked:
                 continue
             item.asked = tuple([other for other in item.asked if other != node])
-            if seat is None or digest not in held:
+            if candidate is None or digest not in held:
                 self._fail(item, node, "it does not confirm its copy", refused=False)
                 continue
-            item.confirmed[seat.store] = seat
+            item.confirmed[candidate.store] = candidate
             if len(item.confirmed) >= item.wanted:
                 self._finish_if_proven(item)
 
@@ -291,11 +300,11 @@ class AuditRun:
         item.failures[node] = Failure(self.ctx.now_ms, why, refused or again)
 
     def _finish_if_proven(self, item: Item) -> bool:
-        record, seats = item.record, item.confirmed.values()
-        if self._is_replicating(item) or not survives(seats, self._needs_persistent(record)):
+        record, candidates = item.record, item.confirmed.values()
+        if self._is_replicating(item) or not survives(candidates, self._needs_persistent(record)):
             return False
         del self._items[record.digest]
-        lasting = survives(seats, needs_persistent=True)
+        lasting = survives(candidates, needs_persistent=True)
         if not lasting and self._needs_bucket(record):
             self._for_bucket.append(Shortfall(record, "only ephemeral nodes hold it", needs_bucket=True))
         else:
@@ -332,14 +341,14 @@ class AuditRun:
             return ""
         if self._is_replicating(item) or self._is_covered(item) or self._is_obsolete(item):
             return ""
-        self._ask_holders(item, self.debts.copies_of(item.record.digest))
+        self._ask_holders(item, self.backlog.copies_of(item.record.digest))
         if self._is_covered(item):
             return ""
         _, minimum = self._lacks(item, expected := self._expected(item))
-        targets = [seat.node for seat in self._targets(item, expected, minimum)]
+        targets = [candidate.node for candidate in self._targets(item, expected, minimum)]
         if not targets and len(expected) == len(item.confirmed):
             self._finish_if_proven(item)  # fewer copies than wanted, and no other node can take one
-        if not targets or (self.outbound.held and self.debts.own_open()):  # new data has the uplink first
+        if not targets or (self.outbound.held and self.backlog.own_open()):  # new data has the uplink first
             return ""
         if self.members.connect(targets[0]):
             return targets[0]
@@ -350,22 +359,22 @@ class AuditRun:
         count, minimum = self._lacks(item, self._expected(item))
         return count <= 0 and not minimum
 
-    def _targets(self, item: Item, expected: list[Seat], minimum: bool) -> list[Seat]:
+    def _targets(self, item: Item, expected: list[PlacementCandidate], minimum: bool) -> list[PlacementCandidate]:
         """The stores that could take a copy now, best first. The version's origin is the last resort."""
         record, failures = item.record, item.failures or {}
         if (self.outbound.held and not minimum) or not self._can_send(record):
             return []
         persistent = minimum and self._needs_persistent(record)
         found = []
-        for seat in filter(None, (self._counts(each.node) for each in self.members.seats(b"", record.kind))):
-            failure = failures.get(seat.node)
-            if seat in expected or seat.node in item.asked or self.questions.is_silent(seat.node):
+        for candidate in filter(None, (self._counts(each.node) for each in self.members.candidates(b"", record.kind))):
+            failure = failures.get(candidate.node)
+            if candidate in expected or candidate.node in item.asked or self.questions.is_silent(candidate.node):
                 continue
-            if (persistent and seat.ephemeral) or (seat.node == record.origin and not minimum):
+            if (persistent and candidate.ephemeral) or (candidate.node == record.origin and not minimum):
                 continue
-            if failure is None or not failure.refused or (minimum and self._may_retry(item, seat.node)):
-                rank = (bool(failure and failure.refused), seat.node == record.origin, seat.ephemeral)
-                found.append((*rank, weight(record.ranked_by, seat.store), seat))
+            if failure is None or not failure.refused or (minimum and self._may_retry(item, candidate.node)):
+                rank = (bool(failure and failure.refused), candidate.node == record.origin, candidate.ephemeral)
+                found.append((*rank, weight(record.ranked_by, candidate.store), candidate))
         return [each[-1] for each in sorted(found)]
 
     def on_refused(self, node: NodeId, record: Record, why: str) -> None:
@@ -401,15 +410,19 @@ class AuditRun:
     def _shortfalls(self) -> Iterator[Shortfall]:
         for index, item in enumerate(self._items.values()):
             why = self._why(item) if index < EXPLAINED_MAX else UNEXPLAINED
-            owed = [debt.record for debt in self.debts.of(item.record.digest) if debt.own]
-            for record in owed or [item.record]:
+            unreplicated = [pending.record for pending in self.backlog.of(item.record.digest) if pending.own]
+            for record in unreplicated or [item.record]:
                 yield Shortfall(record, why, self._needs_bucket(record))
 
     def _why(self, item: Item) -> str:
         record = item.record
         if self._is_replicating(item):
-            debt = next((debt for debt in self.debts.of(record.digest) if debt.own), None)
-            return self.debts.why(debt, self.debts.pool_of(debt.record)) if debt else "the disk has not recorded it"
+            pending = next((pending for pending in self.backlog.of(record.digest) if pending.own), None)
+            return (
+                self.backlog.why(pending, self.backlog.pool_of(pending.record))
+                if pending
+                else "the disk has not recorded it"
+            )
         details = [f"{node}: {failure.why}" for node, failure in sorted((item.failures or {}).items())]
         details += [f"{node} has not answered" for node in item.asked]
         details += [f"being sent to {item.sending_to}"] * bool(item.sending_to)

@@ -29,7 +29,7 @@ class Audits:
     """Starts, restarts and answers audits."""
 
     def __init__(self, policy: Policy, retention: Retention, outbound: Outbound, inbound: Inbound) -> None:
-        self.ctx, self.members, self.debts = policy.ctx, policy.members, policy.debts
+        self.ctx, self.members, self.backlog = policy.ctx, policy.members, policy.backlog
         self.policy, self.retention, self.outbound, self.inbound = policy, retention, outbound, inbound
         self._running: dict[int, _Running] = {}  # by request
         self._count = 0

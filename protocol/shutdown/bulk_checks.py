@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 
-from protocol.placement.ranking import Seat
+from protocol.placement.ranking import PlacementCandidate
 from protocol.shutdown.confirmations import Confirmations
 from protocol.values import Digest, NodeId
 
@@ -27,13 +27,13 @@ class BulkChecks:
     def __len__(self) -> int:
         return len(self._missing)
 
-    def add(self, digests: Sequence[Digest], holders: Sequence[Seat]) -> None:
+    def add(self, digests: Sequence[Digest], holders: Sequence[PlacementCandidate]) -> None:
         self._missing |= dict.fromkeys(digests, len(holders))
-        if not all(seat.ephemeral for seat in holders):
+        if not all(candidate.ephemeral for candidate in holders):
             self._lasting |= dict.fromkeys(digests)
-        for seat in holders:
-            self._asked.setdefault(seat.node, {}).update(dict.fromkeys(digests))
-            self.questions.ask(seat.node, *digests)
+        for candidate in holders:
+            self._asked.setdefault(candidate.node, {}).update(dict.fromkeys(digests))
+            self.questions.ask(candidate.node, *digests)
 
     def on_answer(self, node: NodeId, asked: Iterable[Digest], held: Collection[Digest]) -> list[Digest]:
         """Returns the contents that the node has denied."""

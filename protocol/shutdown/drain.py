@@ -24,7 +24,7 @@ from protocol.events import Drain, Scanned
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.placement.ranking import durable, unranked
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.values import Holding, Record, RecordKey, State
 
 PAGE = 500  # records looked at per event, as in the sweep: 20 ms of work; also the most that is owed at one time
@@ -41,15 +41,15 @@ class NodeDrain:
         self,
         ctx: Context,
         members: Membership,
-        debts: Debts,
+        backlog: ReplicationBacklog,
         hold_nothing_more: Callable[[bool, bool], None],
-        owe: Callable[[Record], None],
+        enqueue: Callable[[Record], None],
     ) -> None:
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.hold_nothing_more = hold_nothing_more
-        self.owe = owe
+        self.enqueue = enqueue
         self.drain: Drain | None = None
         self.safe = False  # a pass found nothing that depends on this node
         self._op = 0  # of the page that is being read, negative: the sweep counts upwards
@@ -75,9 +75,9 @@ class NodeDrain:
             self.ctx.emit(Answer(event.request))
             return
         self.drain, self._asked_ms, self._upto = event, self.ctx.now_ms, self.ctx.last_commit
-        self.debts.without = b"" if self.members.has_mates() else self.ctx.store
-        for debt in self.debts.open.values():
-            debt.receipts.pop(self.debts.without, None)
+        self.backlog.without = b"" if self.members.has_root_peers() else self.ctx.store
+        for pending in self.backlog.open.values():
+            pending.receipts.pop(self.backlog.without, None)
         self.hold_nothing_more(True, True)
 
     def step(self) -> None:
@@ -91,10 +91,10 @@ class NodeDrain:
         if self.drain is None or self.safe:
             return
         for record in list(self._short.values()):
-            if not self._depends_on_us(record, self.ctx.catalogue.holdings(record.digest)):
+            if not self._depends_on_us(record, self.ctx.catalog.holdings(record.digest)):
                 del self._short[record.key]
                 if not self.ctx.knows_record(record):  # it was dropped while its page was read
-                    self.debts.drop(record.key)
+                    self.backlog.drop(record.key)
         if not self._short and not self._op and self._upto is None:
             self._go_on()
         if self.drain.request and self.ctx.now_ms >= self.drain.deadline_ms:
@@ -109,7 +109,7 @@ class NodeDrain:
             if self._depends_on_us(record, holdings):
                 self._short[record.key] = record
                 self._found_any |= not self._is_news(record)
-                self.owe(record)
+                self.enqueue(record)
         self._after = START if event.last or not event.page else event.page[-1][0].key
         if self.drain.request and (impossible := self._impossible()):
             self._answer(impossible)
@@ -125,20 +125,20 @@ class NodeDrain:
         if not count:
             return "the records of this node are still being read; give it more time"
         first = next(iter(self._short.values()))
-        around = self.debts.pool_of(first, self._copies())
-        debt = self.debts.open.get(first.key)
-        why = self.debts.why(debt, around) if debt else "too few copies elsewhere"
+        around = self.backlog.pool_of(first, self._copies())
+        pending = self.backlog.open.get(first.key)
+        why = self.backlog.why(pending, around) if pending else "too few copies elsewhere"
         return f"{count} artifacts or more depend on this node, such as {first.name} ({why})"
 
     def _end(self) -> None:
         """Take copies as before."""
         self.drain = self._upto = None
         self._short.clear()
-        self.debts.without = b""
-        for digest in dict.fromkeys(debt.record.digest for debt in self.debts.open.values()):
-            for holding in self.ctx.catalogue.holdings(digest):
+        self.backlog.without = b""
+        for digest in dict.fromkeys(pending.record.digest for pending in self.backlog.open.values()):
+            for holding in self.ctx.catalog.holdings(digest):
                 if holding.store == self.ctx.store:  # our own copy counts again
-                    self.debts.on_holding(holding)
+                    self.backlog.on_holding(holding)
         self.hold_nothing_more(False, True)
 
     def _impossible(self) -> str:
@@ -158,13 +158,13 @@ class NodeDrain:
     def _most(self, record: Record) -> tuple[int, int]:
         """How many stores could ever have a receipt for it without this node, counted up to how many must."""
         members, needed = self.members, self._copies() or self.ctx.min_copies(record)
-        stores = dict.fromkeys(self.debts.receipts(record))
+        stores = dict.fromkeys(self.backlog.receipts(record))
         for node in members.peers:
             if len(stores) >= needed:
                 break
             row = members.row(node)
             store = row.store if row else node.encode()  # it is listed, and was never heard of
-            theirs = node == record.origin or store in (self.ctx.store, self.debts.origin_store(record))
+            theirs = node == record.origin or store in (self.ctx.store, self.backlog.origin_store(record))
             if not theirs and not members.has_left(node) and self.ctx.fleet.receives(node, record.kind):
                 stores[store] = None
         return len(stores), needed
@@ -182,13 +182,13 @@ class NodeDrain:
 
     def _is_news(self, record: Record) -> bool:
         """Whether it was accepted here just before this pass, or since: it is pushed as ever, and asks for no other."""
-        debt = self.debts.open.get(record.key)
-        return debt is not None and debt.own and debt.since_ms > max(self._asked_ms, self._began_ms - NEWS_MS)
+        pending = self.backlog.open.get(record.key)
+        return pending is not None and pending.own and pending.since_ms > max(self._asked_ms, self._began_ms - NEWS_MS)
 
     def _left_behind(self) -> bool:
         """Whether something is owed that this pass may have missed: it was accepted meanwhile, and not just now."""
         until_ms = self.ctx.now_ms - NEWS_MS
-        return any(self._began_ms <= debt.since_ms <= until_ms for debt in self.debts.own_open())
+        return any(self._began_ms <= pending.since_ms <= until_ms for pending in self.backlog.own_open())
 
     def _begin_pass(self) -> None:
         self._found_any = False
@@ -206,9 +206,11 @@ class NodeDrain:
         ours = any(holding.store == self.ctx.store for holding in holdings)
         if not (ours or self.ctx.accepted_here(record)):
             return False
-        seats = self.debts.seats_of(record)
-        needed = unranked(seats, self._copies() or self.ctx.min_copies(record))
-        return not durable(self.debts.receipts(record), needed, seats) and not self._only_origin(record, holdings)
+        candidates = self.backlog.candidates_of(record)
+        needed = unranked(candidates, self._copies() or self.ctx.min_copies(record))
+        return not durable(self.backlog.receipts(record), needed, candidates) and not self._only_origin(
+            record, holdings
+        )
 
     def _only_origin(self, record: Record, holdings: tuple[Holding, ...]) -> bool:
         """One of two nodes stops for a while: what the other has made lies there, and can lie nowhere else."""

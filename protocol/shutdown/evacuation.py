@@ -22,8 +22,8 @@ from protocol.effects import SetTimer
 from protocol.fleet import PRIORITIES
 from protocol.gossip.members import Membership
 from protocol.messages import Farewell, Receipt, RowsMessage, Saved, Unsafe
-from protocol.placement.ranking import Seat
-from protocol.replication.pending import NOT_RECORDED, Debt, Debts
+from protocol.placement.ranking import PlacementCandidate
+from protocol.replication.pending import NOT_RECORDED, PendingReplication, ReplicationBacklog
 from protocol.shutdown.in_flight import Flight, Flights
 from protocol.transfers.outbound import BATCH_BYTES, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, Outbound, Outgoing
 from protocol.values import NodeId, Record, RecordKey, Rows
@@ -50,10 +50,10 @@ FIT_BYTES_PER_SECOND = 16 << 20  # what an upload is expected to do where nothin
 class Evacuation:
     """Governs `Outbound` from `begin` on. Pure, like all machines: the driver's events move it."""
 
-    def __init__(self, ctx: Context, members: Membership, debts: Debts, outbound: Outbound) -> None:
+    def __init__(self, ctx: Context, members: Membership, backlog: ReplicationBacklog, outbound: Outbound) -> None:
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.outbound = outbound
         self.active = False
         self.deadline_ms = 0
@@ -78,12 +78,16 @@ class Evacuation:
             return
         self.active = True
         self.flights.begin(self.ctx.now_ms)
-        own = [debt for debt in self.debts.own_open() if not debt.withheld]
-        self._began = (len(own), sum(debt.record.size for debt in own))
+        own = [pending for pending in self.backlog.own_open() if not pending.withheld]
+        self._began = (len(own), sum(pending.record.size for pending in own))
         self._tell_records(own)
         self.outbound.hold()
         self._adopt()
-        self._order = [(self._safety(debt), *self._worth(debt), debt.record.key) for debt in own if self._wants(debt)]
+        self._order = [
+            (self._safety(pending), *self._worth(pending), pending.record.key)
+            for pending in own
+            if self._wants(pending)
+        ]
         self._queued = {key: safety for safety, _, _, key in self._order}
         heapify(self._order)
 
@@ -104,23 +108,23 @@ class Evacuation:
                 kept.clear()
             self.outbound.release()
 
-    def owe(self, debt: Debt) -> None:
+    def enqueue(self, pending: PendingReplication) -> None:
         """A debt was opened while the plan is in force."""
-        if self.active and debt.own:
-            self._began = (self._began[0] + 1, self._began[1] + debt.record.size)
-            self._enqueue(debt)
+        if self.active and pending.own:
+            self._began = (self._began[0] + 1, self._began[1] + pending.record.size)
+            self._enqueue(pending)
 
-    def on_more_copies(self, debt: Debt) -> None:
+    def on_more_copies(self, pending: PendingReplication) -> None:
         """One more receipt is committed, and it is still at risk."""
-        if self.active and debt.own:
-            self._enqueue(debt)
+        if self.active and pending.own:
+            self._enqueue(pending)
 
-    def _tell_records(self, own: list[Debt]) -> None:
+    def _tell_records(self, own: list[PendingReplication]) -> None:
         """Before any byte: what there is. Most were told when they were accepted; the newest may not have been."""
         rate = self.outbound.uplink_rate()
-        room = RECORDS_MAX if rate is None else rate * self._left_ms() // (1000 * RECORDS_SHARE * RECORD_BYTES)
-        newest = sorted((debt.record for debt in own), key=lambda record: record.order, reverse=True)
-        rows = Rows(records=tuple(newest[: min(RECORDS_MAX, room)]))
+        space = RECORDS_MAX if rate is None else rate * self._left_ms() // (1000 * RECORDS_SHARE * RECORD_BYTES)
+        newest = sorted((pending.record for pending in own), key=lambda record: record.order, reverse=True)
+        rows = Rows(records=tuple(newest[: min(RECORDS_MAX, space)]))
         if rows:
             for peer in self.members.neighbours():
                 self.ctx.send(peer, RowsMessage(rows))
@@ -198,9 +202,9 @@ class Evacuation:
 
     def _look_again(self, keys: Iterable[RecordKey]) -> None:
         for key in keys:
-            debt = self.debts.open.get(key)
-            if debt is not None and debt.own:
-                self._enqueue(debt)
+            pending = self.backlog.open.get(key)
+            if pending is not None and pending.own:
+                self._enqueue(pending)
 
     def _give_up(self) -> None:
         """Offers that a peer does not answer and uploads that it takes too slowly, while another peer, which has shown
@@ -208,8 +212,8 @@ class Evacuation:
         slow, or what they share: then nobody is given up."""
         late = {transfer: why for transfer, flight in self.flights.of.items() if (why := self._is_late(flight))}
         slow = {self.flights.of[transfer].peer for transfer in late}
-        able = [seat for seat in self._peers() if seat.node not in slow]
-        others = bool(late) and any(not self._saved or self._answers(seat.node) for seat in able)
+        able = [candidate for candidate in self._peers() if candidate.node not in slow]
+        others = bool(late) and any(not self._saved or self._answers(candidate.node) for candidate in able)
         sent = sum(self.flights.of[transfer].size_bytes for transfer in late if self.flights.of[transfer].taken_ms)
         others &= self._duration_ms(sent) <= self._left_ms()  # else what begins from its start would end later still
         for transfer, flight in list(self.flights.of.items()):
@@ -260,14 +264,16 @@ class Evacuation:
     def _fill(self) -> None:
         peers = self._peers()
         self._reconsider()
-        idle = {seat.node: seat for seat in peers}
+        idle = {candidate.node: candidate for candidate in peers}
         while idle and self._window_open():
-            seat = idle[min(idle, key=lambda node: (self._load(node), -self.outbound.outlets.towards(node), node))]
-            records = [] if self._is_full(seat.node) else self._gather(seat, peers)
+            candidate = idle[
+                min(idle, key=lambda node: (self._load(node), -self.outbound.egress_capacity.towards(node), node))
+            ]
+            records = [] if self._is_full(candidate.node) else self._gather(candidate, peers)
             if records:
-                self._offer(seat, records)
+                self._offer(candidate, records)
             else:
-                del idle[seat.node]
+                del idle[candidate.node]
         if peers and not self.flights.of and self._late:
             self._hope(peers)
 
@@ -283,56 +289,58 @@ class Evacuation:
         """What did not fit may fit now: others were faster than the estimate, or were given up."""
         while self._late:
             size, key = self._late[0]
-            debt = self.debts.open.get(key)
-            if debt is not None and not self._fits(debt, size):
+            pending = self.backlog.open.get(key)
+            if pending is not None and not self._fits(pending, size):
                 return
             heappop(self._late)
-            if debt is not None:
-                self._enqueue(debt)
+            if pending is not None:
+                self._enqueue(pending)
 
-    def _offer(self, seat: Seat, records: list[Record], *, hoped: bool = False) -> None:
-        first = any(not debt.receipts for record in records for debt in self.debts.of(record.digest))
-        transfer = self.outbound.offer_now(seat.node, records, "critical" if first else "normal")
+    def _offer(self, candidate: PlacementCandidate, records: list[Record], *, hoped: bool = False) -> None:
+        first = any(not pending.receipts for record in records for pending in self.backlog.of(record.digest))
+        transfer = self.outbound.offer_now(candidate.node, records, "critical" if first else "normal")
         size = sum(record.size for record in records)
         keys = tuple(record.key for record in records)
-        self.flights.of[transfer] = Flight(seat.node, keys, size, self.ctx.now_ms, hoped=hoped)
+        self.flights.of[transfer] = Flight(candidate.node, keys, size, self.ctx.now_ms, hoped=hoped)
         self._look_again(record.key for record in records)  # for the next copy, in its turn
 
-    def _hope(self, peers: list[Seat]) -> None:
+    def _hope(self, peers: list[PlacementCandidate]) -> None:
         """By the estimate nothing more fits. The estimate may be wrong, and an idle uplink saves nothing."""
         size, key = heappop(self._late)
-        debt = self.debts.open.get(key)
-        seat = next((seat for seat in peers if debt is not None and self._suits(seat, debt, peers)), None)
-        if debt is not None and seat is not None:
-            self._offer(seat, [debt.record], hoped=True)
-        elif debt is not None:
+        pending = self.backlog.open.get(key)
+        candidate = next(
+            (candidate for candidate in peers if pending is not None and self._suits(candidate, pending, peers)), None
+        )
+        if pending is not None and candidate is not None:
+            self._offer(candidate, [pending.record], hoped=True)
+        elif pending is not None:
             heappush(self._late, (size, key))
 
-    def _gather(self, seat: Seat, peers: list[Seat]) -> list[Record]:
+    def _gather(self, candidate: PlacementCandidate, peers: list[PlacementCandidate]) -> list[Record]:
         """The next artifacts for one peer: many small ones, or a single large one."""
         records: list[Record] = []
         aside: list[tuple[int, int, int, RecordKey]] = []
         size = 0
         batch_bytes = self._batch_bytes()
         for _ in range(LOOKS_MAX):
-            debt = self._next()
-            if debt is None:
+            pending = self._next()
+            if pending is None:
                 break
-            entry = (self._safety(debt), *self._worth(debt), debt.record.key)
-            large = debt.record.size > SMALL_BYTES
-            if records and (large or size + debt.record.size > batch_bytes or len(records) >= BATCH_COUNT):
+            entry = (self._safety(pending), *self._worth(pending), pending.record.key)
+            large = pending.record.size > SMALL_BYTES
+            if records and (large or size + pending.record.size > batch_bytes or len(records) >= BATCH_COUNT):
                 aside.append(entry)
                 break
             if entry[0] and self._endangered():
                 aside.append(entry)
                 break
-            if not self._suits(seat, debt, peers):
+            if not self._suits(candidate, pending, peers):
                 aside.append(entry)
-            elif not self._fits(debt, size + self._missing_bytes(seat, debt)):
-                heappush(self._late, (debt.record.size, debt.record.key))
+            elif not self._fits(pending, size + self._missing_bytes(candidate, pending)):
+                heappush(self._late, (pending.record.size, pending.record.key))
             else:
-                records.append(debt.record)
-                size += debt.record.size
+                records.append(pending.record)
+                size += pending.record.size
                 if large:
                     break
         for entry in aside:
@@ -340,74 +348,84 @@ class Evacuation:
             heappush(self._order, entry)
         return records
 
-    def _next(self) -> Debt | None:
+    def _next(self) -> PendingReplication | None:
         """The first of the order that is still at risk, taken out of it."""
         while self._order:
             safety, _, _, key = heappop(self._order)
             if self._queued.get(key) != safety:
                 continue
             del self._queued[key]
-            debt = self.debts.open.get(key)
-            if debt is None:
+            pending = self.backlog.open.get(key)
+            if pending is None:
                 continue
-            if self._safety(debt) == safety:
-                return debt
-            self._enqueue(debt)
+            if self._safety(pending) == safety:
+                return pending
+            self._enqueue(pending)
         return None
 
-    def _enqueue(self, debt: Debt) -> None:
-        safety, key = self._safety(debt), debt.record.key
-        if self._wants(debt) and self._queued.get(key) != safety:
+    def _enqueue(self, pending: PendingReplication) -> None:
+        safety, key = self._safety(pending), pending.record.key
+        if self._wants(pending) and self._queued.get(key) != safety:
             self._queued[key] = safety
-            heappush(self._order, (safety, *self._worth(debt), key))
+            heappush(self._order, (safety, *self._worth(pending), key))
 
-    def _wants(self, debt: Debt) -> bool:
-        on_the_way, needed = self._on_the_way(debt), self.ctx.min_copies(debt.record)
-        narrow = len(debt.receipts) >= needed and not on_the_way  # still at risk: its copies lie in too few domains
-        return narrow or len(debt.receipts) + on_the_way < needed
+    def _wants(self, pending: PendingReplication) -> bool:
+        on_the_way, needed = self._on_the_way(pending), self.ctx.min_copies(pending.record)
+        narrow = len(pending.receipts) >= needed and not on_the_way  # still at risk: its copies lie in too few domains
+        return narrow or len(pending.receipts) + on_the_way < needed
 
-    def _safety(self, debt: Debt) -> int:
+    def _safety(self, pending: PendingReplication) -> int:
         """A receipt counts for two: what is only on its way may be with a peer that stalls."""
-        return 2 * len(debt.receipts) + self._on_the_way(debt)
+        return 2 * len(pending.receipts) + self._on_the_way(pending)
 
-    def _on_the_way(self, debt: Debt) -> int:
-        return sum(1 for node in debt.asked if all(seat.node != node for seat in debt.receipts.values()))
+    def _on_the_way(self, pending: PendingReplication) -> int:
+        return sum(
+            1 for node in pending.asked if all(candidate.node != node for candidate in pending.receipts.values())
+        )
 
-    def _worth(self, debt: Debt) -> tuple[int, int]:
-        kind = self.ctx.kind(debt.record.name)
-        return (PRIORITIES.index(kind.priority) if kind else len(PRIORITIES), debt.record.size)
+    def _worth(self, pending: PendingReplication) -> tuple[int, int]:
+        kind = self.ctx.kind(pending.record.name)
+        return (PRIORITIES.index(kind.priority) if kind else len(PRIORITIES), pending.record.size)
 
     # --- peers ---
 
-    def _peers(self) -> list[Seat]:
+    def _peers(self) -> list[PlacementCandidate]:
         """Whom to send to: persistent stores, ephemeral ones only where those are fewer than the copies needed. Who was
         given up is asked again early where nobody else answers: an idle uplink saves nothing."""
-        seats = [seat for seat in self.members.seats(self.ctx.store) if seat.node != self.ctx.node]
-        persistent = [seat for seat in seats if not seat.ephemeral]
-        chosen = persistent if len(persistent) >= self.ctx.routing.min_copies else seats
-        ranked = sorted(chosen, key=lambda seat: blake2b(self.ctx.store + seat.store, digest_size=8).digest())
+        candidates = [
+            candidate for candidate in self.members.candidates(self.ctx.store) if candidate.node != self.ctx.node
+        ]
+        persistent = [candidate for candidate in candidates if not candidate.ephemeral]
+        chosen = persistent if len(persistent) >= self.ctx.routing.min_copies else candidates
+        ranked = sorted(chosen, key=lambda candidate: blake2b(self.ctx.store + candidate.store, digest_size=8).digest())
         now = self.ctx.now_ms
-        fit = [seat for seat in ranked if self._shunned.get(seat.node, 0) <= now]
-        fit = fit if any(self._answers(seat.node) for seat in fit) else ranked
-        return [seat for seat in fit[:PEERS_MAX] if self.members.connect(seat.node)]
+        fit = [candidate for candidate in ranked if self._shunned.get(candidate.node, 0) <= now]
+        fit = fit if any(self._answers(candidate.node) for candidate in fit) else ranked
+        return [candidate for candidate in fit[:PEERS_MAX] if self.members.connect(candidate.node)]
 
-    def _suits(self, seat: Seat, debt: Debt, peers: list[Seat]) -> bool:
+    def _suits(
+        self, candidate: PlacementCandidate, pending: PendingReplication, peers: list[PlacementCandidate]
+    ) -> bool:
         """Whether this peer may have the next copy. The second copy goes to another domain, if there is one."""
-        if not self._may_have(seat, debt):
+        if not self._may_have(candidate, pending):
             return False
-        begun = self._begun.get(debt.record.key, (seat.node, 0))[0]
-        if begun != seat.node and any(other.node == begun and self._may_have(other, debt) for other in peers):
+        begun = self._begun.get(pending.record.key, (candidate.node, 0))[0]
+        if begun != candidate.node and any(other.node == begun and self._may_have(other, pending) for other in peers):
             return False
-        used = {s.domain for s in debt.receipts.values()} | {s.domain for s in peers if s.node in debt.asked}
-        if not used or seat.domain not in used:
+        used = {s.domain for s in pending.receipts.values()} | {s.domain for s in peers if s.node in pending.asked}
+        if not used or candidate.domain not in used:
             return True
-        if len(debt.receipts) >= self.ctx.min_copies(debt.record):
+        if len(pending.receipts) >= self.ctx.min_copies(pending.record):
             return False  # only another domain makes it durable
-        return not any(other.domain not in used and self._may_have(other, debt) for other in peers)
+        return not any(other.domain not in used and self._may_have(other, pending) for other in peers)
 
-    def _may_have(self, seat: Seat, debt: Debt) -> bool:
-        refused_until = debt.refused.get(seat.node, (0, ""))[0]
-        return seat.store not in debt.receipts and seat.node not in debt.asked and refused_until <= self.ctx.now_ms
+    def _may_have(self, candidate: PlacementCandidate, pending: PendingReplication) -> bool:
+        refused_until = pending.refused.get(candidate.node, (0, ""))[0]
+        return (
+            candidate.store not in pending.receipts
+            and candidate.node not in pending.asked
+            and refused_until <= self.ctx.now_ms
+        )
 
     # --- time and bytes ---
 
@@ -418,14 +436,14 @@ class Evacuation:
         rate = self.outbound.uplink_rate()
         return size_bytes * 1000 // (FIT_BYTES_PER_SECOND if rate is None else rate)
 
-    def _fits(self, debt: Debt, size_bytes: int) -> bool:
+    def _fits(self, pending: PendingReplication, size_bytes: int) -> bool:
         """Whether so many more bytes can be safe in time. Where nothing is known, everything is tried.
 
         A first copy need only arrive: its receiver syncs it, though nobody is left to hear of that.
         """
         if self.outbound.uplink_rate() is None:
             return True
-        settle_ms = SETTLE_MS if debt.receipts else 0
+        settle_ms = SETTLE_MS if pending.receipts else 0
         return self._duration_ms(self.flights.left_bytes() + size_bytes) + settle_ms <= self._left_ms()
 
     def _endangered(self) -> bool:
@@ -433,9 +451,9 @@ class Evacuation:
         sending = [flight.left_bytes for flight in self.flights.of.values() if not flight.arrived_ms]
         return self._duration_ms(max(sending, default=0) * (len(sending) + 1)) + SETTLE_MS > self._left_ms()
 
-    def _missing_bytes(self, seat: Seat, debt: Debt) -> int:
-        begun, there = self._begun.get(debt.record.key, ("", 0))
-        return max(0, debt.record.size - (there if begun == seat.node else 0))
+    def _missing_bytes(self, candidate: PlacementCandidate, pending: PendingReplication) -> int:
+        begun, there = self._begun.get(pending.record.key, ("", 0))
+        return max(0, pending.record.size - (there if begun == candidate.node else 0))
 
     def _window_open(self) -> bool:
         rate = self.outbound.uplink_rate()
@@ -450,37 +468,43 @@ class Evacuation:
 
     def farewell(self) -> Farewell | None:
         """What is safe where, what is not, and why; None when nothing was at risk."""
-        own = sorted(self.debts.own_open(), key=lambda debt: (len(debt.receipts), debt.record.key))
-        withheld = [debt.record.size for debt in own if debt.withheld]
+        own = sorted(self.backlog.own_open(), key=lambda pending: (len(pending.receipts), pending.record.key))
+        withheld = [pending.record.size for pending in own if pending.withheld]
         count, size = self._began[0] + len(withheld), self._began[1] + sum(withheld)
         if not count:
             return None
-        lost = [debt for debt in own if not self.debts.counting(debt.receipts)]
+        lost = [pending for pending in own if not self.backlog.counting(pending.receipts)]
         saved = tuple(Saved(peer, *self._saved[peer]) for peer in sorted(self._saved) if self._saved[peer][0])
         named = tuple(
-            Unsafe(debt.record.key, debt.record.digest, debt.record.size, len(debt.receipts), self._why(debt))
-            for debt in own[:UNSAFE_MAX]
+            Unsafe(
+                pending.record.key,
+                pending.record.digest,
+                pending.record.size,
+                len(pending.receipts),
+                self._why(pending),
+            )
+            for pending in own[:UNSAFE_MAX]
         )
         return Farewell(
             count, size, saved, len(own), sum(d.record.size for d in own), len(lost), sum(d.record.size for d in lost),
             named,
         )  # fmt: skip
 
-    def _why(self, debt: Debt) -> str:
-        if debt.withheld:
+    def _why(self, pending: PendingReplication) -> str:
+        if pending.withheld:
             return NOT_RECORDED
         if not self.members.sessions:
             return "no peer could be reached"
-        if len(debt.receipts) >= self.ctx.min_copies(debt.record):
+        if len(pending.receipts) >= self.ctx.min_copies(pending.record):
             return "its copies lie in too few domains"
-        if debt.asked:
-            return f"it was on its way to {', '.join(sorted(debt.asked))} when the time was over"
-        if debt.record.key in self._unconfirmed:
-            return f"{self._unconfirmed[debt.record.key]} was sent it and has not confirmed that it has it"
-        if any(key == debt.record.key for _, key in self._late[:UNSAFE_MAX]):
+        if pending.asked:
+            return f"it was on its way to {', '.join(sorted(pending.asked))} when the time was over"
+        if pending.record.key in self._unconfirmed:
+            return f"{self._unconfirmed[pending.record.key]} was sent it and has not confirmed that it has it"
+        if any(key == pending.record.key for _, key in self._late[:UNSAFE_MAX]):
             rate = self.outbound.uplink_rate() or 0
             return f"it did not fit into the time left at {rate} bytes per second"
-        if debt.refused:
-            node, (_, reason) = sorted(debt.refused.items())[-1]
+        if pending.refused:
+            node, (_, reason) = sorted(pending.refused.items())[-1]
             return f"{node}: {reason}"
         return "the time was over before its turn came"

@@ -16,7 +16,7 @@ from protocol.effects import Answer, Exit, SetTimer
 from protocol.events import Flush, Notice
 from protocol.gossip.members import Membership
 from protocol.messages import Farewell, Goodbye, Unsafe
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.shutdown.evacuation import Evacuation
 from protocol.values import Digest, NodeId, Presence
 
@@ -29,7 +29,7 @@ class Awaited:
     """A flush that somebody waits for: `owed` is what was at risk when it was asked for, and may still be."""
 
     event: Flush
-    owed: dict[Digest, None]
+    unreplicated: dict[Digest, None]
 
 
 class Shutdown:
@@ -39,13 +39,13 @@ class Shutdown:
         self,
         ctx: Context,
         members: Membership,
-        debts: Debts,
+        backlog: ReplicationBacklog,
         evacuation: Evacuation,
         hold_nothing_more: Callable[[bool, bool], None],
     ) -> None:
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.evacuation = evacuation
         self.hold_nothing_more = hold_nothing_more
         self._last: Flush | None = None
@@ -77,8 +77,8 @@ class Shutdown:
             self.hold_nothing_more(True, False)
             self.evacuation.begin(event.deadline_ms)
         else:
-            owed = [*(debt.record.digest for debt in self.debts.own_open()), *self.ctx.accepted_now()]
-            self._flushes[event.request] = Awaited(event, dict.fromkeys(owed))
+            unreplicated = [*(pending.record.digest for pending in self.backlog.own_open()), *self.ctx.accepted_now()]
+            self._flushes[event.request] = Awaited(event, dict.fromkeys(unreplicated))
             self.evacuation.outbound.replan_all()
         self.leave_if_done()
         if event.leave and not self._exited:
@@ -91,20 +91,20 @@ class Shutdown:
 
     def _answer_if_done(self, flush: Awaited) -> None:
         """What is written while it waits holds up no flush."""
-        while flush.owed and not self._is_owed(next(iter(flush.owed))):
-            del flush.owed[next(iter(flush.owed))]
-        if flush.owed and self.members.sessions and self.ctx.now_ms < flush.event.deadline_ms:
+        while flush.unreplicated and not self._is_unreplicated(next(iter(flush.unreplicated))):
+            del flush.unreplicated[next(iter(flush.unreplicated))]
+        if flush.unreplicated and self.members.sessions and self.ctx.now_ms < flush.event.deadline_ms:
             return
         del self._flushes[flush.event.request]
-        count = sum(self._is_owed(digest) for digest in flush.owed)
+        count = sum(self._is_unreplicated(digest) for digest in flush.unreplicated)
         left = f"{count} artifacts are still at risk; `spore risk` says why" if count else ""
         self.ctx.emit(Answer(flush.event.request, left, copies=count, durable=not count))
 
-    def _is_owed(self, digest: Digest) -> bool:
-        return self.ctx.logging(digest) or self.debts.owes_for(digest)
+    def _is_unreplicated(self, digest: Digest) -> bool:
+        return self.ctx.logging(digest) or self.backlog.has_pending(digest)
 
     def leave_if_done(self) -> None:
-        own = self.debts.own_open()
+        own = self.backlog.own_open()
         hopeless = not self.members.sessions
         if self._last is None or self._exited:
             return
@@ -119,7 +119,7 @@ class Shutdown:
 
     def _leave(self) -> None:
         """Say what is safe and what is not, say goodbye, and go."""
-        own = self.debts.own_open()
+        own = self.backlog.own_open()
         farewell = self.evacuation.farewell()
         self.members.state(presence=Presence.LEFT)
         self.members.leave()
@@ -132,14 +132,14 @@ class Shutdown:
     def exit(self, farewell: Farewell | None = None) -> None:
         if not self._exited:
             self._exited = True
-            self.ctx.emit(Exit(tuple(debt.record for debt in self.debts.own_open()), farewell))
+            self.ctx.emit(Exit(tuple(pending.record for pending in self.backlog.own_open()), farewell))
 
     def report_orphans(self, node: NodeId) -> None:
         """It is gone with what it had not yet sent: said at once, by what it last said of itself."""
         member = self.members.row(node)
         if member is not None and member.at_risk_count:
-            debt = f"{member.at_risk_count} artifacts ({member.at_risk_bytes} bytes) at risk as it last said"
-            what = f"{node} is gone with {debt}; `spore risk --cluster` lists what nobody else has"
+            pending = f"{member.at_risk_count} artifacts ({member.at_risk_bytes} bytes) at risk as it last said"
+            what = f"{node} is gone with {pending}; `spore risk --cluster` lists what nobody else has"
             self.ctx.report("warning", "orphans", what)
 
     def on_farewell(self, peer: NodeId, message: Farewell) -> None:

@@ -49,7 +49,7 @@ _HEADER = struct.Struct("<BHHQQ")  # version, first cell, count of cells, rows, 
 Fold = tuple[int, int]  # (count, exclusive-or) of all items: what two equal sets have in common
 
 
-class CellsRefused(ValueError):
+class InvalidCellsError(ValueError):
     """Bytes that are no run of cells, or cells that do not fit together; one sentence says why."""
 
 
@@ -127,26 +127,26 @@ def pack(cells: Cells) -> bytes:
 
 
 def parse(frame: bytes) -> Cells:
-    """Cells from a peer. Raises `CellsRefused`."""
+    """Cells from a peer. Raises `InvalidCellsError`."""
     if len(frame) < _HEADER.size:
-        raise CellsRefused(f"{len(frame)} bytes are too few for cells of a sketch: ask again")
+        raise InvalidCellsError(f"{len(frame)} bytes are too few for cells of a sketch: ask again")
     version, first, count, rows, combined = _HEADER.unpack_from(frame)
     if version != _VERSION:
-        raise CellsRefused(f"the peer's sketch has version {version}, ours {_VERSION}: upgrade the older node")
+        raise InvalidCellsError(f"the peer's sketch has version {version}, ours {_VERSION}: upgrade the older node")
     if not count or first + count > CELLS_MAX or len(frame) != _HEADER.size + count * CELL_BYTES or rows > ROWS_MAX:
-        raise CellsRefused(
+        raise InvalidCellsError(
             f"{len(frame)} bytes cannot be {count} cells from {first} on of a sketch of {rows} rows: ask again"
         )
     items, tags = unpack_fields(frame[_HEADER.size :], count)
     if first == 0 and (items[0] != combined or (tags[0] - rows) % COUNT_SPAN):
-        raise CellsRefused("the first cell of a sketch contradicts its fold: ask again")
+        raise InvalidCellsError("the first cell of a sketch contradicts its fold: ask again")
     return Cells(first, (rows, combined), items, tags)
 
 
 def continued(head: Cells, tail: Cells) -> Cells:
-    """Two runs as one. Raises `CellsRefused` unless `tail` follows `head` and is of a set with the same fold."""
+    """Two runs as one. Raises `InvalidCellsError` unless `tail` follows `head` and is of a set with the same fold."""
     if tail.first != head.end or tail.fold != head.fold:
-        raise CellsRefused(f"cells from {tail.first} on do not continue those before {head.end}: ask from 0 on")
+        raise InvalidCellsError(f"cells from {tail.first} on do not continue those before {head.end}: ask from 0 on")
     return Cells(head.first, head.fold, head.items + tail.items, head.tags + tail.tags)
 
 

@@ -29,7 +29,7 @@ from protocol.sketch.cells import (
     PREFIX_CELLS,
     TAG_MASK,
     Cells,
-    CellsRefused,
+    InvalidCellsError,
     places_of,
     seed_of,
     tag_of,
@@ -52,7 +52,8 @@ class Decoded:
 
 
 def decode(own: Sketch, theirs: Cells) -> Decoded:
-    """The difference of our set and a peer's, from its cells 0 to any. Raises `CellsRefused` if they begin later."""
+    """The difference of our set and a peer's, from its cells 0 to any. Raises `InvalidCellsError` if they begin
+    later."""
     items, tags = _subtracted(own, theirs)
     signs = _peel_many(items, tags, own.key)
     ours = tuple(sorted(item for item, sign in signs.items() if sign > 0))
@@ -65,7 +66,7 @@ def decode(own: Sketch, theirs: Cells) -> Decoded:
 def _subtracted(own: Sketch, theirs: Cells) -> tuple[list[int], list[int]]:
     """Ours minus theirs, for as many cells as both have."""
     if theirs.first != 0:
-        raise CellsRefused(f"a difference is read from cell 0 on, not from {theirs.first}: ask from 0 on")
+        raise InvalidCellsError(f"a difference is read from cell 0 on, not from {theirs.first}: ask from 0 on")
     ours = own.cells(0, theirs.end)
     items = [a ^ b for a, b in zip(ours.items, theirs.items, strict=False)]
     tags = [(a - b) & TAG_MASK for a, b in zip(ours.tags, theirs.tags, strict=False)]

@@ -38,7 +38,7 @@ _MAGIC = b"SPS1"  # another form, or other places or tags for the same item, hav
 _HEADER = struct.Struct("<4sIQqI")  # magic, count of cells, key, rows, checksum
 
 
-class SketchDamaged(ValueError):
+class SketchDamagedError(ValueError):
     """A saved sketch that cannot be used: made by another release or cluster, or damaged. It is made anew."""
 
 
@@ -155,16 +155,16 @@ class Sketch:
 
     @classmethod
     def from_bytes(cls, key: bytes, frame: bytes, cells: int = CELLS_MAX) -> Sketch:
-        """What `to_bytes` saved with this key and count of cells. Raises `SketchDamaged`."""
+        """What `to_bytes` saved with this key and count of cells. Raises `SketchDamagedError`."""
         sketch = cls(key, cells)
         if len(frame) < _HEADER.size or frame[:4] != _MAGIC:
-            raise SketchDamaged("the saved sketch is of another release: it is made anew from the rows")
+            raise SketchDamagedError("the saved sketch is of another release: it is made anew from the rows")
         _, count, its_key, rows, checksum = _HEADER.unpack_from(frame)
         fields = frame[_HEADER.size :]
         if checksum != _checksum(_HEADER.pack(_MAGIC, count, its_key, rows, 0), fields):
-            raise SketchDamaged("the saved sketch is damaged: it is made anew from the rows")
+            raise SketchDamagedError("the saved sketch is damaged: it is made anew from the rows")
         if count != cells or its_key != sketch._key:
-            raise SketchDamaged("the saved sketch is of another cluster or size: it is made anew from the rows")
+            raise SketchDamagedError("the saved sketch is of another cluster or size: it is made anew from the rows")
         items, tags = unpack_fields(fields, count)
         sketch._rows, sketch._items, sketch._tags = rows, array("Q", items), array("Q", tags)
         return sketch

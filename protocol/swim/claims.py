@@ -10,7 +10,7 @@ and whenever it arrives, so that all who hear the same claims believe the same. 
 | PingRequest | a prober that got no answer, to a few others | Ack, or Nack: I live, and it gave me no answer |
 | Claims | whoever learnt something, to its ring neighbours | nothing (older claims by the newer one) |
 | Questions | who was told deaths by somebody who was away, to its ring neighbours | Claims, from who knows better |
-| ViewFold | one side of a new session, and now and then to any peer | ViewBuckets when the folds differ |
+| ViewChecksum | one side of a new session, and now and then to any peer | ViewBuckets when the folds differ |
 | ViewBuckets | who got a fold that differs | ViewPage from the other side |
 | ViewPage | who got buckets that differ; then the other side | with `wanted`, ViewPage |
 """
@@ -99,7 +99,7 @@ class Questions:
 
 
 @dataclass(frozen=True, slots=True)
-class ViewFold:
+class ViewChecksum:
     """The exclusive-or of 64-bit marks of all nodes that the sender believes to be alive."""
 
     fold: int
@@ -120,7 +120,7 @@ class ViewPage:
     wanted: tuple[int, ...] = ()
 
 
-Message = Ping | Ack | PingRequest | Nack | Claims | Questions | ViewFold | ViewBuckets | ViewPage
+Message = Ping | Ack | PingRequest | Nack | Claims | Questions | ViewChecksum | ViewBuckets | ViewPage
 
 
 # --- what Swim asks for, and tells ---

@@ -19,11 +19,11 @@ from protocol.swim.claims import (
     Claims,
     Questions,
     ViewBuckets,
-    ViewFold,
+    ViewChecksum,
     ViewPage,
     Wake,
 )
-from protocol.swim.state import Circle
+from protocol.swim.state import SwimState
 from protocol.swim.view import folded
 from protocol.values import NodeId
 
@@ -40,10 +40,10 @@ ANSWERS_MAX = 4  # comparisons answered in one tick: at worst 4 x 450 kB to as m
 class Dissemination:
     """Floods, carries."""
 
-    __slots__ = ("_carried", "_later", "_next_ms", "_questions", "_soon", "_woken", "changed_ms", "circle")
+    __slots__ = ("_carried", "_later", "_next_ms", "_questions", "_soon", "_woken", "changed_ms", "swim_state")
 
-    def __init__(self, circle: Circle) -> None:
-        self.circle = circle
+    def __init__(self, swim_state: SwimState) -> None:
+        self.swim_state = swim_state
         self.changed_ms = 0
         self._soon: dict[NodeId, NodeId] = {}  # and from whom we have it
         self._later: dict[NodeId, NodeId] = {}
@@ -52,9 +52,9 @@ class Dissemination:
         self._next_ms = 0
         self._woken = False
 
-    def news(self, node: NodeId, source: NodeId, urgent: bool) -> None:
+    def rumors(self, node: NodeId, source: NodeId, urgent: bool) -> None:
         """What we believe of a node has changed."""
-        self.changed_ms = self.circle.now_ms
+        self.changed_ms = self.swim_state.now_ms
         if not urgent:
             self._later[node] = source
             return
@@ -62,7 +62,7 @@ class Dissemination:
         self._carried.pop(node, None)
         if len(self._carried) >= CARRIED_MAX:
             del self._carried[next(iter(self._carried))]
-        self._carried[node] = CARRY_FACTOR * (self.circle.view.alive + 1).bit_length()
+        self._carried[node] = CARRY_FACTOR * (self.swim_state.view.alive + 1).bit_length()
 
     def question(self, claim: Claim, source: NodeId) -> None:
         """Ask the ring neighbours, with what else they are told."""
@@ -78,25 +78,25 @@ class Dissemination:
         """Tell what is to be told at once, unless a bundle has just gone: then soon."""
         if not self._soon and not self._questions:
             return
-        if self.circle.now_ms < self._next_ms:
+        if self.swim_state.now_ms < self._next_ms:
             if not self._woken:
                 self._woken = True
-                self.circle.out.append(Wake(self._next_ms))
+                self.swim_state.out.append(Wake(self._next_ms))
             return
         self._woken = False
-        self._next_ms = self.circle.now_ms + BATCH_MS
+        self._next_ms = self.swim_state.now_ms + BATCH_MS
         soon, self._soon = self._soon, {}
         questions, self._questions = self._questions, {}
-        for peer in self.circle.told():
+        for peer in self.swim_state.told():
             self.tell(peer, (node for node, source in soon.items() if peer not in (source, node)))
             for page in _pages([claim for claim, source in questions.values() if peer != source]):
-                self.circle.say(peer, Questions(page))
+                self.swim_state.say(peer, Questions(page))
 
     def tell(self, peer: NodeId, nodes: Iterable[NodeId]) -> None:
         """What we believe of these nodes, in messages of bounded size."""
-        claims = [claim for claim in map(self.circle.claim, nodes) if claim is not None]
+        claims = [claim for claim in map(self.swim_state.claim, nodes) if claim is not None]
         for page in _pages(claims):
-            self.circle.say(peer, Claims(page))
+            self.swim_state.say(peer, Claims(page))
 
     def carry(self) -> tuple[Claim, ...]:
         """Claims for a probe that goes anyway; in turn, each so many times."""
@@ -107,18 +107,18 @@ class Dissemination:
             left = self._carried.pop(node) - 1
             if left:
                 self._carried[node] = left
-        return tuple(claim for claim in map(self.circle.claim, nodes) if claim is not None)
+        return tuple(claim for claim in map(self.swim_state.claim, nodes) if claim is not None)
 
 
 class ViewComparison:
     """Finds out whether two views differ, and exchanges what does."""
 
-    __slots__ = ("_answered", "_asked_ms", "_dissemination", "_exchanged_ms", "circle", "hear")
+    __slots__ = ("_answered", "_asked_ms", "_dissemination", "_exchanged_ms", "hear", "swim_state")
 
     def __init__(
-        self, circle: Circle, dissemination: Dissemination, hear: Callable[[tuple[Claim, ...], NodeId], object]
+        self, swim_state: SwimState, dissemination: Dissemination, hear: Callable[[tuple[Claim, ...], NodeId], object]
     ) -> None:
-        self.circle = circle
+        self.swim_state = swim_state
         self.hear = hear
         self._dissemination = dissemination
         self._asked_ms = 0
@@ -127,35 +127,35 @@ class ViewComparison:
 
     def tick(self) -> None:
         """Ask any peer, now and then, when nothing is under way."""
-        circle, waited_ms = self.circle, self.circle.now_ms - self._asked_ms
+        swim_state, waited_ms = self.swim_state, self.swim_state.now_ms - self._asked_ms
         self._answered = 0
-        quiet = circle.now_ms - self._dissemination.changed_ms >= QUIET_MS
-        if waited_ms >= COMPARE_MS and circle.sessions and (quiet or waited_ms >= PATIENCE_MS):
-            self._asked_ms = circle.now_ms
-            self._ask(circle.random.choice(sorted(circle.sessions)))
+        quiet = swim_state.now_ms - self._dissemination.changed_ms >= QUIET_MS
+        if waited_ms >= COMPARE_MS and swim_state.sessions and (quiet or waited_ms >= PATIENCE_MS):
+            self._asked_ms = swim_state.now_ms
+            self._ask(swim_state.random.choice(sorted(swim_state.sessions)))
 
     def session_up(self, peer: NodeId) -> None:
-        if self.circle.node < peer:  # one side asks
+        if self.swim_state.node < peer:  # one side asks
             self._ask(peer)
 
     def _ask(self, peer: NodeId) -> None:
-        self.circle.say(peer, ViewFold(folded(self._folds())))
+        self.swim_state.say(peer, ViewChecksum(folded(self._folds())))
 
     def _folds(self) -> tuple[int, ...]:
-        return self.circle.view.folds(self.circle.own())
+        return self.swim_state.view.folds(self.swim_state.own())
 
-    def on_view_fold(self, peer: NodeId, message: ViewFold) -> None:
+    def on_view_fold(self, peer: NodeId, message: ViewChecksum) -> None:
         folds = self._folds()
         if message.fold != folded(folds) and self._answered < ANSWERS_MAX:
             self._answered += 1
-            self.circle.say(peer, ViewBuckets(folds))
+            self.swim_state.say(peer, ViewBuckets(folds))
 
     def on_view_buckets(self, peer: NodeId, message: ViewBuckets) -> None:
         """Send what we know in the buckets that differ, and want the same."""
         ours = self._folds()
         differing = tuple(b for b, fold in enumerate(message.folds[:BUCKETS]) if fold != ours[b])
-        if differing and self.circle.now_ms - self._exchanged_ms >= EXCHANGE_MS_MIN:
-            self._exchanged_ms = self.circle.now_ms
+        if differing and self.swim_state.now_ms - self._exchanged_ms >= EXCHANGE_MS_MIN:
+            self._exchanged_ms = self.swim_state.now_ms
             self._send(peer, differing, wanted=differing)
 
     def on_view_page(self, peer: NodeId, message: ViewPage) -> None:
@@ -166,13 +166,13 @@ class ViewComparison:
 
     def _send(self, peer: NodeId, buckets: tuple[int, ...], wanted: tuple[int, ...]) -> None:
         """All claims of these buckets; what is wanted in turn stands on the last page."""
-        view, own = self.circle.view, self.circle.own()
+        view, own = self.swim_state.view, self.swim_state.own()
         claims = [claim for bucket in buckets for claim in view.bucket(bucket)]
         claims.append(own)
         *pages, last = _pages(claims)
         for page in pages:
-            self.circle.say(peer, ViewPage(page))
-        self.circle.say(peer, ViewPage(last, wanted))
+            self.swim_state.say(peer, ViewPage(page))
+        self.swim_state.say(peer, ViewPage(last, wanted))
 
 
 def _pages(claims: list[Claim]) -> list[tuple[Claim, ...]]:

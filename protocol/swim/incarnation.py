@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from protocol.swim.claims import Claim, Standing, Twin
 from protocol.swim.dissemination import Dissemination
-from protocol.swim.state import Circle
+from protocol.swim.state import SwimState
 
 RIVAL_STEP = 64  # memories of one life lie closer together than this: each differs by a refutation or two
 RIVALS_MAX = 8  # instances remembered; more than a few disks cloned from one is a fleet cloned from one
@@ -22,13 +22,13 @@ YOUNG_MS = 60_000  # a clone meets its original within seconds of the first sess
 CONTEST_MS = 10_000  # two old twins that met after a partition raise each other at most this often
 
 
-class OwnLife:
+class Incarnation:
     """Refutes, and finds twins out."""
 
-    __slots__ = ("_contested", "_contested_ms", "_dissemination", "_rivals", "circle", "yielded")
+    __slots__ = ("_contested", "_contested_ms", "_dissemination", "_rivals", "swim_state", "yielded")
 
-    def __init__(self, circle: Circle, dissemination: Dissemination) -> None:
-        self.circle = circle
+    def __init__(self, swim_state: SwimState, dissemination: Dissemination) -> None:
+        self.swim_state = swim_state
         self.yielded = False
         self._dissemination = dissemination
         self._rivals: dict[int, int] = {}  # instance: its incarnation, above which we have raised ourselves
@@ -37,51 +37,53 @@ class OwnLife:
 
     def on_claim(self, claim: Claim, peer: str) -> None:
         """A claim about ourselves, from a peer."""
-        circle = self.circle
-        if circle.leaving or self.yielded:
+        swim_state = self.swim_state
+        if swim_state.leaving or self.yielded:
             return
-        if claim.incarnation < circle.incarnation:
-            self._dissemination.tell(peer, (circle.node,))  # it knows us from before
+        if claim.incarnation < swim_state.incarnation:
+            self._dissemination.tell(peer, (swim_state.node,))  # it knows us from before
         elif claim.standing is not Standing.ALIVE:
             self._refute(claim, peer)
-        elif claim.instance not in (0, circle.instance):
+        elif claim.instance not in (0, swim_state.instance):
             self._rival(claim)
-        elif claim.incarnation > circle.incarnation:
+        elif claim.incarnation > swim_state.incarnation:
             self._raise(claim.incarnation + 1, urgent=True)
 
     def _refute(self, claim: Claim, peer: str) -> None:
         """Somebody had no answer from us: were we slow?"""
         suspected = claim.standing is Standing.SUSPECT
-        self.circle.worsen()
+        self.swim_state.worsen()
         self._raise(claim.incarnation + 1, urgent=not suspected)
-        rings, lives = self.circle.rings, self.circle.lives
-        hearers = dict.fromkeys((peer, claim.by, *(rings.probers(self.circle.node, lives) if suspected else ())))
+        rings, lives = self.swim_state.rings, self.swim_state.lives
+        hearers = dict.fromkeys((peer, claim.by, *(rings.probers(self.swim_state.node, lives) if suspected else ())))
         for hearer in hearers:
-            self._dissemination.tell(hearer, (self.circle.node,))
+            self._dissemination.tell(hearer, (self.swim_state.node,))
 
     def _rival(self, claim: Claim) -> None:
         seen = self._rivals.get(claim.instance)
         if seen is None or claim.incarnation <= seen:
             self._raise_above(claim)
             return
-        why = f"another machine runs as {self.circle.node}: its disk or its identity was copied"
-        if self.circle.lived_ms < YOUNG_MS:
+        why = f"another machine runs as {self.swim_state.node}: its disk or its identity was copied"
+        if self.swim_state.lived_ms < YOUNG_MS:
             self.yielded = True
-            self.circle.out.append(Twin(claim.instance, True, f"{why}; this one is the younger and must stop"))
-        elif self.circle.now_ms - self._contested_ms < CONTEST_MS:
+            self.swim_state.out.append(Twin(claim.instance, True, f"{why}; this one is the younger and must stop"))
+        elif self.swim_state.now_ms - self._contested_ms < CONTEST_MS:
             self._contested = claim
         else:
             self._contest(claim)
-            self.circle.out.append(Twin(claim.instance, False, f"{why}; stop it, and join it under a name of its own"))
+            self.swim_state.out.append(
+                Twin(claim.instance, False, f"{why}; stop it, and join it under a name of its own")
+            )
 
     def tick(self) -> None:
         """A rival that came above us again too soon."""
         claim = self._contested
-        if claim is not None and self.circle.now_ms - self._contested_ms >= CONTEST_MS:
+        if claim is not None and self.swim_state.now_ms - self._contested_ms >= CONTEST_MS:
             self._contest(claim)
 
     def _contest(self, claim: Claim) -> None:
-        self._contested, self._contested_ms = None, self.circle.now_ms
+        self._contested, self._contested_ms = None, self.swim_state.now_ms
         self._raise_above(claim)
 
     def _raise_above(self, claim: Claim) -> None:
@@ -89,8 +91,8 @@ class OwnLife:
         if len(self._rivals) >= RIVALS_MAX:
             del self._rivals[next(iter(self._rivals))]
         self._rivals[claim.instance] = claim.incarnation
-        self._raise(max(claim.incarnation, self.circle.incarnation) + RIVAL_STEP, urgent=True)
+        self._raise(max(claim.incarnation, self.swim_state.incarnation) + RIVAL_STEP, urgent=True)
 
     def _raise(self, incarnation: int, urgent: bool) -> None:
-        self.circle.incarnation = incarnation
-        self._dissemination.news(self.circle.node, self.circle.node, urgent)
+        self.swim_state.incarnation = incarnation
+        self._dissemination.rumors(self.swim_state.node, self.swim_state.node, urgent)

@@ -35,17 +35,17 @@ from protocol.swim.claims import (
     Standing,
     Verdict,
     ViewBuckets,
-    ViewFold,
+    ViewChecksum,
     ViewPage,
     first_incarnation,
 )
 from protocol.swim.dissemination import Dissemination, ViewComparison
-from protocol.swim.incarnation import OwnLife
+from protocol.swim.incarnation import Incarnation
 from protocol.swim.probes import DIRECT_MS, Probes
 from protocol.swim.reconnection import Reconnection
 from protocol.swim.rings import Rings
-from protocol.swim.stale_reports import Hearsay
-from protocol.swim.state import TICK_MS, Circle
+from protocol.swim.stale_reports import StaleReports
+from protocol.swim.state import TICK_MS, SwimState
 from protocol.swim.suspicions import Suspicions
 from protocol.swim.view import NOTHING, Base, Belief, View
 from protocol.values import NodeId
@@ -72,14 +72,14 @@ class Swim:
         "_challenges",
         "_comparison",
         "_dissemination",
-        "_hearsay",
         "_own_life",
         "_probes",
         "_reconnection",
+        "_stale_reports",
         "_suspicions",
         "_tick_ms",
         "_told_of_itself",
-        "circle",
+        "swim_state",
         "view",
     )  # fmt: skip
 
@@ -94,14 +94,14 @@ class Swim:
         is_ephemeral: Callable[[NodeId], bool] = lambda node: False,
     ) -> None:
         self.view = View(base, node)
-        self.circle = Circle(node, instance, first_incarnation(boot), rings, self.view, random)
-        self._dissemination = Dissemination(self.circle)
-        self._comparison = ViewComparison(self.circle, self._dissemination, self._learn)
-        self._suspicions = Suspicions(self.circle, self._dissemination, self._hear)
-        self._hearsay = Hearsay(self.circle, self._dissemination, self._hear)
-        self._probes = Probes(self.circle, self._dissemination, self._suspicions.on_unanswered)
-        self._reconnection = Reconnection(self.circle, is_ephemeral)
-        self._own_life = OwnLife(self.circle, self._dissemination)
+        self.swim_state = SwimState(node, instance, first_incarnation(boot), rings, self.view, random)
+        self._dissemination = Dissemination(self.swim_state)
+        self._comparison = ViewComparison(self.swim_state, self._dissemination, self._learn)
+        self._suspicions = Suspicions(self.swim_state, self._dissemination, self._hear)
+        self._stale_reports = StaleReports(self.swim_state, self._dissemination, self._hear)
+        self._probes = Probes(self.swim_state, self._dissemination, self._suspicions.on_unanswered)
+        self._reconnection = Reconnection(self.swim_state, is_ephemeral)
+        self._own_life = Incarnation(self.swim_state, self._dissemination)
         self._challenges: dict[NodeId, Challenge] = {}  # at most one for each peer we have a session with
         self._told_of_itself: dict[NodeId, None] = {}  # since the last tick
         self._tick_ms = -1
@@ -111,28 +111,28 @@ class Swim:
     @property
     def incarnation(self) -> int:
         """To be said in every hello, with the instance."""
-        return self.circle.incarnation
+        return self.swim_state.incarnation
 
     @property
     def health(self) -> int:
         """0: all is well here; up to 8: so many times more patient with others."""
-        return self.circle.health
+        return self.swim_state.health
 
     def is_alive(self, node: NodeId) -> bool:
         """Alive or suspected, as far as this node knows; itself always."""
-        return self.circle.lives(node)
+        return self.swim_state.lives(node)
 
     def kept(self) -> tuple[NodeId, ...]:
         """With whom sessions are to be kept now, in name order."""
-        return self.circle.kept()
+        return self.swim_state.kept()
 
     def neighbours(self) -> tuple[NodeId, ...]:
         """Whom to tell what is new: the next live node on each ring with which a session stands."""
-        return self.circle.told()
+        return self.swim_state.told()
 
     def beyond(self) -> tuple[NodeId, ...]:
         """With whom to compare after news: those behind the neighbours, who miss it when one of these has just died."""
-        return self.circle.rings.beyond(self.circle.node, self.circle.reaches)
+        return self.swim_state.rings.beyond(self.swim_state.node, self.swim_state.reaches)
 
     # --- inputs ---
 
@@ -141,11 +141,11 @@ class Swim:
         late_ms = max(lag_ms, now_ms - self._tick_ms - TICK_MS) if self._tick_ms >= 0 else lag_ms
         self._tick_ms = now_ms
         self._told_of_itself.clear()
-        self.circle.advance(now_ms)
+        self.swim_state.advance(now_ms)
         if self._silent():
             return self._settle()
         if late_ms >= LAG_MS:  # answers may lie unread: nothing expires before the next tick
-            self.circle.worsen(min(LAG_HEALTH_MAX, 1 + late_ms // LAG_STEP_MS))
+            self.swim_state.worsen(min(LAG_HEALTH_MAX, 1 + late_ms // LAG_STEP_MS))
         else:
             self._expire()
         self._probes.turn()
@@ -157,22 +157,22 @@ class Swim:
 
     def wake(self, now_ms: int) -> list[Output]:
         """Answers `Wake`."""
-        self.circle.advance(now_ms)
+        self.swim_state.advance(now_ms)
         return self._settle()
 
     def on_message(self, peer: NodeId, message: Message, now_ms: int) -> list[Output]:
         """A message over a session that stands."""
-        self.circle.advance(now_ms)
-        if peer in self.circle.sessions and not self._silent():
-            self.circle.heard_ms[peer] = self.circle.lived_ms
+        self.swim_state.advance(now_ms)
+        if peer in self.swim_state.sessions and not self._silent():
+            self.swim_state.heard_ms[peer] = self.swim_state.lived_ms
             self._read(peer, message)
             self._tell_of_itself(peer)
         return self._settle()
 
     def session_up(self, peer: NodeId, incarnation: int, instance: int, now_ms: int) -> list[Output]:
         """A session stands; the peer said this in its hello. It may replace one that stood."""
-        self.circle.advance(now_ms)
-        self.circle.opened(peer, instance)
+        self.swim_state.advance(now_ms)
+        self.swim_state.opened(peer, instance)
         if not self._silent():
             self._hear(Claim(peer, Standing.ALIVE, incarnation, instance), peer)
             entry = self.view.get(peer)
@@ -187,25 +187,25 @@ class Swim:
 
     def session_down(self, peer: NodeId, now_ms: int) -> list[Output]:
         """A session ended, whatever the reason: is the peer still there?"""
-        self.circle.advance(now_ms)
-        self.circle.closed(peer)
+        self.swim_state.advance(now_ms)
+        self.swim_state.closed(peer)
         challenge = self._challenges.pop(peer, None)
         if challenge is not None:
-            self.circle.out.append(Verdict(peer, challenge.instance, True))
-        if not self._silent() and self.view.lives(peer) and peer in self.circle.kept():
+            self.swim_state.out.append(Verdict(peer, challenge.instance, True))
+        if not self._silent() and self.view.lives(peer) and peer in self.swim_state.kept():
             self._probes.on_session_lost(peer)
         return self._settle()
 
     def on_dial_failed(self, peer: NodeId, now_ms: int) -> list[Output]:
         """A session could not be had."""
-        self.circle.advance(now_ms)
-        if not self._silent() and self.view.lives(peer) and peer in self.circle.kept():
+        self.swim_state.advance(now_ms)
+        if not self._silent() and self.view.lives(peer) and peer in self.swim_state.kept():
             self._probes.on_session_lost(peer)
         return self._settle()
 
     def on_claims(self, claims: Iterable[Claim], now_ms: int) -> list[Output]:
         """Claims from elsewhere than a message."""
-        self.circle.advance(now_ms)
+        self.swim_state.advance(now_ms)
         self._hear_all(tuple(claims), "")
         return self._settle()
 
@@ -215,47 +215,47 @@ class Swim:
         A newer life of a peer usually means that it restarted. Where the older one still answers, it is another
         machine.
         """
-        self.circle.advance(now_ms)
-        current = self.circle.sessions.get(peer)
+        self.swim_state.advance(now_ms)
+        current = self.swim_state.sessions.get(peer)
         if current is None or current == instance:
-            self.circle.out.append(Verdict(peer, instance, True))
+            self.swim_state.out.append(Verdict(peer, instance, True))
         elif peer in self._challenges:
-            self.circle.out.append(
+            self.swim_state.out.append(
                 Verdict(peer, instance, False, f"another life of {peer} is being checked: try again")
             )
         else:
-            due_ms = self.circle.lived_ms + DIRECT_MS * (1 + self.circle.health)
+            due_ms = self.swim_state.lived_ms + DIRECT_MS * (1 + self.swim_state.health)
             self._challenges[peer] = Challenge(self._probes.next_number(), instance, due_ms)
-            self.circle.say(peer, Ping(self._challenges[peer].number))
+            self.swim_state.say(peer, Ping(self._challenges[peer].number))
         return self._settle()
 
     def leave(self, now_ms: int) -> list[Output]:
         """Goodbye: told to every peer, and by them to all; nobody suspects us. Nothing is said after this."""
-        self.circle.advance(now_ms)
+        self.swim_state.advance(now_ms)
         if not self._silent():
-            self.circle.leaving = True
-            for peer in sorted(self.circle.sessions):
-                self._dissemination.tell(peer, (self.circle.node,))
+            self.swim_state.leaving = True
+            for peer in sorted(self.swim_state.sessions):
+                self._dissemination.tell(peer, (self.swim_state.node,))
         return self._settle()
 
     def enrol(self, rings: Rings) -> None:
         """Other members have places on the rings now."""
-        self.circle.enrol(rings)
+        self.swim_state.enrol(rings)
 
     def list_hosts(self, nodes: Iterable[NodeId]) -> None:
         """Hosts of the hosts file: those never heard of are dialled for ever."""
         for node in nodes:
-            if node != self.circle.node:
+            if node != self.swim_state.node:
                 self.view.list_host(node)
 
     def _silent(self) -> bool:
         """Whether nothing is to be said any more: we said goodbye, or yielded to a twin."""
-        return self.circle.leaving or self._own_life.yielded
+        return self.swim_state.leaving or self._own_life.yielded
 
     def _settle(self) -> list[Output]:
         if not self._silent():
             self._dissemination.flush()
-        out, self.circle.out = self.circle.out, []
+        out, self.swim_state.out = self.swim_state.out, []
         return out
 
     # --- messages ---
@@ -277,7 +277,7 @@ class Swim:
                 self._hear_all(message.claims, peer)
             case Questions():
                 self._asked_about(message.claims, peer)
-            case ViewFold():
+            case ViewChecksum():
                 self._comparison.on_view_fold(peer, message)
             case ViewBuckets():
                 self._comparison.on_view_buckets(peer, message)
@@ -291,15 +291,15 @@ class Swim:
             return False
         del self._challenges[peer]
         why = f"another machine runs as {peer} and answers: stop it, or join under a name of your own"  # 120 bytes pass
-        self.circle.out.append(Verdict(peer, challenge.instance, False, why))
+        self.swim_state.out.append(Verdict(peer, challenge.instance, False, why))
         return True
 
     def _tell_of_itself(self, peer: NodeId) -> None:
         """Whoever speaks is there: when it counts as suspect or dead, it must hear so, to refute it."""
-        claims = self.circle.about(peer)
+        claims = self.swim_state.about(peer)
         if claims and peer not in self._told_of_itself:
             self._told_of_itself[peer] = None
-            self.circle.say(peer, Claims(claims))
+            self.swim_state.say(peer, Claims(claims))
 
     # --- claims ---
 
@@ -312,10 +312,10 @@ class Swim:
     def _asked_about(self, claims: tuple[Claim, ...], peer: NodeId) -> None:
         """Somebody who was away calls these dead: refute it, say what we know, or ask on."""
         for claim in claims:
-            if claim.node == self.circle.node:
+            if claim.node == self.swim_state.node:
                 self._own_life.on_claim(claim, peer)
             else:
-                self._hearsay.ask(claim, peer)
+                self._stale_reports.ask(claim, peer)
         known = [claim.node for claim in claims if self._knows_better(claim)]
         if known:
             self._dissemination.tell(peer, known)
@@ -339,17 +339,17 @@ class Swim:
         return entry.lives != (claim.standing <= Standing.SUSPECT)
 
     def _hear(self, claim: Claim, peer: NodeId) -> None:
-        if claim.node == self.circle.node:
+        if claim.node == self.swim_state.node:
             self._own_life.on_claim(claim, peer)
         elif claim.standing is Standing.SUSPECT:
             if self._suspicions.on_accusation(claim, peer):
                 self._probes.begin(claim.node)
-        elif peer and self._hearsay.doubts(claim, peer):
-            self._hearsay.ask(claim, peer)
+        elif peer and self._stale_reports.doubts(claim, peer):
+            self._stale_reports.ask(claim, peer)
         elif claim.standing is Standing.DEAD and peer and self._just_spoke(claim.node):
-            self.circle.say(claim.node, Claims((claim,)))  # whoever says so is wrong: it can refute that itself
+            self.swim_state.say(claim.node, Claims((claim,)))  # whoever says so is wrong: it can refute that itself
         else:
-            changed = self.view.merge(claim, self.circle.now_ms)
+            changed = self.view.merge(claim, self.swim_state.now_ms)
             if changed is not None:
                 self._became(claim.node, *changed, peer)
 
@@ -358,15 +358,15 @@ class Swim:
 
         It may be one that cannot hear: what it says must not cut our own sessions off.
         """
-        heard_ms = self.circle.heard_ms.get(node)
+        heard_ms = self.swim_state.heard_ms.get(node)
         lives = heard_ms is not None and self.view.lives(node)
-        return lives and self.circle.lived_ms - (heard_ms or 0) < SPOKE_MS
+        return lives and self.swim_state.lived_ms - (heard_ms or 0) < SPOKE_MS
 
     def _became(self, node: NodeId, old: Belief | None, new: Belief, peer: NodeId) -> None:
         """We believe something else of a node than before."""
         why = f"{peer} told it" if peer not in ("", node) else "it said so" if peer else "no answer in time"
-        self.circle.note(node, old, new, why)
-        self._dissemination.news(node, peer, urgent=old is None or old.lives != new.lives)
+        self.swim_state.note(node, old, new, why)
+        self._dissemination.rumors(node, peer, urgent=old is None or old.lives != new.lives)
         self._suspicions.on_belief_changed(node, old, new)
         if new.standing is Standing.DEAD:
             self._tell_of_itself(node)
@@ -377,10 +377,10 @@ class Swim:
         """Questions without an answer, suspicions without a refutation, newcomers whose older life said nothing."""
         self._probes.expire()
         self._suspicions.expire()
-        self._hearsay.expire()
-        for node in self._suspicions.hearsay():
+        self._stale_reports.expire()
+        for node in self._suspicions.stale_reports():
             self._probes.begin(node)
         for peer, challenge in list(self._challenges.items()):
-            if self.circle.lived_ms >= challenge.due_ms:
+            if self.swim_state.lived_ms >= challenge.due_ms:
                 del self._challenges[peer]
-                self.circle.out.append(Verdict(peer, challenge.instance, True))
+                self.swim_state.out.append(Verdict(peer, challenge.instance, True))

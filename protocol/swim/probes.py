@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from protocol.swim.claims import Ack, Claim, Nack, Ping, PingRequest
 from protocol.swim.dissemination import Dissemination
-from protocol.swim.state import TICK_MS, Circle
+from protocol.swim.state import TICK_MS, SwimState
 from protocol.values import NodeId
 
 DIRECT_MS = TICK_MS - 100  # a tick that comes a little early does not double the time-out
@@ -62,12 +62,14 @@ class Probes:
         "_relays",
         "_rest",
         "_turn",
-        "circle",
+        "swim_state",
         "unanswered",
     )
 
-    def __init__(self, circle: Circle, dissemination: Dissemination, unanswered: Callable[[NodeId], None]) -> None:
-        self.circle = circle
+    def __init__(
+        self, swim_state: SwimState, dissemination: Dissemination, unanswered: Callable[[NodeId], None]
+    ) -> None:
+        self.swim_state = swim_state
         self.unanswered = unanswered
         self._dissemination = dissemination
         self._number = 0
@@ -85,30 +87,30 @@ class Probes:
 
     def expire(self) -> None:
         """What was not answered in time."""
-        lived_ms = self.circle.lived_ms
+        lived_ms = self.swim_state.lived_ms
         for probe in [probe for probe in self._probes.values() if lived_ms >= probe.due_ms]:
-            if not self.circle.lives(probe.target):
+            if not self.swim_state.lives(probe.target):
                 self._end(probe)
             elif probe.indirect:
                 self._end(probe)
                 if probe.helpers and not probe.nacks:
-                    self.circle.worsen()
+                    self.swim_state.worsen()
                 self.unanswered(probe.target)
             else:
                 self._ask_others(probe)
         for number, relay in list(self._relays.items()):
             if not relay.nacked and lived_ms - relay.since_ms >= NACK_MS:
                 relay.nacked = True
-                self.circle.say(relay.asker, Nack(relay.number))
+                self.swim_state.say(relay.asker, Nack(relay.number))
             if lived_ms - relay.since_ms >= RELAY_MS:
                 del self._relays[number]
 
     def turn(self) -> None:
         """Probe the next of our targets; less often while our own health is bad."""
-        targets = self.circle.targets()
+        targets = self.swim_state.targets()
         self._rest = max(0, self._rest - 1)
         if targets and not self._rest:
-            self._rest = self.circle.health + 1
+            self._rest = self.swim_state.health + 1
             self._turn += 1
             self.begin(targets[self._turn % len(targets)])
 
@@ -120,36 +122,36 @@ class Probes:
             return
         probe = Probe(target, self.next_number(), self._due(DIRECT_MS))
         self._probes[probe.number] = self._by_target[target] = probe
-        if target in self.circle.sessions:
-            self._ping(target, probe.number, self.circle.about(target))
+        if target in self.swim_state.sessions:
+            self._ping(target, probe.number, self.swim_state.about(target))
         else:
             self._ask_others(probe)
 
     def _due(self, patience_ms: int) -> int:
-        return self.circle.lived_ms + patience_ms * (1 + self.circle.health)
+        return self.swim_state.lived_ms + patience_ms * (1 + self.swim_state.health)
 
     def _ping(self, target: NodeId, number: int, about: tuple[Claim, ...]) -> None:
         """With what the target must hear of itself, and what is carried along."""
-        if target in self.circle.sessions:
-            self.circle.say(target, Ping(number, about + self._dissemination.carry()))
+        if target in self.swim_state.sessions:
+            self.swim_state.say(target, Ping(number, about + self._dissemination.carry()))
 
     def _ask_others(self, probe: Probe) -> None:
         probe.indirect = True
         probe.due_ms = self._due(INDIRECT_MS)
-        self.circle.need(probe.target, "it is probed")
+        self.swim_state.need(probe.target, "it is probed")
         for helper in self._choose(probe.target):
             probe.helpers[helper] = None
-            self.circle.say(helper, PingRequest(probe.number, probe.target, self.circle.about(probe.target)))
+            self.swim_state.say(helper, PingRequest(probe.number, probe.target, self.swim_state.about(probe.target)))
 
     def _choose(self, target: NodeId) -> list[NodeId]:
         """Helpers: first those that have a session with the target themselves."""
-        circle = self.circle
-        able = [peer for peer in sorted(circle.sessions) if peer != target and circle.lives(peer)]
-        near = {*circle.rings.session_peers(target, circle.lives)}
+        swim_state = self.swim_state
+        able = [peer for peer in sorted(swim_state.sessions) if peer != target and swim_state.lives(peer)]
+        near = {*swim_state.rings.session_peers(target, swim_state.lives)}
         preferred = [peer for peer in able if peer in near]
         others = [peer for peer in able if peer not in near]
-        chosen = circle.random.sample(preferred, min(HELPERS, len(preferred)))
-        return chosen + circle.random.sample(others, min(HELPERS - len(chosen), len(others)))
+        chosen = swim_state.random.sample(preferred, min(HELPERS, len(preferred)))
+        return chosen + swim_state.random.sample(others, min(HELPERS - len(chosen), len(others)))
 
     def _end(self, probe: Probe) -> None:
         del self._probes[probe.number], self._by_target[probe.target]
@@ -160,13 +162,13 @@ class Probes:
         probe = self._probes.get(message.number)
         if probe is not None and (peer == probe.target or peer in probe.helpers):
             self._end(probe)
-            self.circle.improve()
+            self.swim_state.improve()
             return
         relay = self._relays.get(message.number)
         if relay is not None and peer == relay.target:
             del self._relays[message.number]
-            known = self.circle.claim(peer)
-            self.circle.say(relay.asker, Ack(relay.number, (known,) if known is not None else ()))
+            known = self.swim_state.claim(peer)
+            self.swim_state.say(relay.asker, Ack(relay.number, (known,) if known is not None else ()))
 
     def on_nack(self, peer: NodeId, message: Nack) -> None:
         probe = self._probes.get(message.number)
@@ -175,27 +177,27 @@ class Probes:
 
     def on_ping(self, peer: NodeId, message: Ping) -> None:
         """Answer, with our own claim when the sender holds another of us."""
-        mentioned = any(claim.node == self.circle.node for claim in message.claims)
-        own = (self.circle.own(),) if mentioned else ()
-        self.circle.say(peer, Ack(message.number, own + self._dissemination.carry()))
+        mentioned = any(claim.node == self.swim_state.node for claim in message.claims)
+        own = (self.swim_state.own(),) if mentioned else ()
+        self.swim_state.say(peer, Ack(message.number, own + self._dissemination.carry()))
 
     def on_ping_request(self, peer: NodeId, message: PingRequest) -> None:
-        if message.target == self.circle.node:
-            self.circle.say(peer, Ack(message.number, (self.circle.own(),)))
-        elif len(self._relays) >= RELAYS_MAX or self.circle.view.get(message.target) is None:
-            self.circle.say(peer, Nack(message.number))
+        if message.target == self.swim_state.node:
+            self.swim_state.say(peer, Ack(message.number, (self.swim_state.own(),)))
+        elif len(self._relays) >= RELAYS_MAX or self.swim_state.view.get(message.target) is None:
+            self.swim_state.say(peer, Nack(message.number))
         else:
             number = self.next_number()
             claims = tuple(claim for claim in message.claims if claim.node == message.target)[:1]
-            relay = Relay(message.target, peer, message.number, self.circle.lived_ms, claims)
+            relay = Relay(message.target, peer, message.number, self.swim_state.lived_ms, claims)
             self._relays[number] = relay
             self._ping(message.target, number, claims)
-            self.circle.need(message.target, f"{peer} asks to probe it")
+            self.swim_state.need(message.target, f"{peer} asks to probe it")
 
     def session_up(self, peer: NodeId) -> None:
         """Whoever waited for a session with this peer asks now."""
         if peer in self._by_target:
-            self._ping(peer, self._by_target[peer].number, self.circle.about(peer))
+            self._ping(peer, self._by_target[peer].number, self.swim_state.about(peer))
         for number, relay in self._relays.items():
             if relay.target == peer:
                 self._ping(peer, number, relay.claims)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from protocol.swim.claims import Changed
 from protocol.swim.rings import dials
-from protocol.swim.state import Circle
+from protocol.swim.state import SwimState
 from protocol.values import NodeId
 
 PEER_DIALS_TICKS = 3  # a peer whose part it is to dial and that has not, perhaps cannot reach us
@@ -26,10 +26,10 @@ REAP_EVERY_TICKS = 60
 class Reconnection:
     """Says which sessions are needed, and forgets the ephemeral dead."""
 
-    __slots__ = ("_ephemeral", "_missing", "_retries", "_stray_ms", "_ticks", "circle")
+    __slots__ = ("_ephemeral", "_missing", "_retries", "_stray_ms", "_ticks", "swim_state")
 
-    def __init__(self, circle: Circle, is_ephemeral: Callable[[NodeId], bool]) -> None:
-        self.circle = circle
+    def __init__(self, swim_state: SwimState, is_ephemeral: Callable[[NodeId], bool]) -> None:
+        self.swim_state = swim_state
         self._ephemeral = is_ephemeral
         self._missing: dict[NodeId, int] = {}  # ticks for which a session that is to be kept is missing
         self._retries: dict[NodeId, tuple[int, int]] = {}  # dead ring neighbours: when next, after which interval
@@ -38,7 +38,7 @@ class Reconnection:
 
     def tick(self) -> None:
         self._keep_sessions()
-        if self.circle.view.absent():
+        if self.swim_state.view.absent():
             self._seek_absent()
         else:
             self._retries.clear()
@@ -48,24 +48,24 @@ class Reconnection:
 
     def _keep_sessions(self) -> None:
         """Those that are to be kept and are missing: the smaller id dials, the other when that does not help."""
-        missing = [peer for peer in self.circle.kept() if peer not in self.circle.sessions]
+        missing = [peer for peer in self.swim_state.kept() if peer not in self.swim_state.sessions]
         self._missing = {peer: self._missing.get(peer, 0) + 1 for peer in missing}
         for peer, ticks in self._missing.items():
-            if dials(self.circle.node, peer) or ticks > PEER_DIALS_TICKS:
-                self.circle.need(peer, "a ring neighbour")
+            if dials(self.swim_state.node, peer) or ticks > PEER_DIALS_TICKS:
+                self.swim_state.need(peer, "a ring neighbour")
 
     def _seek_absent(self) -> None:
-        absent, now_ms = self.circle.view.absent(), self.circle.now_ms
-        due = [node for node in self.circle.around() if node in absent and self._retry_is_due(node)]
-        if now_ms - self._stray_ms >= STRAY_MS or not self.circle.sessions:
+        absent, now_ms = self.swim_state.view.absent(), self.swim_state.now_ms
+        due = [node for node in self.swim_state.around() if node in absent and self._retry_is_due(node)]
+        if now_ms - self._stray_ms >= STRAY_MS or not self.swim_state.sessions:
             self._stray_ms = now_ms
-            due.append(self.circle.random.choice(list(absent)))
+            due.append(self.swim_state.random.choice(list(absent)))
         for node in dict.fromkeys(due):
-            self.circle.need(node, "is it back?")
+            self.swim_state.need(node, "is it back?")
         self._retries = {node: retry for node, retry in self._retries.items() if node in absent}
 
     def _retry_is_due(self, node: NodeId) -> bool:
-        now_ms = self.circle.now_ms
+        now_ms = self.swim_state.now_ms
         due_ms, interval_ms = self._retries.get(node, (now_ms, RETRY_MS_MIN))
         if now_ms < due_ms:
             return False
@@ -74,10 +74,10 @@ class Reconnection:
 
     def _reap(self) -> None:
         """Ephemeral nodes that did not come back."""
-        view = self.circle.view
+        view = self.swim_state.view
         for node in [node for node in view.absent() if self._ephemeral(node)]:
             entry = view.get(node)
-            if entry is not None and self.circle.now_ms - entry.since_ms >= REAP_MS:
+            if entry is not None and self.swim_state.now_ms - entry.since_ms >= REAP_MS:
                 view.forget(node)
                 away = f"away for {REAP_MS // 60_000} minutes"
-                self.circle.out.append(Changed(node, entry.standing, None, entry.incarnation, away))
+                self.swim_state.out.append(Changed(node, entry.standing, None, entry.incarnation, away))

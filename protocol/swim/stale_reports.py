@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from protocol.swim.claims import Claim, Standing
 from protocol.swim.dissemination import Dissemination
-from protocol.swim.state import Circle
+from protocol.swim.state import SwimState
 from protocol.values import NodeId
 
 RETURNED_MS = 60_000  # a peer heard of for the first time, or again, within this may know old things
@@ -28,40 +28,42 @@ class Question:
     due_ms: int  # in lived time
 
 
-class Hearsay:
+class StaleReports:
     """Open questions: at most one for each node known."""
 
-    __slots__ = ("_dissemination", "_open", "circle", "hear")
+    __slots__ = ("_dissemination", "_open", "hear", "swim_state")
 
-    def __init__(self, circle: Circle, dissemination: Dissemination, hear: Callable[[Claim, NodeId], None]) -> None:
-        self.circle = circle
+    def __init__(
+        self, swim_state: SwimState, dissemination: Dissemination, hear: Callable[[Claim, NodeId], None]
+    ) -> None:
+        self.swim_state = swim_state
         self.hear = hear
         self._dissemination = dissemination
         self._open: dict[NodeId, Question] = {}
 
     def doubts(self, claim: Claim, peer: NodeId) -> bool:
         """Whether a death told by this peer is to be asked about rather than believed."""
-        entry = self.circle.view.get(peer)
-        if claim.standing is not Standing.DEAD or entry is None or not self.circle.view.lives(claim.node):
+        entry = self.swim_state.view.get(peer)
+        if claim.standing is not Standing.DEAD or entry is None or not self.swim_state.view.lives(claim.node):
             return False
-        return not entry.lives or 0 < entry.since_ms > self.circle.now_ms - RETURNED_MS
+        return not entry.lives or 0 < entry.since_ms > self.swim_state.now_ms - RETURNED_MS
 
     def ask(self, claim: Claim, peer: NodeId) -> None:
         """Pass a question on, once; `peer` asked it."""
-        entry = self.circle.view.get(claim.node)
+        entry = self.swim_state.view.get(claim.node)
         if entry is None or claim.incarnation < entry.incarnation or not entry.lives:
             return
         known = self._open.get(claim.node)
         if known is None or known.claim.incarnation < claim.incarnation:
-            self._open[claim.node] = Question(claim, self.circle.lived_ms + ANSWER_MS)
+            self._open[claim.node] = Question(claim, self.swim_state.lived_ms + ANSWER_MS)
             self._dissemination.question(claim, peer)
 
     def expire(self) -> None:
         """What was answered is no question any more; what was not is believed."""
         for node, question in list(self._open.items()):
-            entry = self.circle.view.get(node)
+            entry = self.swim_state.view.get(node)
             if entry is None or not entry.lives or entry.incarnation > question.claim.incarnation:
                 del self._open[node]
-            elif self.circle.lived_ms >= question.due_ms:
+            elif self.swim_state.lived_ms >= question.due_ms:
                 del self._open[node]
                 self.hear(question.claim, "")

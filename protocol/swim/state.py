@@ -31,7 +31,7 @@ NO_WALK: Walk = (-1, -1, ())
 
 
 @dataclass(slots=True)
-class Circle:
+class SwimState:
     """Only `Swim` sets time and sessions; the machines beside it read, say and ask."""
 
     node: NodeId

@@ -150,7 +150,7 @@ class View:
         old = self.get(claim.node)
         if old is not None and old.order >= (claim.incarnation, claim.standing, claim.instance):
             return None
-        if old is None and (claim.standing is not Standing.ALIVE or not self._has_room()):
+        if old is None and (claim.standing is not Standing.ALIVE or not self._has_space()):
             return None
         since_ms = old.since_ms if old is not None and old.standing is claim.standing else now_ms
         new = Belief(claim.standing, claim.incarnation, claim.instance, since_ms)
@@ -159,7 +159,7 @@ class View:
 
     def list_host(self, node: NodeId) -> None:
         """A host of the hosts file that may never have spoken: to be dialled."""
-        if self.get(node) is None and self._has_room():
+        if self.get(node) is None and self._has_space():
             self._set(node, None, UNHEARD)
 
     def forget(self, node: NodeId) -> None:
@@ -169,7 +169,7 @@ class View:
         if node in self._base.entries:
             self._forgotten[node] = None
 
-    def _has_room(self) -> bool:
+    def _has_space(self) -> bool:
         if len(self._base.entries) + len(self._entries) < NODES_MAX:
             return True
         self.ignored += 1

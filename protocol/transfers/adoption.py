@@ -20,7 +20,7 @@ from protocol.gossip.members import Membership
 from protocol.names import publishable
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.conflicts import is_void, lacking
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.transfers.publication import Publications
 from protocol.values import Batch, Record, Rows, State
@@ -50,17 +50,17 @@ class Adoption:
         self,
         ctx: Context,
         members: Membership,
-        debts: Debts,
+        backlog: ReplicationBacklog,
         acceptance: Acceptance,
         publications: Publications,
-        owe: Callable[[Record, bool], None],
+        enqueue: Callable[[Record, bool], None],
     ) -> None:
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.acceptance = acceptance
         self.publications = publications
-        self.owe = owe
+        self.enqueue = enqueue
 
     def adopt(self, event: Adopt) -> None:
         verdict = self.judge(event.record)
@@ -78,7 +78,7 @@ class Adoption:
             return Judgement(Availability.REFUSED, record, refusal)
         siblings = self._siblings(record)
         named = [sibling for sibling in siblings if sibling.order == record.order]
-        candidates = (record, *named, *self.ctx.catalogue.sharers(record.digest))
+        candidates = (record, *named, *self.ctx.catalog.sharers(record.digest))
         kept = next((version for version in candidates if not self._outlived(version)), None)
         if kept is None:
             return Judgement(Availability.GONE, record, self._outlived(record))
@@ -124,11 +124,11 @@ class Adoption:
 
     def _is_there(self, record: Record) -> bool:
         """Whether enough of those who are alive have the bytes for this record, or we do: then the rest is repair's."""
-        if record.key in self.debts.open:
-            return self.debts.open[record.key].own or self.ctx.holds(record.digest)
+        if record.key in self.backlog.open:
+            return self.backlog.open[record.key].own or self.ctx.holds(record.digest)
         if not self.ctx.knows_record(record):
             return False
-        stores = {h.store for h in self.debts.copies_of(record.digest) if self.members.is_alive(h.node)}
+        stores = {h.store for h in self.backlog.copies_of(record.digest) if self.members.is_alive(h.node)}
         return self.ctx.store in stores or len(stores) >= self.ctx.min_copies(record)
 
     def _is_forgotten(self, record: Record, left_ms: int) -> bool:
@@ -145,8 +145,8 @@ class Adoption:
 
         def done() -> None:
             self.publications.tell(rows)
-            self.owe(record, not isinstance(source, Referenced))
-            if (record.origin != self.ctx.node or self.debts.is_alone) and not self.ctx.excluded:
+            self.enqueue(record, not isinstance(source, Referenced))
+            if (record.origin != self.ctx.node or self.backlog.is_alone) and not self.ctx.excluded:
                 # a copy like any other, which counts though nobody else is there
                 self.publications.publish_later(record)
             self._answer(event, record)
@@ -159,6 +159,6 @@ class Adoption:
         self.ctx.commit(Batch(rows, places), done, failed, Entry(record, source))
 
     def _answer(self, event: Adopt, record: Record) -> None:
-        receipts = self.debts.receipts(record)
-        durable = self.debts.enough(record, 0, 0)
+        receipts = self.backlog.receipts(record)
+        durable = self.backlog.enough(record, 0, 0)
         self.ctx.emit(Answer(event.request, "", record, copies=len(receipts), durable=durable))

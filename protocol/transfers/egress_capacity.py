@@ -6,18 +6,18 @@ from protocol.context import Context
 from protocol.fleet import Routing
 from protocol.gossip.members import Membership
 from protocol.links.egress import UNLIMITED, Budgets, Flow, budgets_of
-from protocol.placement.ranking import Seats, counting_seats
+from protocol.placement.ranking import PlacementCandidates, counting_candidates
 from protocol.values import NodeId
 
 
-class Outlets:
+class EgressCapacity:
     """Rates are bytes per second; the node's own is an argument, None where nothing limits it."""
 
     def __init__(self, ctx: Context, members: Membership) -> None:
         self._ctx = ctx
         self._members = members
         self._routing: Routing | None = None  # what follows is worked out again when these two are others
-        self._seats: Seats | None = None
+        self._candidates: PlacementCandidates | None = None
         self._each: dict[NodeId, float] = {}
         self._together = UNLIMITED
 
@@ -38,10 +38,12 @@ class Outlets:
     def _look(self) -> None:
         routing = self._ctx.routing
         limited = routing.peer_limits or routing.provider_limits
-        seats = counting_seats(self._members.seats(self._ctx.store), routing.min_copies) if limited else None
-        if routing is not self._routing or seats is not self._seats:
-            self._routing, self._seats = routing, seats
-            self._add_up([self._flow(seat.node) for seat in seats or ()])
+        candidates = (
+            counting_candidates(self._members.candidates(self._ctx.store), routing.min_copies) if limited else None
+        )
+        if routing is not self._routing or candidates is not self._candidates:
+            self._routing, self._candidates = routing, candidates
+            self._add_up([self._flow(candidate.node) for candidate in candidates or ()])
 
     def _add_up(self, flows: list[Flow]) -> None:
         budgets = budgets_of(self._ctx.fleet, self._ctx.node)

@@ -10,7 +10,7 @@ from protocol.values import Digest, NodeId
 
 def holders(ctx: Context, members: Membership, digest: Digest, offered_by: NodeId = "") -> list[NodeId]:
     """Live holders and their mates, in an order of our own, so that many do not all begin with the same one."""
-    holdings = ctx.catalogue.holdings(digest)
+    holdings = ctx.catalog.holdings(digest)
     nodes = {offered_by, *(holding.node for holding in holdings)} & members.alive.keys()
-    nodes |= members.mates_of(dict.fromkeys(holding.store for holding in holdings))
+    nodes |= members.root_peers_of(dict.fromkeys(holding.store for holding in holdings))
     return sorted(nodes, key=lambda node: (hash_order(node, ctx.node), node))

@@ -22,7 +22,7 @@ from protocol.transfers.outbound import RECEIPT_MS_MAX, SMALL_BYTES, UPLOAD_BYTE
 from protocol.transfers.publication import Publications
 from protocol.transfers.swarms import Swarms
 from protocol.transfers.upload_requests import Errands
-from protocol.values import Batch, ChunkRange, Digest, NodeId, Parcel, Record, Rows
+from protocol.values import Batch, ChunkRange, Digest, NodeId, OfferItem, Record, Rows
 
 INCOMING_MAX = 64  # transfers being received: 4 from each of 16 peers; each has staging files and a thread
 ARRIVING_MAX = 50_000  # digests on their way in: INCOMING_MAX offers of 1,000 at most, with slack
@@ -70,7 +70,7 @@ class Inbound:
     def on_offer(self, peer: NodeId, offer: m.Offer) -> None:
         """Judge an offer. Its records are committed first, for the sender counts `have` as a receipt."""
         records = [parcel.record for parcel in offer.parcels]
-        self.ctx.catalogue.expect([record.name for record in records], [record.digest for record in records])
+        self.ctx.catalog.expect([record.name for record in records], [record.digest for record in records])
         named = [record for record in records if self._only_lacks_record(record)]
         if not named:
             self._judge(peer, offer)
@@ -88,7 +88,7 @@ class Inbound:
     def _only_lacks_record(self, record: Record) -> bool:
         """Whether we hold the bytes of an artifact whose record is not in our manifest (yet)."""
         held = self.policy.holds(record.digest) and not self.policy.refusal(record)
-        return held and self.ctx.catalogue.record(record.key) is None
+        return held and self.ctx.catalog.record(record.key) is None
 
     def _judge(self, peer: NodeId, offer: m.Offer) -> None:
         if offer.pull and len(offer.parcels) == 1 and self._may_pull(offer.parcels[0].record):
@@ -181,7 +181,7 @@ class Inbound:
         if refusal := "" if record.digest in self.errands.open else self.policy.refusal(record):
             return refusal
         if self.policy.holds(record.digest):
-            known = self.ctx.catalogue.record(record.key) is not None
+            known = self.ctx.catalog.record(record.key) is not None
             return m.HAVE if known else "its record could not be written"
         if record.digest in self.arriving:
             return m.BUSY
@@ -193,7 +193,7 @@ class Inbound:
 
     def _restate(self, peer: NodeId, have: list[Digest]) -> None:
         """The sender does not know that we hold these: repeat our (committed) statements to it."""
-        holdings = [h for digest in have for h in self.ctx.catalogue.holdings(digest) if h.store == self.ctx.store]
+        holdings = [h for digest in have for h in self.ctx.catalog.holdings(digest) if h.store == self.ctx.store]
         if holdings:
             self.ctx.send(peer, m.RowsMessage(Rows(holdings=tuple(holdings))))
 
@@ -233,13 +233,13 @@ class Inbound:
         wanted = {record.key: record for record in records if self.policy.wants(record)}
         if not backlog:
             self.expected.add((record for record in records if record.key not in wanted), self.ctx.now_ms)
-        self.ctx.catalogue.expect(digests=[record.digest for record in wanted.values()])
+        self.ctx.catalog.expect(digests=[record.digest for record in wanted.values()])
         for record in wanted.values():
             self.consider(record)
 
     def _consider_due(self) -> None:
         due = self.expected.overdue(self.ctx.now_ms, self.pushing())
-        self.ctx.catalogue.expect([record.name for record in due], [record.digest for record in due])
+        self.ctx.catalog.expect([record.name for record in due], [record.digest for record in due])
         for record in due:
             self.consider(record, waited=True)
 
@@ -317,7 +317,7 @@ class Inbound:
             due.append(digest)
             if len(due) == LOOKS_MAX:
                 break
-        self.ctx.catalogue.expect(digests=due)
+        self.ctx.catalog.expect(digests=due)
         return due
 
     def pushing(self) -> set[NodeId]:
@@ -345,7 +345,7 @@ class Inbound:
         incoming.tries = wanted.tries if wanted else 0
         self.incoming[incoming.key] = incoming
         self.arriving.setdefault(record.digest, incoming.key)  # a `get` may run beside a fetch of the same bytes
-        self.ctx.emit(Reserve(self.ctx.node, self._transfer, (Parcel(record),)))
+        self.ctx.emit(Reserve(self.ctx.node, self._transfer, (OfferItem(record),)))
 
     def _start_fetch(self, incoming: Incoming, missing: tuple[ChunkRange, ...]) -> None:
         record = incoming.offered[0]

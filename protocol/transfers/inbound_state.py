@@ -109,9 +109,9 @@ class Failures:
         while told and (len(told) > WANTED_MAX or next(iter(told.values())) + REPEAT_MS <= now_ms):
             told.popitem(last=False)
         key = (digest, "".join(filter(str.isalpha, why)))
-        news = key not in told
+        rumors = key not in told
         told.setdefault(key, now_ms)
-        return news
+        return rumors
 
 
 def hash_order(node: NodeId, own: NodeId) -> int:

@@ -28,14 +28,14 @@ from protocol.messages import (
     Unreachable,
     UploadRequest,
 )
-from protocol.placement.ranking import counted, counting_seats, lacking, pool, targets, unranked
-from protocol.replication.exposure import Survival, is_urgent, measure
-from protocol.replication.pending import Debt, Debts
-from protocol.transfers.egress_capacity import Outlets
-from protocol.transfers.indirect_queries import Inquiries
+from protocol.placement.ranking import counted, counting_candidates, lacking, pool, targets, unranked
+from protocol.replication.exposure import Exposure, is_urgent, measure
+from protocol.replication.pending import PendingReplication, ReplicationBacklog
+from protocol.transfers.egress_capacity import EgressCapacity
+from protocol.transfers.indirect_queries import IndirectQueries
 from protocol.transfers.pieces import Layout
 from protocol.transfers.uplink import Uplink
-from protocol.values import Digest, Holding, NodeId, Parcel, Record, RecordKey
+from protocol.values import Digest, Holding, NodeId, OfferItem, Record, RecordKey
 
 SMALL_BYTES = 1 << 20  # up to one chunk an artifact travels in a batch
 BATCH_BYTES = 8 << 20  # of small artifacts in one offer: 0.2 s at 400 Mbit/s, so that receipts keep flowing
@@ -90,14 +90,14 @@ class Lane:
 class Outbound:
     """Turns open debts into offers and uploads."""
 
-    def __init__(self, ctx: Context, members: Membership, debts: Debts) -> None:
+    def __init__(self, ctx: Context, members: Membership, backlog: ReplicationBacklog) -> None:
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.lanes: dict[NodeId, Lane] = {}
         self.uplink = Uplink()
-        self.outlets = Outlets(ctx, members)
-        self.inquiries = Inquiries(ctx, members, debts, self._answered)
+        self.egress_capacity = EgressCapacity(ctx, members)
+        self.indirect_queries = IndirectQueries(ctx, members, backlog, self._answered)
         self.held = False  # True while evacuation.py decides what is offered: then nothing is queued here
         self._transfer = 0
         self._unplanned: dict[RecordKey, None] = {}
@@ -113,52 +113,63 @@ class Outbound:
 
     # --- planning ---
 
-    def plan(self, debt: Debt) -> None:
+    def plan(self, pending: PendingReplication) -> None:
         """Queue the artifact for every store that is still needed and not asked yet."""
         if self.held:
             return
-        self._ask_holders(debt)
+        self._ask_holders(pending)
         now = self.ctx.now_ms
-        copies, seats = debt.copies or self.ctx.min_copies(debt.record), self.debts.seats_of(debt.record)
-        needed = unranked(seats, copies)
-        receipts = counted(self.debts.counting(debt.receipts), needed, seats)
-        have = receipts + [seat for seat in counting_seats(seats, copies) if seat.node in debt.asked]
+        copies, candidates = (
+            pending.copies or self.ctx.min_copies(pending.record),
+            self.backlog.candidates_of(pending.record),
+        )
+        needed = unranked(candidates, copies)
+        receipts = counted(self.backlog.counting(pending.receipts), needed, candidates)
+        have = receipts + [
+            candidate for candidate in counting_candidates(candidates, copies) if candidate.node in pending.asked
+        ]
         if lacking(copies, needed.domains, have):  # else enough are asked, and a thousand need not be ranked
-            busy = {node for node, (until, _) in debt.refused.items() if until > now}
-            around = pool(debt.record.ranked_by, seats, copies, needed.domains, self.ctx.kind(debt.record.name))
-            ranked = [seat for seat in around.seats if seat.node not in busy and seat.store != self.ctx.store]
-            for seat in targets(ranked, copies, needed.domains, have):
-                self._queue(debt, seat.node)
-        if not debt.asked:
-            self._unplanned[debt.record.key] = None
+            busy = {node for node, (until, _) in pending.refused.items() if until > now}
+            around = pool(
+                pending.record.ranked_by, candidates, copies, needed.domains, self.ctx.kind(pending.record.name)
+            )
+            ranked = [
+                candidate
+                for candidate in around.candidates
+                if candidate.node not in busy and candidate.store != self.ctx.store
+            ]
+            for candidate in targets(ranked, copies, needed.domains, have):
+                self._queue(pending, candidate.node)
+        if not pending.asked:
+            self._unplanned[pending.record.key] = None
 
-    def _ask_holders(self, debt: Debt) -> None:
+    def _ask_holders(self, pending: PendingReplication) -> None:
         """Who is said to have the bytes is offered them before others: it says that it has them, or takes them."""
-        for node in debt.stated:
-            waits = node in debt.asked or debt.refused.get(node, (0, ""))[0] > self.ctx.now_ms
-            if node in self.members.alive and not waits and not self._bars(node, [debt.record]):
-                self._queue(debt, node)
+        for node in pending.stated:
+            waits = node in pending.asked or pending.refused.get(node, (0, ""))[0] > self.ctx.now_ms
+            if node in self.members.alive and not waits and not self._bars(node, [pending.record]):
+                self._queue(pending, node)
 
-    def _queue(self, debt: Debt, node: NodeId) -> None:
-        debt.ask(node)
+    def _queue(self, pending: PendingReplication, node: NodeId) -> None:
+        pending.ask(node)
         lane = self.lanes.setdefault(node, Lane())
-        (lane.small if debt.record.size <= SMALL_BYTES else lane.large).append(debt.record.key)
+        (lane.small if pending.record.size <= SMALL_BYTES else lane.large).append(pending.record.key)
 
     def replan(self) -> None:
         """Look again at every debt that is asked of nobody: somebody may have come, or may be asked again."""
-        if self.held or not self._unplanned or not self.members.seats(self.ctx.store):
+        if self.held or not self._unplanned or not self.members.candidates(self.ctx.store):
             return
         keys = list(islice(self._unplanned, REPLANS_MAX))
         for key in keys:
             del self._unplanned[key]
-            debt = self.debts.open.get(key)
-            if debt is not None:
-                self.plan(debt)
+            pending = self.backlog.open.get(key)
+            if pending is not None:
+                self.plan(pending)
         self._fruitful = any(key not in self._unplanned for key in keys)
 
     def replan_all(self) -> None:
         """A new peer may be needed by debts that are asked of too few: at once as many as one event may cost."""
-        self._unplanned |= dict.fromkeys(self.debts.open)
+        self._unplanned |= dict.fromkeys(self.backlog.open)
         self.replan()
 
     # --- while a plan governs (see evacuation.py) ---
@@ -169,8 +180,8 @@ class Outbound:
         for peer in sorted(self.lanes):
             lane = self.lanes[peer]
             for key in (*lane.small, *lane.large):
-                if key in self.debts.open:
-                    self.debts.open[key].unask(peer)
+                if key in self.backlog.open:
+                    self.backlog.open[key].unask(peer)
             lane.small.clear()
             lane.large.clear()
             for transfer in [t for t, offer in lane.offers.items() if offer.asked]:
@@ -183,7 +194,7 @@ class Outbound:
     def offer_now(self, peer: NodeId, records: list[Record], priority: Priority) -> int:
         """Offer these past every queue; the number of the transfer."""
         for record in records:
-            self.debts.open[record.key].ask(peer)
+            self.backlog.open[record.key].ask(peer)
         lane = self.lanes.setdefault(peer, Lane())
         self._offer(peer, lane, records, large=records[0].size > SMALL_BYTES)
         lane.offers[self._transfer].priority = priority
@@ -224,11 +235,11 @@ class Outbound:
         if offer.uploading:
             self.ctx.emit(Abandon(transfer, why or "it is planned anew"))
         for record in () if offer.asked else offer.records:
-            debt = self.debts.open.get(record.key)
-            if debt is not None:
-                debt.unask(peer)
+            pending = self.backlog.open.get(record.key)
+            if pending is not None:
+                pending.unask(peer)
                 if why:
-                    debt.refused[peer] = (self.ctx.now_ms + BUSY_MS, why)
+                    pending.refused[peer] = (self.ctx.now_ms + BUSY_MS, why)
 
     def stop_barred(self) -> None:
         """Somebody may not hold any more what is queued for it, or under way to it: that stops now, and goes elsewhere.
@@ -239,11 +250,11 @@ class Outbound:
             for transfer in barred:
                 self.abandon(peer, transfer, f"{peer} may not hold this any more")
             for queue in (lane.small, lane.large):
-                queued = [debt for key in queue if (debt := self.debts.open.get(key)) is not None]
-                for debt in queued:
-                    if self._bars(peer, [debt.record]):
-                        queue.remove(debt.record.key)
-                        debt.unask(peer)
+                queued = [pending for key in queue if (pending := self.backlog.open.get(key)) is not None]
+                for pending in queued:
+                    if self._bars(peer, [pending.record]):
+                        queue.remove(pending.record.key)
+                        pending.unask(peer)
 
     def _bars(self, peer: NodeId, records: list[Record]) -> bool:
         member = self.members.row(peer)
@@ -253,20 +264,24 @@ class Outbound:
     def _urgent(self) -> bool:
         """An ephemeral host whose debt nears what its notice could carry pushes before everything else it sends."""
         notice, rate = self.ctx.notice_seconds, self.uplink_rate()
-        if not self.members.own.ephemeral or not is_urgent(self.debts.bytes, notice, rate):
+        if not self.members.own.ephemeral or not is_urgent(self.backlog.bytes, notice, rate):
             return False  # the sum is at hand; what of it is ours alone is looked for only where that may matter
-        return is_urgent(self.debts.own_bytes(), notice, rate)
+        return is_urgent(self.backlog.own_bytes(), notice, rate)
 
     def uplink_rate(self) -> int | None:
         """Bytes per second that leave this node, as limited and as measured."""
-        return self.outlets.together(self.uplink.rate(self.ctx.egress_bytes_per_second, self.ctx.now_ms))
+        return self.egress_capacity.together(self.uplink.rate(self.ctx.egress_bytes_per_second, self.ctx.now_ms))
 
-    def survival(self, is_outside: Callable[[Record], bool] = lambda record: False) -> Survival:
+    def survival(self, is_outside: Callable[[Record], bool] = lambda record: False) -> Exposure:
         """What would be lost if this node died now, and what its notice could save of that."""
-        own = [debt for debt in self.debts.own_open() if not is_outside(debt.record)]
+        own = [pending for pending in self.backlog.own_open() if not is_outside(pending.record)]
         notice, rate = self.ctx.notice_seconds, self.uplink_rate()
-        seated = [debt for debt in own if (notice or not debt.record.size) and len(self.debts.seats_of(debt.record))]
-        takeable = measure(seated, notice, self.outlets.widest(rate))
+        seated = [
+            pending
+            for pending in own
+            if (notice or not pending.record.size) and len(self.backlog.candidates_of(pending.record))
+        ]
+        takeable = measure(seated, notice, self.egress_capacity.widest(rate))
         return replace(
             measure(own, notice, rate),
             savable_artifacts=takeable.savable_artifacts,
@@ -289,7 +304,7 @@ class Outbound:
         while lane.small and len(lane.offers) < OFFERS_PER_PEER:
             self._offer(node, lane, self._gather(lane.small), large=False)
         large = sum(offer.large for offer in lane.offers.values())
-        large_max = min(LARGE_PER_PEER, large + self._large_room(node))
+        large_max = min(LARGE_PER_PEER, large + self._large_space(node))
         while lane.large and len(lane.offers) < OFFERS_PER_PEER and large < large_max:
             records = self._gather(lane.large, count_max=1)
             self._offer(node, lane, records, large=True)
@@ -299,7 +314,7 @@ class Outbound:
         """Hosts of a higher `sync_priority` are served first."""
         return (PRIORITIES.index(self.ctx.fleet.host(node).sync_priority), node)
 
-    def _large_room(self, node: NodeId) -> int:
+    def _large_space(self, node: NodeId) -> int:
         """How many more large offers `max_concurrent_syncs` allows. Critical hosts wait for nobody's to end."""
         if self.ctx.fleet.host(node).sync_priority == "critical":
             return LARGE_PER_PEER
@@ -310,10 +325,10 @@ class Outbound:
         records: list[Record] = []
         size = 0
         while queue and len(records) < count_max and (size < BATCH_BYTES or not records):
-            debt = self.debts.open.get(queue.popleft())
-            if debt is not None:
-                records.append(debt.record)
-                size += debt.record.size
+            pending = self.backlog.open.get(queue.popleft())
+            if pending is not None:
+                records.append(pending.record)
+                size += pending.record.size
         return records
 
     def _offer(self, node: NodeId, lane: Lane, records: list[Record], large: bool, answers: int = 0) -> None:
@@ -325,7 +340,7 @@ class Outbound:
         outgoing = Outgoing(self._transfer, node, records, deadline, large, now, bool(answers))
         outgoing.priority = "high" if self._urgent() else "normal"
         lane.offers[self._transfer] = outgoing
-        parcels = tuple(Parcel(record) for record in records)
+        parcels = tuple(OfferItem(record) for record in records)
         pull = large and not answers and not self.held and bool(self.members.own.address)  # else it is sent the bytes
         self.ctx.send(node, Offer(self._transfer, parcels, answers, pull))
 
@@ -336,7 +351,7 @@ class Outbound:
         lane = self.lanes.setdefault(peer, Lane())
         records = []
         for digest in ask.digests:
-            sharers = self.ctx.catalogue.sharers(digest)
+            sharers = self.ctx.catalog.sharers(digest)
             if sharers and self.ctx.holds(digest):
                 records.append(sharers[0])
         batches = [[record for record in records if record.size <= SMALL_BYTES]]
@@ -358,11 +373,11 @@ class Outbound:
         kept = []
         for record, refusal, missing in zip(offer.records, take.refused, take.missing, strict=True):
             if refusal == HAVE:
-                self.debts.on_have(peer, record)
+                self.backlog.on_have(peer, record)
             if refusal:
                 self._refused(peer, record, refusal, final=True)
             else:
-                parcels.append(Parcel(record, missing))
+                parcels.append(OfferItem(record, missing))
                 kept.append(record)
         if not parcels:
             self._close(peer, take.transfer)
@@ -423,8 +438,8 @@ class Outbound:
 
     def _answered(self, peer: NodeId, record: Record) -> None:
         """A peer has said that it holds this record; where that is not enough, others are looked for."""
-        for debt in self.debts.on_have(peer, record):
-            self.plan(debt)
+        for pending in self.backlog.on_have(peer, record):
+            self.plan(pending)
 
     def _doubt(self, digest: Digest, why: str) -> None:
         """Wrong bytes arrived: perhaps one of our files has rotted, and another of the same digest has not."""
@@ -436,9 +451,9 @@ class Outbound:
 
     def on_return(self, peer: NodeId) -> None:
         """It is there again: what it did not get for want of a session may go to it."""
-        for debt in self.debts.open.values():
-            if debt.refused.get(peer, (0, ""))[1] == NO_SESSION:
-                del debt.refused[peer]
+        for pending in self.backlog.open.values():
+            if pending.refused.get(peer, (0, ""))[1] == NO_SESSION:
+                del pending.refused[peer]
 
     def on_disk_recovered(self) -> None:
         """The disk takes writes again. Receipts came meanwhile that it did not take: who sent them is asked anew."""
@@ -448,8 +463,8 @@ class Outbound:
             for key in (*offered, *lane.small, *lane.large):
                 if peer not in asked.get(key, ()):
                     asked[key] = (*asked.get(key, ()), peer)
-        for key, debt in self.debts.open.items():
-            debt.asked = asked.get(key, ())
+        for key, pending in self.backlog.open.items():
+            pending.asked = asked.get(key, ())
         self.replan_all()
 
     def session_down(self, peer: NodeId) -> None:
@@ -460,12 +475,12 @@ class Outbound:
             return
         keys = [record.key for offer in lane.offers.values() for record in offer.records]
         for key in dict.fromkeys([*keys, *lane.small, *lane.large]):
-            debt = self.debts.open.get(key)
-            if debt is not None:
-                debt.unask(peer)
-                debt.refused[peer] = (self.ctx.now_ms + REFUSED_MS, NO_SESSION)
-                self.debts.out_of_reach(debt, peer)
-                self.plan(debt)
+            pending = self.backlog.open.get(key)
+            if pending is not None:
+                pending.unask(peer)
+                pending.refused[peer] = (self.ctx.now_ms + REFUSED_MS, NO_SESSION)
+                self.backlog.out_of_reach(pending, peer)
+                self.plan(pending)
 
     def tick(self) -> None:
         now = self.ctx.now_ms
@@ -474,7 +489,7 @@ class Outbound:
             for transfer in late:
                 self._fail(peer, transfer, "no answer in time")
         self._retract_abandoned()
-        self.inquiries.tick()
+        self.indirect_queries.tick()
         self.replan()
 
     def _retract_abandoned(self) -> None:
@@ -500,16 +515,16 @@ class Outbound:
     def _refused(self, peer: NodeId, record: Record, why: str, final: bool = False) -> None:
         for tell in self._told_refused:
             tell(peer, record, why, final)
-        debt = self.debts.open.get(record.key)
-        if debt is None:
+        pending = self.backlog.open.get(record.key)
+        if pending is None:
             return
-        debt.unask(peer)
+        pending.unask(peer)
         wait = BUSY_MS if why in (BUSY, HAVE) or self.held else REFUSED_MS
-        debt.refused[peer] = (self.ctx.now_ms + wait, why)
-        if why == BUSY or (why == HAVE and not debt.receipts):
-            self._unplanned[debt.record.key] = None  # the same store again, a little later
+        pending.refused[peer] = (self.ctx.now_ms + wait, why)
+        if why == BUSY or (why == HAVE and not pending.receipts):
+            self._unplanned[pending.record.key] = None  # the same store again, a little later
         else:
-            self.plan(debt)
+            self.plan(pending)
 
     def find(self, peer: NodeId, transfer: int) -> Outgoing | None:
         lane = self.lanes.get(peer)

@@ -66,12 +66,12 @@ class PieceOwners:
     @classmethod
     def of(cls, domains: dict[NodeId, str], seeded: Iterable[str], pieces: int) -> PieceOwners:
         """`domains` has every owner with its domain; `seeded` are the domains of seeds."""
-        mates: dict[str, list[NodeId]] = {}
+        root_peers: dict[str, list[NodeId]] = {}
         for node in sorted(domains):
-            mates.setdefault(domains[node], []).append(node)
-        first_in = sorted({*seeded} & mates.keys()) or sorted(mates)
+            root_peers.setdefault(domains[node], []).append(node)
+        first_in = sorted({*seeded} & root_peers.keys()) or sorted(root_peers)
         owned, first = dict.fromkeys(domains, 0), dict.fromkeys(domains, 0)
-        for domain, nodes in mates.items():
+        for domain, nodes in root_peers.items():
             period = len(first_in) * len(nodes)
             for at in range(period):
                 pieces_of_one = _every(period, at, pieces)
@@ -135,9 +135,9 @@ def _every(period: int, at: int, pieces: int) -> int:
     return (((1 << period * times) - 1) // ((1 << period) - 1)) << at if times else 0
 
 
-def circle_of(own: NodeId, others: list[NodeId]) -> list[NodeId]:
+def swim_state_of(own: NodeId, others: list[NodeId]) -> list[NodeId]:
     """Those at distances 1, 2, 4, … from us, both ways, on a circle in the order of names."""
-    circle = sorted({own, *others})
-    at = circle.index(own)
-    steps = (1 << power for power in range((len(circle) // 2).bit_length()))
-    return [circle[(at + way * step) % len(circle)] for step in steps for way in (1, -1) if len(circle) > 1]
+    swim_state = sorted({own, *others})
+    at = swim_state.index(own)
+    steps = (1 << power for power in range((len(swim_state) // 2).bit_length()))
+    return [swim_state[(at + way * step) % len(swim_state)] for step in steps for way in (1, -1) if len(swim_state) > 1]

@@ -70,13 +70,13 @@ class Publications:
         self._op = op = self._op + 1
         self._publishing[op] = incoming
         self.ctx.naming(op, records)
-        self.ctx.catalogue.expect([record.name for record in records])
+        self.ctx.catalog.expect([record.name for record in records])
         self._record_first(op, records, may_wait=True)
 
     def _record_first(self, op: int, records: list[Record], may_wait: bool) -> None:
         """The bytes of a small artifact come while its record, which was told just before, is on its way to the disk.
         An empty batch behind it waits for that, and costs no transaction."""
-        rows = Rows(tuple(record for record in records if self.ctx.catalogue.record(record.key) is None))
+        rows = Rows(tuple(record for record in records if self.ctx.catalog.record(record.key) is None))
         if not rows:
             self._name(op, records)
             return
@@ -139,7 +139,7 @@ class Publications:
     def _name(self, op: int, records: list[Record]) -> None:
         received = self._publishing.get(op) is not None
         wished = [self._allowed_paths(record, received) for record in records]
-        self.ctx.catalogue.expect(paths=[path for paths in wished for path in paths])
+        self.ctx.catalog.expect(paths=[path for paths in wished for path in paths])
         items = tuple(map(self.policy.publication, records, wished))
         self._taking[op] = items
         self.ctx.emit(Publish(op, items))
@@ -154,7 +154,7 @@ class Publications:
         is_repair = self._repairs.pop(record.key, True) is None
         if is_repair or record.key in self._followed or not (received or PUT_FROM_ROOT_MARK in record.meta):
             return paths
-        if self.policy.debts.origin_store(record) != self.ctx.store or names_removed(record):
+        if self.policy.backlog.origin_store(record) != self.ctx.store or names_removed(record):
             return paths
         if self._replaces_replica(record):
             return paths
@@ -179,7 +179,7 @@ class Publications:
         if was_rescued(paths, places):
             return False
         path = self.policy.publication(record, paths).path
-        return path is not None and (not taken or (path not in taken and self.ctx.catalogue.place(path) is not None))
+        return path is not None and (not taken or (path not in taken and self.ctx.catalog.place(path) is not None))
 
     def publish_later(self, record: Record) -> None:
         """An artifact of our own is durable: give it its final name, together with the others of this event."""
@@ -222,8 +222,8 @@ class Publications:
         stated = [record.digest for record in records] + self._adopted(event)
         holdings = tuple(self.ctx.holding(digest, True) for digest in dict.fromkeys(stated))
         holdings += tuple(self.ctx.holding(digest, False) for digest in self._displaced(event))
-        news = tuple(record for record in records if not self.ctx.knows_record(record))
-        rows = Rows(news, holdings)
+        rumors = tuple(record for record in records if not self.ctx.knows_record(record))
+        rows = Rows(rumors, holdings)
         batch = Batch(rows, tuple(places), forget_places=_left(event.moved, places))
         ended = records + [record for record, _ in event.failed]
         left_over = self._left_over(event)
@@ -256,11 +256,11 @@ class Publications:
         newer than what we know: it stays, and they answer for it."""
         if self.ctx.host.nfs_group:
             return ()
-        return tuple(place for _, place in event.moved if not self.ctx.catalogue.sharers(place.digest))
+        return tuple(place for _, place in event.moved if not self.ctx.catalog.sharers(place.digest))
 
     def is_moving(self, digest: Digest) -> bool:
         """Whether a publication under way may move these bytes aside: their private copy is then the one that stays."""
-        places = self.ctx.catalogue.places(digest) if self._taking else ()
+        places = self.ctx.catalog.places(digest) if self._taking else ()
         return any(place.path in self._paths_of(op) for op in self._taking for place in places)
 
     def _paths_of(self, op: int) -> frozenset[str | None]:
@@ -270,16 +270,16 @@ class Publications:
 
     def _adopted(self, event: Published) -> list[Digest]:
         """What made room and was stated by another member of our NFS group only: from now on we answer for it."""
-        digests = [place.digest for _, place in event.moved if self.ctx.catalogue.sharers(place.digest)]
+        digests = [place.digest for _, place in event.moved if self.ctx.catalog.sharers(place.digest)]
         return [digest for digest in digests if not self._stated_by_us(digest)]
 
     def _displaced(self, event: Published) -> list[Digest]:
         """What the manifest believes at a path now taken, did not make room, and lies nowhere else: a crash came
         between the last rename there and its commit, or a user took the file away."""
-        made_room = {place.digest for _, place in event.moved}
+        made_space = {place.digest for _, place in event.moved}
         before = [self.ctx.place(place.path) for _, place in event.done]
         pairs = [(old, new) for old, (_, new) in zip(before, event.done, strict=True) if old is not None]
-        gone = [old for old, new in pairs if old.digest != new.digest and old.digest not in made_room]
+        gone = [old for old, new in pairs if old.digest != new.digest and old.digest not in made_space]
         lost = [old.digest for old in gone if all(p.path == old.path for p in self.ctx.places(old.digest))]
         return [digest for digest in dict.fromkeys(lost) if self.ctx.holds(digest)]
 
@@ -327,7 +327,7 @@ class Publications:
         self.ctx.commit(Batch(rows, forget_places=tuple(paths)), done)
 
     def _stated_by_us(self, digest: Digest) -> bool:
-        return any(holding.node == self.ctx.node for holding in self.ctx.catalogue.holdings(digest))
+        return any(holding.node == self.ctx.node for holding in self.ctx.catalog.holdings(digest))
 
     def _committed(self, rows: Rows, ended: list[Record], incoming: Incoming | None) -> None:
         in_receipt = incoming is not None and not rows.records and all(holding.present for holding in rows.holdings)

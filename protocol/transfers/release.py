@@ -6,7 +6,7 @@ from protocol.context import Context
 from protocol.effects import Release
 from protocol.names import is_held, is_rescued
 from protocol.replication.deletion import Deletions
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.policy import is_snapshot
 from protocol.replication.removals import names_removed
 from protocol.replication.user_files import IN_ROOT_MARK
@@ -19,9 +19,11 @@ LOOK_MS = 1_000  # between looks at private copies that a debt has protected
 class Releases:
     """Lets go of what protected the bytes until now, in the order in which nothing can be lost."""
 
-    def __init__(self, ctx: Context, debts: Debts, publications: Publications, deletions: Deletions) -> None:
+    def __init__(
+        self, ctx: Context, backlog: ReplicationBacklog, publications: Publications, deletions: Deletions
+    ) -> None:
         self.ctx = ctx
-        self.debts = debts
+        self.backlog = backlog
         self.publications = publications
         self.deletions = deletions
         self._released: list[Record] = []
@@ -32,7 +34,7 @@ class Releases:
     def on_settled(self, record: Record, removed: Place | None = None) -> None:
         """Bytes that came by the CLI are published now (then the WAL entry goes); private copies beside a watched
         file are dropped; an excluded node keeps nothing. A file that its user has `removed` does not come back."""
-        places = self.ctx.catalogue.places(record.digest)
+        places = self.ctx.catalog.places(record.digest)
         private = _spooled(places)
         if places and private == tuple(places) and self._is_removed(record, removed, private):
             self._release(record)
@@ -64,7 +66,7 @@ class Releases:
         """After each event: the log entries that nothing needs any more go together."""
         if self._released:
             released, self._released = self._released, []
-            self.ctx.emit(Release(tuple(entry for record in released for entry in self.debts.released_with(record))))
+            self.ctx.emit(Release(tuple(entry for record in released for entry in self.backlog.released_with(record))))
         if self._protected and self.ctx.now_ms >= self._look_at_ms:
             self._look_at_ms = self.ctx.now_ms + LOOK_MS
             self._forget_unprotected()
@@ -79,12 +81,12 @@ class Releases:
 
     def _forget_unprotected(self) -> None:
         """Their last debt was settled, or given up with a version that a newer one replaced."""
-        for digest in [digest for digest in self._protected if not self.debts.of(digest)]:
-            sharers = self.ctx.catalogue.sharers(digest)
+        for digest in [digest for digest in self._protected if not self.backlog.of(digest)]:
+            sharers = self.ctx.catalog.sharers(digest)
             if any(map(self.ctx.is_naming, sharers)):
                 continue  # one of them is being made of it
             del self._protected[digest]
-            places = self.ctx.catalogue.places(digest)
+            places = self.ctx.catalog.places(digest)
             private = _spooled(places)
             needed = any(map(self._needed_privately, sharers))
             if private and not needed and (self.ctx.excluded or len(private) < len(places)):
@@ -118,7 +120,7 @@ class Releases:
 
     def _is_replica(self, digest: Digest) -> bool:
         """Return whether another node's version has the same bytes, so that our private file may be its copy."""
-        return any(record.origin != self.ctx.node for record in self.ctx.catalogue.sharers(digest))
+        return any(record.origin != self.ctx.node for record in self.ctx.catalog.sharers(digest))
 
     def _let_go(self, held: tuple[Place, ...]) -> None:
         """Nobody but us has kept this file since its user removed it."""
@@ -131,13 +133,13 @@ class Releases:
 
     def _protects(self, private: Place) -> bool:
         """Whether an artifact at risk here has these bytes, or the file beside is just now making room for a newer."""
-        return bool(self.debts.of(private.digest)) or self.publications.is_moving(private.digest)
+        return bool(self.backlog.of(private.digest)) or self.publications.is_moving(private.digest)
 
     def on_published(self, record: Record) -> None:
         """The final path stands (or cannot be had): what protected the bytes until now is no longer needed."""
-        if self.ctx.accepted_here(record) and record.key not in self.debts.open:
+        if self.ctx.accepted_here(record) and record.key not in self.backlog.open:
             self._release(record)
-            places = self.ctx.catalogue.places(record.digest)
+            places = self.ctx.catalog.places(record.digest)
             private = _spooled(places)
             if len(private) < len(places) and not self._needed_privately(record):
                 self._forget(private)

@@ -22,7 +22,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from protocol.transfers.pieces import PIECE_CHUNKS_MAX, Layout, PieceCounts, PieceOwners, circle_of
+from protocol.transfers.pieces import PIECE_CHUNKS_MAX, Layout, PieceCounts, PieceOwners, swim_state_of
 from protocol.values import ChunkRange, NodeId
 
 ALONE_SHARE = 16  # new pieces are taken while less than this part lies with us alone: what a death may cost
@@ -160,11 +160,11 @@ class Swarm:
             return False
         domain, serves = self.fetchers[node]
         source = self.sources.setdefault(node, Source(node, domain, serves))
-        news = have & ~source.have & ~self.have
+        rumors = have & ~source.have & ~self.have
         source.have, source.asked, source.heard_ms = have & self.layout.full, asked & self.layout.full, now_ms
         if source.have == self.layout.full:
             self.seed(node, domain, serves)
-        return bool(news)
+        return bool(rumors)
 
     def on_gone(self, node: NodeId) -> None:
         """It died, or does not hold the bytes any more."""
@@ -176,8 +176,8 @@ class Swarm:
         """Whom to tell what we have: every fetcher, or, of many, some near us and some of all, the same both ways."""
         if len(self.fetchers) <= NEIGHBOURS_MAX:
             return sorted(self.fetchers)
-        mates = [node for node, (domain, _) in self.fetchers.items() if domain == self.domain]
-        return sorted({*circle_of(self.own, mates), *circle_of(self.own, list(self.fetchers))})
+        root_peers = [node for node, (domain, _) in self.fetchers.items() if domain == self.domain]
+        return sorted({*swim_state_of(self.own, root_peers), *swim_state_of(self.own, list(self.fetchers))})
 
     def speak_ms(self, now_ms: int) -> int:
         """How often fetchers say what they have."""
@@ -336,7 +336,7 @@ class Swarm:
     def _stuck(self, spread: PieceCounts, now_ms: int) -> list[NodeId]:
         """Whose share may never come: they are barred, silent, or cannot pass it on."""
         if spread.stuck is None:
-            once = (spread.near_once if self._counts_mates(spread) else spread.once()) & ~self.have
+            once = (spread.near_once if self._counts_root_peers(spread) else spread.once()) & ~self.have
             alone_max, lately_ms = self._alone_max(), self._lately_ms(now_ms)
             spread.stuck = [
                 owner.node
@@ -361,9 +361,9 @@ class Swarm:
 
     def _beside_us(self, spread: PieceCounts) -> int:
         """What the other fetchers of our domain have got; all, when there are none here, or a seed serves them here."""
-        return spread.near_got if self._counts_mates(spread) else spread.near_got | spread.far_got
+        return spread.near_got if self._counts_root_peers(spread) else spread.near_got | spread.far_got
 
-    def _counts_mates(self, spread: PieceCounts) -> bool:
+    def _counts_root_peers(self, spread: PieceCounts) -> bool:
         return spread.near_fetcher and not spread.near_seed
 
     def _alone_max(self) -> int:

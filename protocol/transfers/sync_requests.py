@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from protocol.context import Context
 from protocol.gossip.members import Membership
 from protocol.messages import BUSY, FETCHING, HAVE, LEAVING
-from protocol.replication.pending import Debts
+from protocol.replication.pending import ReplicationBacklog
 from protocol.transfers.holders import holders
 from protocol.transfers.inbound import Inbound
 from protocol.transfers.inbound_state import Wanted
@@ -56,10 +56,12 @@ class SyncRequest:
 class SyncRequests:
     """Requests by number. Read by the driver, moved on by events and ticks."""
 
-    def __init__(self, ctx: Context, members: Membership, debts: Debts, outbound: Outbound, inbound: Inbound) -> None:
+    def __init__(
+        self, ctx: Context, members: Membership, backlog: ReplicationBacklog, outbound: Outbound, inbound: Inbound
+    ) -> None:
         self.ctx = ctx
         self.members = members
-        self.debts = debts
+        self.backlog = backlog
         self.outbound = outbound
         self.inbound = inbound
         self.requests: dict[int, SyncRequest] = {}
@@ -99,10 +101,10 @@ class SyncRequests:
     def _begin_one(self, sync: SyncRequest, item: Item) -> None:
         key = item.record.key
         if sync.to in ("", self.ctx.node):
-            debt = self.debts.open.get(key)
-            if debt is not None:
-                debt.refused.clear()
-                self.outbound.plan(debt)
+            pending = self.backlog.open.get(key)
+            if pending is not None:
+                pending.refused.clear()
+                self.outbound.plan(pending)
             elif self._is_wanted(sync, item.record):
                 self.inbound.wanted[item.record.digest] = Wanted(item.record, self.ctx.now_ms)
 
@@ -113,8 +115,8 @@ class SyncRequests:
             self._end(item, "it was deleted")
         elif sync.to not in ("", self.ctx.node):
             self._look_there(sync, item, held)
-        elif record.key in self.debts.open:
-            item.why = self.debts.why(self.debts.open[record.key], self.debts.pool_of(record))
+        elif record.key in self.backlog.open:
+            item.why = self.backlog.why(self.backlog.open[record.key], self.backlog.pool_of(record))
         elif self._is_wanted(sync, record):
             item.why = "it is being fetched" if record.digest in self.inbound.arriving else "waiting for a holder"
         elif held or not sync.to:
@@ -124,7 +126,7 @@ class SyncRequests:
 
     def _look_there(self, sync: SyncRequest, item: Item, held: bool) -> None:
         row = self.members.row(sync.to)
-        holders = self.ctx.catalogue.holdings(item.record.digest)
+        holders = self.ctx.catalog.holdings(item.record.digest)
         if any(h.node == sync.to or (row is not None and h.store == row.store) for h in holders):
             self._end(item, "")
         elif not self.members.is_alive(sync.to):
@@ -135,8 +137,8 @@ class SyncRequests:
 
     def _stands_in_log(self, record: Record) -> bool:
         """A small put is no holding of ours until it is durable and has got its name."""
-        debt = self.debts.open.get(record.key)
-        return (debt is not None and debt.own) or self.inbound.publications.is_due(record)
+        pending = self.backlog.open.get(record.key)
+        return (pending is not None and pending.own) or self.inbound.publications.is_due(record)
 
     def _is_wanted(self, sync: SyncRequest, record: Record) -> bool:
         """Whether we lack what policy, or this request, wants here."""
@@ -149,8 +151,8 @@ class SyncRequests:
         now = self.ctx.now_ms
         if sync.to not in ("", self.ctx.node):
             moving = self._is_pushed(sync, item)
-        elif item.record.key in self.debts.open:
-            moving = bool(self.debts.open[item.record.key].asked)
+        elif item.record.key in self.backlog.open:
+            moving = bool(self.backlog.open[item.record.key].asked)
         else:
             digest = item.record.digest
             moving = digest in self.inbound.arriving or bool(holders(self.ctx, self.members, digest))

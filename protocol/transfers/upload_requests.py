@@ -55,7 +55,7 @@ class Errands:
 
     def _source(self, digest: Digest, any_holder: bool) -> NodeId | None:
         """Who states the holding comes before its mates: a cloned disk has the UUID of a store, and not its files."""
-        stating = {holding.node for holding in self.ctx.catalogue.holdings(digest)}
+        stating = {holding.node for holding in self.ctx.catalog.holdings(digest)}
         connected = (node for node in holders(self.ctx, self.members, digest) if node in self.members.sessions)
         able = (node for node in connected if any_holder or not self.members.peers[node].address)
         return min(able, key=lambda node: node not in stating, default=None)

@@ -69,7 +69,7 @@ CLAIMS_TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
     15: (c.Nack, 1, lambda x: [x.number], lambda f: c.Nack(_number(f[0]))),
     16: (c.Claims, 1, lambda x: [_pack_claims(x.claims)], lambda f: c.Claims(_claims(f[0]))),
     17: (c.Questions, 1, lambda x: [_pack_claims(x.claims)], lambda f: c.Questions(_claims(f[0]))),
-    18: (c.ViewFold, 1, lambda x: [x.fold], lambda f: c.ViewFold(as_int(f[0], FOLD_MAX, "fold"))),
+    18: (c.ViewChecksum, 1, lambda x: [x.fold], lambda f: c.ViewChecksum(as_int(f[0], FOLD_MAX, "fold"))),
     19: (c.ViewBuckets, 1, lambda x: [list(x.folds)], _unpack_buckets),
     20: (c.ViewPage, 2, lambda x: [_pack_claims(x.claims), list(x.wanted)], _unpack_page),
 }

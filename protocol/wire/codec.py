@@ -22,7 +22,7 @@ from protocol.values import (
     STORE_BYTES,
     ChunkRange,
     Digest,
-    Parcel,
+    OfferItem,
     Record,
     RecordKey,
     Rows,
@@ -61,7 +61,7 @@ from protocol.wire.rows import (
 VERSION = 1
 MESSAGE_BYTES_MAX = 4 << 20  # a full offer: 1,000 parcels of at most 2.5 kB, and room to grow
 ROWS_MAX = 2_000  # rows in a message: one page of an exchange; what a group commit applies in a few ms
-PARCELS_MAX = 1_000  # parcels in an offer: one group commit at the receiver
+OFFER_ITEMS_MAX = 1_000  # parcels in an offer: one group commit at the receiver
 SAVED_MAX = 64  # nodes that a leaving one names: it sends to eight at a time
 STRIPES_MAX = 4_096  # stripes of a parcel: a map more scattered than this is asked for in parts
 PIECES_BYTES_MAX = 256 << 10  # 2^21 pieces of 64 MiB are 128 TiB; a larger artifact is fetched whole
@@ -73,14 +73,14 @@ NONCE_BYTES = 16
 # --- parcels ------------------------------------------------------------------------------------------------------
 
 
-def _pack_parcel(p: Parcel) -> Packed:
+def _pack_parcel(p: OfferItem) -> Packed:
     return [pack_record(p.record), _pack_stripes(p.stripes)]
 
 
-def _unpack_parcels(value: object) -> tuple[Parcel, ...]:
-    rows = [as_fields(row, 2, "parcel") for row in as_list(value, PARCELS_MAX, "parcels")]
+def _unpack_parcels(value: object) -> tuple[OfferItem, ...]:
+    rows = [as_fields(row, 2, "parcel") for row in as_list(value, OFFER_ITEMS_MAX, "parcels")]
     records = unpack_records([record for record, *_ in rows])
-    return tuple(Parcel(record, _unpack_stripes(row[1])) for record, row in zip(records, rows, strict=True))
+    return tuple(OfferItem(record, _unpack_stripes(row[1])) for record, row in zip(records, rows, strict=True))
 
 
 def _pack_stripes(stripes: Sequence[ChunkRange]) -> Packed:
@@ -159,8 +159,8 @@ def _unpack_offer(f: Packed) -> m.Offer:
 
 
 def _unpack_take(f: Packed) -> m.Take:
-    refused = tuple(as_text(r, SENTENCE_CHARS_MAX, "reason") for r in as_list(f[1], PARCELS_MAX, "refusals"))
-    missing = tuple(_unpack_stripes(s) for s in as_list(f[2], PARCELS_MAX, "missing"))
+    refused = tuple(as_text(r, SENTENCE_CHARS_MAX, "reason") for r in as_list(f[1], OFFER_ITEMS_MAX, "refusals"))
+    missing = tuple(_unpack_stripes(s) for s in as_list(f[2], OFFER_ITEMS_MAX, "missing"))
     if len(refused) != len(missing):
         raise WireError("a take must answer each parcel with a refusal and a list of stripes")
     return m.Take(as_int(f[0], SEQ_MAX, "transfer"), refused, missing)
@@ -168,10 +168,10 @@ def _unpack_take(f: Packed) -> m.Take:
 
 def _unpack_receipt(f: Packed) -> m.Receipt:
     failed = []
-    for row in as_list(f[2], PARCELS_MAX, "failures"):
+    for row in as_list(f[2], OFFER_ITEMS_MAX, "failures"):
         pair = as_fields(row, 2, "failure")
         failed.append((as_bytes(pair[0], DIGEST_BYTES, "digest"), as_text(pair[1], SENTENCE_CHARS_MAX, "reason")))
-    holdings = unpack_holdings(as_list(f[1], PARCELS_MAX, "holdings"))
+    holdings = unpack_holdings(as_list(f[1], OFFER_ITEMS_MAX, "holdings"))
     return m.Receipt(as_int(f[0], SEQ_MAX, "transfer"), holdings, tuple(failed))
 
 
@@ -179,9 +179,9 @@ def _unpack_upload_request(f: Packed) -> m.UploadRequest:
     return m.UploadRequest(as_int(f[0], SEQ_MAX, "transfer"), _digests(f[1]))
 
 
-def _unpack_inquiry(f: Packed) -> m.Inquiry:
-    keys = tuple(_key(as_fields(row, 3, "artifact")) for row in as_list(f[2], PARCELS_MAX, "artifacts"))
-    return m.Inquiry(as_node(f[0]), as_node(f[1]), keys, as_bool(f[3], "answer"))
+def _unpack_indirect_query(f: Packed) -> m.IndirectQuery:
+    keys = tuple(_key(as_fields(row, 3, "artifact")) for row in as_list(f[2], OFFER_ITEMS_MAX, "artifacts"))
+    return m.IndirectQuery(as_node(f[0]), as_node(f[1]), keys, as_bool(f[3], "answer"))
 
 
 def _key(f: Packed) -> RecordKey:
@@ -195,7 +195,7 @@ def _has_list(f: Packed, index: int) -> bool:
 
 
 def _digests(rows: object) -> tuple[Digest, ...]:
-    digests = as_list(rows, PARCELS_MAX, "digests")
+    digests = as_list(rows, OFFER_ITEMS_MAX, "digests")
     if are_bytes(digests, DIGEST_BYTES):
         return tuple(digests)
     return tuple(as_bytes(digest, DIGEST_BYTES, "digest") for digest in digests)
@@ -208,7 +208,7 @@ def _pack_confirm(x: m.Confirm) -> Packed:
 def _unpack_confirm(f: Packed) -> m.Confirm:
     if not _has_list(f, 2):
         return m.Confirm(_digests(f[0]))
-    ending = tuple(as_node(node) for node in as_list(f[2], PARCELS_MAX, "ending nodes"))
+    ending = tuple(as_node(node) for node in as_list(f[2], OFFER_ITEMS_MAX, "ending nodes"))
     return m.Confirm(_digests(f[0]), as_int(f[1], SEQ_MAX, "audit"), ending)
 
 
@@ -232,7 +232,7 @@ def _pack_farewell(x: m.Farewell) -> Packed:
 def _unpack_farewell(f: Packed) -> m.Farewell:
     at_risk, unsafe, unsafe_bytes, lost, lost_bytes = (as_int(f[i], SEQ_MAX, "a total") for i in (0, 3, 4, 5, 6))
     saved = tuple(_unpack_saved(row) for row in as_list(f[2], SAVED_MAX, "saved"))
-    named = tuple(_unpack_unsafe(row) for row in as_list(f[7], PARCELS_MAX, "unsafe"))
+    named = tuple(_unpack_unsafe(row) for row in as_list(f[7], OFFER_ITEMS_MAX, "unsafe"))
     at_risk_bytes = as_int(f[1], SEQ_MAX, "a total")
     return m.Farewell(at_risk, at_risk_bytes, saved, unsafe, unsafe_bytes, lost, lost_bytes, named)
 
@@ -315,7 +315,12 @@ _TABLE: dict[int, tuple[type, int, Pack, Unpack]] = {
     11: (m.Prints, 3, lambda x: [x.first, x.end, list(x.fingerprints)], _unpack_prints),
     37: (m.TableWanted, 2, tables.pack_wanted, tables.unpack_wanted),
     38: (m.TablePage, 2, tables.pack_page, lambda f: tables.unpack_page(f, _checked_meta)),
-    36: (m.Inquiry, 4, lambda x: [x.asker, x.asked, [list(key) for key in x.keys], x.answer], _unpack_inquiry),
+    36: (
+        m.IndirectQuery,
+        4,
+        lambda x: [x.asker, x.asked, [list(key) for key in x.keys], x.answer],
+        _unpack_indirect_query,
+    ),
     29: (m.Unreachable, 1, lambda x: [x.transfer], lambda f: m.Unreachable(as_int(f[0], SEQ_MAX, "transfer"))),
     25: (m.Farewell, 8, _pack_farewell, _unpack_farewell),
     21: (m.Pieces, 3, lambda x: [x.digest, _pack_bits(x.have), _pack_bits(x.asked)], _unpack_pieces),
@@ -326,10 +331,10 @@ _TABLE |= {
     33: (m.Confirm, 1, _pack_confirm, _unpack_confirm),
     34: (m.Confirmed, 2, _pack_confirmed, _unpack_confirmed),
     35: (
-        m.MateHello,
+        m.RootPeerHello,
         2,
         lambda x: [x.store, x.nonce],
-        lambda f: m.MateHello(as_bytes(f[0], STORE_BYTES, "store"), as_bytes(f[1], NONCE_BYTES, "nonce")),
+        lambda f: m.RootPeerHello(as_bytes(f[0], STORE_BYTES, "store"), as_bytes(f[1], NONCE_BYTES, "nonce")),
     ),
 }
 _TABLE |= CLAIMS_TABLE
@@ -409,7 +414,7 @@ def _cells(value: object) -> cells.Cells:
         raise WireError("cells must be bytes")
     try:
         parsed = cells.parse(value)
-    except cells.CellsRefused as refusal:
+    except cells.InvalidCellsError as refusal:
         raise WireError(str(refusal)) from refusal
     if parsed.first:
         raise WireError(f"cells must begin with the first, not with number {parsed.first}")

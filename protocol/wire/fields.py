@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from protocol.names import NameRefused, check_name, check_node
+from protocol.names import InvalidNameError, check_name, check_node
 
 META_ITEMS_MAX = 32  # fields carried along unread
 META_BYTES_MAX = 2_048  # all of them together
@@ -89,14 +89,14 @@ def as_text(value: object, chars_max: int, what: str) -> str:
 def as_node(value: object) -> str:
     try:
         return check_node(as_text(value, 63, "node"))
-    except NameRefused as refusal:
+    except InvalidNameError as refusal:
         raise WireError(str(refusal)) from refusal
 
 
 def as_name(value: object) -> str:
     try:
         return check_name(as_text(value, 1024, "name"))
-    except NameRefused as refusal:
+    except InvalidNameError as refusal:
         raise WireError(str(refusal)) from refusal
 
 

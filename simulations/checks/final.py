@@ -8,14 +8,14 @@ from protocol.replication.retention import TOMBSTONE_MS
 from protocol.values import NO_DIGEST, ROTATED_MARK, Digest, NodeId, Record, RecordKey, State, StoreId
 from simulations.checks.oracle import Promise
 from simulations.checks.retention import has_expired, is_outgrown
-from simulations.fakes.environment import Surroundings
+from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 
 
 class Verdict:
     """Looks at all nodes at once, as no node can."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode]) -> None:
+    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode]) -> None:
         self.around = around
         self.oracle = around.oracle
         self.nodes = nodes
@@ -33,7 +33,7 @@ class Verdict:
         if absent:
             return absent
         living = self.living()
-        folds = {node.disk.catalogue.sketch().fold(): node.name for node in living}
+        folds = {node.disk.catalog.sketch().fold(): node.name for node in living}
         if len(folds) > 1 and not (self.may_differ() and len({self._prints(node) for node in living}) == 1):
             return [f"{' and '.join(sorted(folds.values()))} do not have the same rows"]
         matters = [matter for node in living for matter in self._open_in(node)]
@@ -41,8 +41,8 @@ class Verdict:
 
     def _undeleted(self, node: SimNode) -> list[str]:
         """After a restart, only the next sweep finds the deletes that a crash interrupted."""
-        catalogue = node.disk.catalogue
-        named = [list(catalogue.versions(name)) for name, keys in catalogue.tables.names.items() if len(keys) > 1]
+        catalog = node.disk.catalog
+        named = [list(catalog.versions(name)) for name, keys in catalog.tables.names.items() if len(keys) > 1]
         risen = [version for versions in named for version in versions if self._is_risen(version, versions)]
         return [f"on {node.name} a deleted version of {version.name} is still listed" for version in risen]
 
@@ -56,7 +56,7 @@ class Verdict:
         return bool(self._futile_digests()) or any(has_expired(self.oracle, record) for record in pending)
 
     def _prints(self, node: SimNode) -> frozenset[int]:
-        rows = node.disk.catalogue.tables.prints.items()
+        rows = node.disk.catalog.tables.prints.items()
         return frozenset(key for key, row in rows if not (isinstance(row, Record) and self.is_left_over(node, row)))
 
     def is_left_over(self, node: SimNode, record: Record) -> bool:
@@ -66,25 +66,25 @@ class Verdict:
         """
         if node.disk.protects(record.digest) and has_expired(self.oracle, record):
             return True
-        return node.name in self.oracle.old_nodes and bool(record.sibling_of) and self._is_void(record)
+        return node.name in self.oracle.old_nodes and bool(record.conflict_of) and self._is_void(record)
 
     def _open_in(self, node: SimNode) -> list[str]:
-        replica = node.replica
+        core = node.core
         futile = self._futile_digests() | self._unfitting_digests(node)
         futile |= {entry.record.digest for entry in node.disk.pending() if has_expired(self.oracle, entry.record)}
-        incoming = [each for each in replica.inbound.incoming.values() if not _only(each.offered, futile)]
-        offers = [offer for lane in replica.outbound.lanes.values() for offer in lane.offers.values()]
+        incoming = [each for each in core.inbound.incoming.values() if not _only(each.offered, futile)]
+        offers = [offer for lane in core.outbound.lanes.values() for offer in lane.offers.values()]
         counts = (
-            ("unsettled debts", len([d for d in replica.debts.open.values() if not self._hopeless(d.record)])),
+            ("unsettled debts", len([d for d in core.backlog.open.values() if not self._hopeless(d.record)])),
             ("transfers coming in", len(incoming)),
-            ("artifacts being pulled", len(replica.swarms.under_way.keys() - futile)),
-            ("digests arriving", len(replica.inbound.arriving.keys() - futile)),
+            ("artifacts being pulled", len(core.swarms.under_way.keys() - futile)),
+            ("digests arriving", len(core.inbound.arriving.keys() - futile)),
             ("offers open", sum(not _only(offer.records, futile) for offer in offers)),
-            ("commits under way", len(replica.ctx._started)),
-            ("rows shown before they are durable", len(replica.ctx._records) + len(replica.ctx._holdings)),
+            ("commits under way", len(core.ctx._started)),
+            ("rows shown before they are durable", len(core.ctx._records) + len(core.ctx._holdings)),
             ("entries in its WAL", len([e for e in node.disk.pending() if not self._hopeless(e.record)])),
             ("holdings of a former store", self._former_holdings(node)),
-            ("requests waiting", replica.debts.waiting()),
+            ("requests waiting", core.backlog.waiting()),
         )
         matters = [f"{node.name} still has {count} {what}" for what, count in counts if count]
         return matters + self.around.shortcuts.left_behind(node)
@@ -99,20 +99,19 @@ class Verdict:
     def _unfitting_digests(self, node: SimNode) -> set[Digest]:
         """The bytes that a node offers or fetches again and again, because too few stores have room for them."""
         offered = [
-            record
-            for lane in node.replica.outbound.lanes.values()
-            for o in lane.offers.values()
-            for record in o.records
+            record for lane in node.core.outbound.lanes.values() for o in lane.offers.values() for record in o.records
         ]
-        offered += [record for each in node.replica.inbound.incoming.values() for record in each.offered]
+        offered += [record for each in node.core.inbound.incoming.values() for record in each.offered]
         stores = self.living()
-        full = (r for r in offered if any(not (n.store.holds(r.digest) or n.depot.has_room(r.size)) for n in stores))
+        full = (
+            r for r in offered if any(not (n.store.holds(r.digest) or n.blobstore.has_space(r.size)) for n in stores)
+        )
         return {record.digest for record in full if self._hopeless(record)}
 
     def _former_holdings(self, node: SimNode) -> int:
         """How many holdings of a lost store the node still states for versions that exist."""
         former = [store.store for store in self.oracle.former.get(node.name, ()) if self._is_unused(store.store)]
-        tables = node.disk.catalogue.tables
+        tables = node.disk.catalog.tables
         stated = (h for h in tables.holdings.values() if h.node == node.name and h.present) if former else ()
         return sum(holding.store in former and holding.digest in tables.sharers for holding in stated)
 
@@ -138,17 +137,17 @@ class Verdict:
         return max(self.oracle.needed(record), stated)
 
     def _eligible(self, record: Record) -> list[StoreId]:
-        return [store for store, room in self._taking(record).items() if room]
+        return [store for store, space in self._taking(record).items() if space]
 
     def _taking(self, record: Record) -> dict[StoreId, bool]:
         """Stores that take anything, and whether they have room for it; ephemeral ones where the others are too few."""
         own = self.oracle.stores[record.origin].store
         persistent: dict[StoreId, bool] = {}  # whether it has room
         ephemeral: dict[StoreId, bool] = {}
-        taking = [n for n in self.living() if n.depot.accepting and not self.around.fleet.host(n.name).excluded]
+        taking = [n for n in self.living() if n.blobstore.accepting and not self.around.fleet.host(n.name).excluded]
         holding = {node.store.store for node in taking if node.store.holds(record.digest)}
         # Cloned disks have one UUID, and the core offers to only one of them: it may be the full one.
-        full = {node.store.store for node in taking if not node.depot.has_room(record.size)}
+        full = {node.store.store for node in taking if not node.blobstore.has_space(record.size)}
         for node in taking:
             store = node.store.store
             if store != own:
@@ -171,18 +170,18 @@ class Verdict:
     def _can_be_found(self, digest: Digest) -> bool:
         """Whether a node that is up knows where it has these bytes: a file whose commit failed is known to nobody."""
         return any(
-            any(node.store.stands(place) for place in node.disk.catalogue.places(digest)) or node.disk.inline(digest)
+            any(node.store.stands(place) for place in node.disk.catalog.places(digest)) or node.disk.inline(digest)
             for node in self.living()
         )
 
     def _live_records(self) -> list[Record]:
         """What the nodes agree on, versions that retention keeps only."""
-        catalogue = self.living()[0].disk.catalogue
+        catalog = self.living()[0].disk.catalog
         names = dict.fromkeys(key.name for key in sorted(self.oracle.records))
         live = []
         for name in names:
             kind = self.oracle.kind(name)
-            versions = [r for r in catalogue.versions(name) if r.state is State.LIVE and r.digest != NO_DIGEST]
+            versions = [r for r in catalog.versions(name) if r.state is State.LIVE and r.digest != NO_DIGEST]
             live += versions[: kind.versions if kind else 1]
         return [record for record in live if not has_expired(self.oracle, record)]
 
@@ -244,7 +243,7 @@ class Verdict:
         known = [r for r in self.oracle.by_name[name].values() if self._reached_somebody(r.key)]
         known.sort(key=lambda record: record.order)
         for node in self.living():
-            versions = node.disk.catalogue.versions(name)
+            versions = node.disk.catalog.versions(name)
             if any(self._is_risen(version, known) for version in versions):
                 self.oracle.violation(f"on {node.name} a deleted version of {name} lives again")
             gone = [v for v in known if self._outlived(node, v) or self._is_void(v) or has_expired(self.oracle, v)]
@@ -261,32 +260,32 @@ class Verdict:
 
     def _is_void(self, version: Record) -> bool:
         """Whether it got a name of its own while a user deleted those bytes, and nobody has them any more."""
-        named = self.oracle.by_name.get(version.sibling_of, {}).values()
-        stated = any(node.disk.catalogue.holdings(version.digest) for node in self.living())
-        return not stated and any(grave.deletes(version.digest) for grave in named)
+        named = self.oracle.by_name.get(version.conflict_of, {}).values()
+        stated = any(node.disk.catalog.holdings(version.digest) for node in self.living())
+        return not stated and any(tombstone.deletes(version.digest) for tombstone in named)
 
     def _outlived(self, node: SimNode, record: Record) -> bool:
         """Whether it is a tombstone that may have gone by now, or was deleted by one."""
-        graves = [r for r in self.oracle.by_name[record.name].values() if r.state is State.DELETED]
-        return any(r.order >= record.order and node.clock_ms() - stamp_ms(r.hlc) > TOMBSTONE_MS for r in graves)
+        tombstones = [r for r in self.oracle.by_name[record.name].values() if r.state is State.DELETED]
+        return any(r.order >= record.order and node.clock_ms() - stamp_ms(r.hlc) > TOMBSTONE_MS for r in tombstones)
 
     def _reached_somebody(self, key: RecordKey) -> bool:
         """A record whose every disk has gone is not expected anywhere."""
-        return any(node.disk.catalogue.record(key) or key in node.disk.wal for node in self.living()) or any(
+        return any(node.disk.catalog.record(key) or key in node.disk.wal for node in self.living()) or any(
             key in self.oracle.committed_by(node.name) for node in self.living()
         )
 
     def _judge_node(self, node: SimNode) -> None:
         host = self.around.fleet.host(node.name)
-        catalogue = node.disk.catalogue
+        catalog = node.disk.catalog
         for path in sorted(node.store.files):
             self._judge_path(node, path)
-        held = [p for p in catalogue.tables.holdings.values() if p.node == node.name and p.present]
+        held = [p for p in catalog.tables.holdings.values() if p.node == node.name and p.present]
         held = [holding for holding in held if holding.store == node.store.store]
         if host.excluded and held:
             self.oracle.violation(f"{node.name} is excluded from sync and holds {len(held)} artifacts")
         for digest in (holding.digest for holding in held if node.is_recent and not node.store.shared):
-            if not catalogue.places(digest):
+            if not catalog.places(digest):
                 self.oracle.violation(f"{node.name} goes on stating {digest.hex()[:12]}, and knows no file with it")
 
     def _judge_path(self, node: SimNode, path: str) -> None:
@@ -295,12 +294,12 @@ class Verdict:
         Not asked of NFS groups, whose members take turns at a path, nor of bytes that several names or versions share,
         or once did.
         """
-        catalogue = node.disk.catalogue
-        place = catalogue.place(path)
+        catalog = node.disk.catalog
+        place = catalog.place(path)
         if place is None or place.private or not node.store.stands(place) or not place.published:
             return
-        for name in dict.fromkeys(record.name for record in catalogue.sharers(place.digest)):
-            versions = [v for v in catalogue.versions(name) if v.state is State.LIVE]
+        for name in dict.fromkeys(record.name for record in catalog.sharers(place.digest)):
+            versions = [v for v in catalog.versions(name) if v.state is State.LIVE]
             shown = max(v.order for v in versions if v.digest == place.digest)
             alone = self.oracle.names_with(versions[0].digest) == [name]
             again = sum(r.digest == versions[0].digest for r in self.oracle.by_name[name].values()) > 1
@@ -317,7 +316,7 @@ class Verdict:
                 self.oracle.violation(f"{node.name} shows an older version of {name} at {path}")
 
     def _has_place(self, node: SimNode, record: Record) -> bool:
-        return any(node.store.stands(place) for place in node.disk.catalogue.places(record.digest))
+        return any(node.store.stands(place) for place in node.disk.catalog.places(record.digest))
 
     def _names_of(self, path: str, node: NodeId) -> list[str]:
         """The names that are published at this path: those of two kinds may share one, and the first keeps it."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 from protocol import messages as m
 from protocol.clock import SCANNED_MAX
-from protocol.core import Replica
+from protocol.core import NodeCore
 from protocol.gossip.anti_entropy import TRIED_MAX
 from protocol.gossip.members import MEMBERS_MAX
 from protocol.replication import repair
@@ -20,7 +20,7 @@ from protocol.swim.probes import RELAYS_MAX
 from protocol.transfers import inbound, inbound_state
 from protocol.values import Batch, NodeId, Record
 from simulations.engine.fingerprints import Fingerprints
-from simulations.fakes.environment import Surroundings
+from simulations.fakes.environment import Environment
 from simulations.fakes.manifest import CELLS, SharedSketch
 from simulations.fakes.node import SimNode
 
@@ -32,7 +32,7 @@ IDLE_BYTES_PER_SECOND = (
 )
 DEADLINES = 4_000  # debts, offers and waits of one node: more than all users of a run ask for
 
-BOUNDS: tuple[tuple[str, Callable[[Replica], int], int], ...] = (
+BOUNDS: tuple[tuple[str, Callable[[NodeCore], int], int], ...] = (
     ("transfers coming in", lambda r: len(r.inbound.incoming), inbound.INCOMING_MAX),
     ("digests arriving", lambda r: len(r.inbound.arriving), inbound.ARRIVING_MAX),
     ("artifacts wanted", lambda r: len(r.inbound.wanted), inbound_state.WANTED_MAX),
@@ -43,15 +43,15 @@ BOUNDS: tuple[tuple[str, Callable[[Replica], int], int], ...] = (
     ("probes for others", lambda r: len(r.members.swim._probes._relays), RELAYS_MAX),
     ("local health", lambda r: r.members.swim.health, state.HEALTH_MAX),
     ("repairs under way", lambda r: len(r.repair._open), repair.OPEN_MAX),
-    ("debts", lambda r: len(r.debts.open), DEADLINES),
-    ("waits", lambda r: r.debts.waiting(), DEADLINES),
+    ("debts", lambda r: len(r.backlog.open), DEADLINES),
+    ("waits", lambda r: r.backlog.waiting(), DEADLINES),
 )
 
 
 class Inspection:
     """Looks at nodes in turn; every finding is a violation told to the oracle."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode]) -> None:
+    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode]) -> None:
         self.around = around
         self.nodes = nodes
         self._fingerprints = Fingerprints.of_cluster(around.fleet.cluster)
@@ -68,7 +68,7 @@ class Inspection:
         self.around.oracle.on_commit = self.committed
         self.around.oracle.on_sending = self.sending
         for node in self.nodes.values():  # a fleet that has settled has rows that nobody commits any more
-            self._prints |= dict.fromkeys(node.disk.catalogue.tables.prints)
+            self._prints |= dict.fromkeys(node.disk.catalog.tables.prints)
         self.around.schedule.after(LOOK_MS, self._look)
 
     def _look(self) -> None:
@@ -87,35 +87,35 @@ class Inspection:
 
     def _look_at_sketch(self, node: SimNode) -> None:
         """The fold of the node looked at before is brought to these rows: nodes differ in few."""
-        tables = node.disk.catalogue.tables
+        tables = node.disk.catalog.tables
         committed = {self._fingerprints.of(record) for record in tables.records.values()}
         committed |= {self._fingerprints.of(holding) for holding in tables.holdings.values() if holding.present}
         committed |= {self._fingerprints.of(member) for member in tables.members.values()}
         self._fold.apply(list(committed - self._folded), list(self._folded - committed))
         self._folded = committed
-        if self._fold != node.disk.catalogue.sketch():
+        if self._fold != node.disk.catalog.sketch():
             self._violation(f"the sketch of {node.name} is not that of its {len(committed)} committed rows")
 
     def _look_at_bounds(self, node: SimNode) -> None:
-        if type(node.replica) is not Replica:
+        if type(node.core) is not NodeCore:
             return  # a released one, whose parts had other names
         for what, count, most in BOUNDS:
-            if count(node.replica) > most:
-                self._violation(f"{node.name} has {count(node.replica)} {what}, and {most} is the bound")
+            if count(node.core) > most:
+                self._violation(f"{node.name} has {count(node.core)} {what}, and {most} is the bound")
 
     def _look_at_incarnations(self, node: SimNode) -> None:
         """Its own never falls in one life; of others it believes nothing that they have not said."""
-        ours = node.replica.members.swim.incarnation
+        ours = node.core.members.swim.incarnation
         life, before = self._highest.get(node.name, (node.life, 0))
         has_forgotten = self.around.oracle.has_forgotten  # then the others may remember more of it than it does
         if ours < before and life == node.life and not has_forgotten(node.name):
             self._violation(f"the incarnation of {node.name} fell from {before} to {ours}")
         self._highest[node.name] = (node.life, max(ours, before))
-        for peer in node.replica.members.sessions:
-            entry, other = node.replica.members.swim.view.get(peer), self.nodes.get(peer)
+        for peer in node.core.members.sessions:
+            entry, other = node.core.members.swim.view.get(peer), self.nodes.get(peer)
             if entry is None or other is None or not other.up:
                 continue
-            said = max(self._highest.get(peer, (0, 0))[1], other.replica.members.swim.incarnation)
+            said = max(self._highest.get(peer, (0, 0))[1], other.core.members.swim.incarnation)
             if entry.incarnation > said and not has_forgotten(peer):
                 self._violation(f"{node.name} believes an incarnation of {peer} that {peer} never raised itself to")
 
@@ -124,7 +124,7 @@ class Inspection:
     def committed(self, node: NodeId, batch: Batch) -> None:
         for record in batch.rows.records:
             self._prints[self._fingerprints.of(record)] = None
-            if record.origin == node and record.hlc >= SCANNED_MAX and not record.sibling_of:  # it has a stamp already
+            if record.origin == node and record.hlc >= SCANNED_MAX and not record.conflict_of:  # it has a stamp already
                 self._stamped_version(node, record)
         for holding in batch.rows.holdings:
             self._prints[self._fingerprints.of(holding)] = None
@@ -137,7 +137,7 @@ class Inspection:
 
     def _stamped_version(self, node: NodeId, record: Record) -> None:
         """One above a version whose clock was far ahead: ours does not follow there, and may come to it by itself."""
-        if record.hlc <= self.nodes[node].replica.ctx.clock.last:
+        if record.hlc <= self.nodes[node].core.ctx.clock.last:
             self._stamped(node, record.hlc, record.key)
 
     def _stamped(self, node: NodeId, stamp: int, row: object) -> None:
@@ -148,7 +148,7 @@ class Inspection:
     def sending(self, node: NodeId, peer: NodeId, message: m.Message) -> None:
         """Whoever asks for rows lacks them, and somebody has them: nothing is read off a sketch that is not there."""
         if isinstance(message, m.Lacking):
-            have = self.nodes[node].disk.catalogue.tables.prints
+            have = self.nodes[node].disk.catalog.tables.prints
             self.differences += len(message.fingerprints)
             for fingerprint in message.fingerprints:
                 if fingerprint in have:
@@ -157,7 +157,7 @@ class Inspection:
                     self._violation(f"{node} asks {peer} for row {fingerprint:016x}, which nobody ever had")
 
     def _exists(self, fingerprint: int) -> bool:
-        return any(fingerprint in node.disk.catalogue.tables.prints for node in self.nodes.values())
+        return any(fingerprint in node.disk.catalog.tables.prints for node in self.nodes.values())
 
     # --- the end ---
 
@@ -166,8 +166,8 @@ class Inspection:
         there = {node.name for node in living}
         matters = []
         for node in self.nodes.values():
-            if node.name in there and {*node.replica.members.alive, node.name} != there:
-                wrong = sorted({*node.replica.members.alive, node.name} ^ there)
+            if node.name in there and {*node.core.members.alive, node.name} != there:
+                wrong = sorted({*node.core.members.alive, node.name} ^ there)
                 matters.append(f"{node.name} is wrong about who is alive: {', '.join(wrong[:5])}")
         return matters
 

@@ -26,7 +26,7 @@ class Shortcuts:
 
     def publishing(self, node: SimNode, items: Iterable[Publication]) -> None:
         for record in (item.record for item in items):
-            staged, chunks = node.depot.staged.get(record.digest), node.around.chunks.get(record.digest, ())
+            staged, chunks = node.blobstore.staged.get(record.digest), node.around.chunks.get(record.digest, ())
             if staged is not None and staged.complete and any(chunks[at] != made for at, made in staged.made.items()):
                 self.oracle.violation(f"{node.name} publishes {record.name} with wrong bytes, and sends a receipt")
 
@@ -39,7 +39,7 @@ class Shortcuts:
                 left.append(f"{node.name} still keeps a guess of {guess.name}, which {origin} never finished")
         return left
 
-    def short_of_room(self, node: SimNode) -> None:
+    def short_of_space(self, node: SimNode) -> None:
         """A node refuses bytes for their size, stops taking any, or gives up copies."""
         if spare_bytes := node.store.spare_bytes():
             self.oracle.violation(f"{node.name} is short of room, and keeps {spare_bytes} bytes that nobody needs")

@@ -21,8 +21,8 @@ from protocol.messages import Message
 from protocol.names import OWN_FOLDER
 from protocol.values import (
     NO_DIGEST,
-    ROOM_MARK,
     ROTATED_MARK,
+    SPACE_MARK,
     Batch,
     Digest,
     Holding,
@@ -138,14 +138,14 @@ class Oracle:
 
     def logging(self, node: NodeId, record: Record) -> None:
         """A version written with knowledge ranks above all that its node knows: no clock may put it below."""
-        versions = self.disks[node].catalogue.versions(record.name)
+        versions = self.disks[node].catalog.versions(record.name)
         adopted = (record.hlc, record.origin) in self._salvaged  # it keeps its stamp
         if not adopted and record.hlc >= SCANNED_MAX and versions and versions[0].order > record.order:
             self.violation(f"{node} stamped a new version of {record.name} below the one it replaces")
 
     def published_file_found(self, node: NodeId, name: str, digest: Digest) -> None:
         """Old never beats new: what we published ourselves must not come back as a user's new version."""
-        versions = self.disks[node].catalogue.versions(name)
+        versions = self.disks[node].catalog.versions(name)
         if versions and versions[0].digest != digest:
             self.violation(f"{node} takes a file of {name} that it published for a new version")
 
@@ -188,13 +188,13 @@ class Oracle:
         return self._committed[node]
 
     def _know(self, record: Record) -> None:
-        if ROOM_MARK in record.meta and record.key not in self.records:
-            self._making_room(record)
+        if SPACE_MARK in record.meta and record.key not in self.records:
+            self._making_space(record)
         known = self.records.setdefault(record.key, record)
         self._written_on.setdefault((record.hlc, record.origin), self.stores[record.origin])
         self.by_name.setdefault(record.name, {})[record.key] = record
-        if record.sibling_of:
-            self.siblings[RecordKey(record.sibling_of, record.hlc, record.origin)] = record
+        if record.conflict_of:
+            self.siblings[RecordKey(record.conflict_of, record.hlc, record.origin)] = record
         if known.digest != record.digest:
             self.violation(f"the stamp {record.hlc} of {record.origin} stands for two digests of {record.name}")
 
@@ -202,7 +202,7 @@ class Oracle:
         """The store that the origin of a version had when it accepted that version."""
         return self._written_on.get((record.hlc, record.origin)) or self.stores[record.origin]
 
-    def _making_room(self, tombstone: Record) -> None:
+    def _making_space(self, tombstone: Record) -> None:
         """A node deletes a checkpoint by itself only if its trainer did so, and enough newer ones are durable."""
         for record in [r for r in self.by_name[tombstone.name].values() if tombstone.deletes(r.digest)][-1:]:
             store = self.stores[record.origin]
@@ -259,13 +259,13 @@ class Oracle:
         current = holding.node == node and holding.store == store.store and not store.gone
         if current and holding.present and self._is_newest(node, holding):
             unaware = holding.digest in store.by_user or (
-                store.shared and store.by_mate.get(holding.digest, node) != node
+                store.shared and store.by_root_peer.get(holding.digest, node) != node
             )
             if not store.holds(holding.digest) and not unaware:
                 self.violation(f"{node} stated that it holds {_short(holding.digest)}, and its disk does not")
 
     def _is_newest(self, node: NodeId, holding: Holding) -> bool:
-        current = self.disks[node].catalogue.holding(holding.key)
+        current = self.disks[node].catalog.holding(holding.key)
         return current is None or current.seq <= holding.seq
 
     def hops(self) -> int:
@@ -453,7 +453,7 @@ class Oracle:
         for record in self.required(digest) if not taken else ():
             if (record.origin == node and ROTATED_MARK not in record.meta) or self.fleet.host(node).excluded:
                 continue
-            if self.disks[node].catalogue.record(record.key) is None:
+            if self.disks[node].catalog.record(record.key) is None:
                 continue  # put again elsewhere, which it has not heard of: it goes by a delete, or by its count
             own = self.stores[record.origin].store
             left = [s for s in self._distinct if s is not store and s.store != own and s.holds(digest)]
@@ -490,8 +490,8 @@ class Oracle:
     def has_inline(self, disk: LocalDisk, digest: Digest) -> bool:
         return any(entry.record.digest == digest and isinstance(entry.source, Inline) for entry in disk.pending())
 
-    def reserving(self, node: NodeId, peer: NodeId, room: tuple[bool, bool] | None, digests: list[Digest]) -> None:
-        if peer != node and not (room and room[0]):
+    def reserving(self, node: NodeId, peer: NodeId, space: tuple[bool, bool] | None, digests: list[Digest]) -> None:
+        if peer != node and not (space and space[0]):
             self.violation(f"{node} takes bytes of {peer} although its disk was said to be at its cap")
         for reason in self.closed.get(node, ()) if peer != node else ():
             self.violation(f"{node} {reason} and takes bytes of {peer}")
@@ -522,7 +522,7 @@ class Oracle:
         self._outlive()
         disk, store = self.disks[node], self.stores[node]
         self._note_destroyed(store, [file.digest for file in store.files.values()])
-        listed = [record for _, record in sorted(disk.catalogue.tables.records.items()) if record.state is State.LIVE]
+        listed = [record for _, record in sorted(disk.catalog.tables.records.items()) if record.state is State.LIVE]
         records = dict.fromkeys([*(entry.record for entry in disk.pending()), *listed])
         self.salvage.append([r for r in records if store.paths_of(r.digest) or self.has_inline(disk, r.digest)])
         self._salvaged |= dict.fromkeys((record.hlc, record.origin) for record in self.salvage[-1])
@@ -567,8 +567,8 @@ class Oracle:
         later."""
         store, disk = self.stores[node], self.disks[node]
         self.were_set_back[node] = None
-        self._committed[node] = dict.fromkeys(disk.catalogue.tables.records)
-        known = disk.catalogue.tables.places
+        self._committed[node] = dict.fromkeys(disk.catalog.tables.records)
+        known = disk.catalog.tables.places
         private = [path for path in store.files if path.startswith(OWN_FOLDER + "/") and path not in known]
         self.unknown_files |= dict.fromkeys((node, path) for path in private)
         for promise in self.promises.values():
@@ -576,7 +576,7 @@ class Oracle:
             if accepted is None:
                 continue
             there = self._has(node, accepted.digest) or self.has_inline(disk, accepted.digest)
-            named = accepted.key in disk.wal or accepted.key in disk.catalogue.tables.records  # else it was put later
+            named = accepted.key in disk.wal or accepted.key in disk.catalog.tables.records  # else it was put later
             if not (there and named):
                 del promise.guarantors[node]
                 self._unlearn(accepted)
@@ -624,10 +624,10 @@ class Oracle:
         """A node joins anew: what it knew and nobody else had heard of is known to nobody now. What its log still has
         to deliver, and files that its manifest does not name (of an old image, or after a crash), are news to all."""
         disk, files = self.disks[node], self.stores[node].files
-        self._committed[node] = dict.fromkeys(disk.catalogue.tables.records)
+        self._committed[node] = dict.fromkeys(disk.catalog.tables.records)
         self.brought |= dict.fromkeys((entry.record.origin, entry.record.digest) for entry in disk.wal.values())
         for path, file in files.items():
-            place = disk.catalogue.place(path)
+            place = disk.catalog.place(path)
             if not path.startswith(OWN_FOLDER + "/") and (place is None or place.digest != file.digest):
                 self.brought[node, file.digest] = None
         self._outlive()

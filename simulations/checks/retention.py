@@ -68,7 +68,7 @@ def has_expired(oracle: Oracle, record: Record) -> bool:
         return False
     if age_ms(record.hlc, EPOCH_MS + oracle.schedule.now_ms) <= kind.expire_after_seconds * 1000:
         return False
-    name = record.sibling_of or record.name
+    name = record.conflict_of or record.name
     later = (r for each in _series_names(oracle, name) for r in oracle.by_name[each].values())
     copied = (r for r in later if oracle.copies(r) or len(oracle.stores) == 1)
     return series_of(name) is None or any(_follows(oracle, r, replace(record, name=name)) for r in copied)
@@ -139,8 +139,8 @@ def deleted(oracle: Oracle, version: Record, known: Iterable[Record]) -> bool:
     named = oracle.by_name[version.name].values()
     known_ms = min(oracle.first_ms.get(r.key, oracle.schedule.now_ms) for r in named if r.digest == version.digest)
     return any(
-        grave.state is State.DELETED
-        and grave.order > version.order
-        and (version.hlc >= SCANNED_MAX or oracle.first_ms.get(grave.key, 0) > known_ms)
-        for grave in known
+        tombstone.state is State.DELETED
+        and tombstone.order > version.order
+        and (version.hlc >= SCANNED_MAX or oracle.first_ms.get(tombstone.key, 0) > known_ms)
+        for tombstone in known
     )

@@ -21,18 +21,18 @@ CORE = "protocol"
 IMPORTS = re.compile(rf"^(\s*(?:from|import) ){CORE}\b", re.MULTILINE)
 
 
-class NoHistory(ValueError):
+class NoHistoryError(ValueError):
     """The repository is not here, or has not this commit; the message says what needs it."""
 
 
 def sources(commit: str, *paths: str) -> dict[str, bytes]:
-    """The files below these paths as they were at a commit. Raises `NoHistory`."""
+    """The files below these paths as they were at a commit. Raises `NoHistoryError`."""
     try:
         root = _git(Path(__file__).parent, "rev-parse", "--show-toplevel").decode().strip()
         packed = _git(Path(root), "archive", "--format=tar", commit, "--", *paths)
     except (OSError, subprocess.CalledProcessError) as problem:
         why = f"this needs a checkout of the repository with its whole history: version {commit[:7]} comes out of it"
-        raise NoHistory(why) from problem
+        raise NoHistoryError(why) from problem
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
         files = ((member.name, archive.extractfile(member)) for member in archive)
         return {name: file.read() for name, file in files if file is not None}
@@ -43,7 +43,7 @@ def _git(folder: Path, *arguments: str) -> bytes:
 
 
 def load_core(commit: str, name: str) -> None:
-    """Make the core of a commit importable as the package `name`. Raises `NoHistory`."""
+    """Make the core of a commit importable as the package `name`. Raises `NoHistoryError`."""
     if not any(isinstance(finder, Finder) and finder.name == name for finder in sys.meta_path):
         sys.meta_path.append(Finder(name, sources(commit, CORE)))
 

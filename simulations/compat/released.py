@@ -12,7 +12,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
-from protocol.catalog import Catalogue
+from protocol.catalog import Catalog
 from protocol.effects import Effects, Publication
 from protocol.events import Event
 from protocol.fleet import Fleet, Kind
@@ -22,13 +22,14 @@ from protocol.swim.view import NOTHING, Base
 from protocol.values import NodeId, Record, StoreId
 from simulations.compat.history import CORE, load_core
 from simulations.compat.value_mapping import Crossing
-from simulations.fakes.blobstore import Publishing, Renamed, SimDepot
+from simulations.fakes.blobstore import Publishing, Renamed, SimBlobStore
 from simulations.fakes.node import Version
 from simulations.fakes.watcher import Watching
 
 COMMIT = "77f4cbbdc18ee93679b4d6399c26815b7c91c8af"
 PACKAGE = "released_protocol"
-PARTS = {"inbound": "receiving", "outbound": "sending", "swarms": "swarming"}  # of the replica, by today's names
+# Attributes of the core: current name to released name.
+PARTS = {"inbound": "receiving", "outbound": "sending", "swarms": "swarming", "backlog": "debts", "rumors": "news"}
 
 
 class Released:
@@ -37,15 +38,15 @@ class Released:
     def __init__(self) -> None:
         load_core(COMMIT, PACKAGE)
         self.out, self.back = Crossing(CORE, PACKAGE), Crossing(PACKAGE, CORE)
-        self.replica = import_module(f"{PACKAGE}.replica").Replica
+        self.core = import_module(f"{PACKAGE}.replica").Replica
         self.events = vars(import_module(f"{PACKAGE}.events"))
         self.unknown_message = import_module(f"{PACKAGE}.fields").UnknownMessage
         contract = import_module(f"{PACKAGE}.catalogue").Catalogue
         self._look_ups = [name for name in vars(contract) if not name.startswith("_")]
 
-    def catalogue(self, catalogue: Catalogue) -> SimpleNamespace:
+    def catalog(self, catalog: Catalog) -> SimpleNamespace:
         """Today's catalogue as the released core asks one."""
-        return SimpleNamespace(**{name: self._look_up(getattr(catalogue, name)) for name in self._look_ups})
+        return SimpleNamespace(**{name: self._look_up(getattr(catalog, name)) for name in self._look_ups})
 
     def _look_up(self, asked: Any) -> Any:
         return lambda *given: self.out(asked(*map(self.back, given)))
@@ -53,11 +54,11 @@ class Released:
 
 @lru_cache(maxsize=1)
 def released() -> Released:
-    """Loaded once a process. Raises `NoHistory`."""
+    """Loaded once a process. Raises `NoHistoryError`."""
     return Released()
 
 
-class ReleasedReplica:
+class ReleasedCore:
     """The replica of the released version, for whoever drives today's; what else is asked of it is its own."""
 
     def __init__(
@@ -65,18 +66,16 @@ class ReleasedReplica:
         node: NodeId,
         store: StoreId,
         fleet: Fleet,
-        catalogue: Catalogue,
+        catalog: Catalog,
         random: Random,
         boot: int,
         base: Base = NOTHING,
     ) -> None:
         self._released = there = released()
-        self._replica = there.replica(
-            node, store, there.out(fleet), there.catalogue(catalogue), random, boot, there.out(base)
-        )
+        self._core = there.core(node, store, there.out(fleet), there.catalog(catalog), random, boot, there.out(base))
 
     def handle(self, event: Event, now_ms: int) -> Effects:
-        """As `Replica.handle`. What the released agent never tells its core is passed over, and a message of a kind
+        """As `NodeCore.handle`. What the released agent never tells its core is passed over, and a message of a kind
         that it does not know is ignored, as its session does."""
         if type(event).__name__ not in self._released.events:
             return []
@@ -84,16 +83,16 @@ class ReleasedReplica:
             told = self._released.out(event)
         except self._released.unknown_message:
             return []
-        return cast(Effects, self._released.back(self._replica.handle(told, now_ms)))
+        return cast(Effects, self._released.back(self._core.handle(told, now_ms)))
 
     def hello(self) -> Hello:
-        return cast(Hello, self._released.back(self._replica.hello()))
+        return cast(Hello, self._released.back(self._core.hello()))
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._replica, PARTS.get(name, name))
+        return getattr(self._core, PARTS.get(name, name))
 
 
-class ReleasedDepot(SimDepot):
+class ReleasedBlobStore(SimBlobStore):
     """Which files the released agent replaces: those that it knows as its own, or as a mate's. Its copies are new."""
 
     def mtime_ns(self, record: Record) -> None:
@@ -131,6 +130,6 @@ class ReleasedWatching(Watching):
 
 
 def released_version() -> Version:
-    """What a node of the released version is made of. Raises `NoHistory`."""
+    """What a node of the released version is made of. Raises `NoHistoryError`."""
     released()
-    return Version(ReleasedReplica, ReleasedDepot, ReleasedWatching)
+    return Version(ReleasedCore, ReleasedBlobStore, ReleasedWatching)

@@ -21,6 +21,7 @@ RENAMED = {
     "ChunkRange": "Stripe",
     "ClaimFiles": "Share",
     "Belief": "Entry",
+    "OfferItem": "Parcel",
 }  # today's names, and those in the released core
 OTHER_NAMES = RENAMED | {old: new for new, old in RENAMED.items()}
 KEPT_MAX = 50_000  # of them; about 20 MB

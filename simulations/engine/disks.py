@@ -16,7 +16,7 @@ from protocol.chunks import CHUNK_BYTES, chunk_count
 from protocol.effects import Entry, Inline, Referenced, Source
 from protocol.names import OWN_FOLDER, is_held
 from protocol.values import NO_DIGEST, ChunkRange, Digest, NodeId, Place, Record, RecordKey, StoreId
-from simulations.fakes.manifest import MemoryCatalogue, Tables
+from simulations.fakes.manifest import MemoryCatalog, Tables
 
 EPOCH_MS = 1_760_000_000_000  # virtual time begins in October 2025: stamps look like real ones
 DEVICE = 1  # every simulated root is one file system
@@ -66,7 +66,7 @@ class Staged:
         return self.written == self.all
 
     @property
-    def room_bytes(self) -> int:
+    def space_bytes(self) -> int:
         return self.record.size if self.reserved else self.record.size * self.written.bit_count() // self.chunks
 
     @property
@@ -113,7 +113,9 @@ class StoreDisk:
     held_since: dict[Digest, int] = field(default_factory=dict)  # every digest ever verified and synced here
     by_user: dict[Digest, int] = field(default_factory=dict)  # what users have changed or removed, and when they did
     marks: dict[NodeId, bytes] = field(default_factory=dict)  # by whoever uses this root
-    by_mate: dict[Digest, NodeId] = field(default_factory=dict)  # in a shared store: who removed or renamed it last
+    by_root_peer: dict[Digest, NodeId] = field(
+        default_factory=dict
+    )  # in a shared store: who removed or renamed it last
     guesses: dict[tuple[NodeId, int], Guess] = field(default_factory=dict)  # by origin and number
     last_saves: dict[str, SimFile] = field(default_factory=dict)  # replaced at these paths, and kept open
     rotten: dict[Digest, dict[int, bytes]] = field(default_factory=dict)  # what is read in place of some chunks
@@ -224,7 +226,7 @@ class StoreDisk:
         return {path: file for path, file in self.files.items() if path.startswith(folder) and path != folder}
 
     def used_bytes(self) -> int:
-        staged = sum(s.room_bytes for partials in self.staging.values() for s in partials.values())
+        staged = sum(s.space_bytes for partials in self.staging.values() for s in partials.values())
         return self.other_bytes + self._file_bytes + staged + self.spare_bytes()
 
     def spare_bytes(self) -> int:
@@ -278,7 +280,7 @@ class StoreDisk:
 class LocalDisk:
     """A node's folder: the WAL, the manifest and the count of boots; all that outlives the process."""
 
-    catalogue: MemoryCatalogue
+    catalog: MemoryCatalog
     boots: int = 0
     wal: dict[RecordKey, Entry] = field(default_factory=dict)
     released: dict[RecordKey, None] = field(default_factory=dict)  # not written down yet
@@ -286,18 +288,18 @@ class LocalDisk:
 
     def image(self) -> tuple[Tables, int, dict[RecordKey, Entry]]:
         """Manifest, count of boots and WAL as they are now."""
-        return self.catalogue.snapshot(), self.boots, dict(self.wal)
+        return self.catalog.snapshot(), self.boots, dict(self.wal)
 
     def set_back(self, image: tuple[Tables, int, dict[RecordKey, Entry]]) -> None:
         tables, self.boots, wal = image
-        self.catalogue.restore(tables)
+        self.catalog.restore(tables)
         self.wal = dict(wal)
         self.released.clear()
 
     def forget_cluster(self) -> None:
         """What joining anew does to a manifest: its rows go, places, stamps and the WAL stay (see its rejoining.py)."""
-        tables = self.catalogue.tables
-        self.catalogue.restore(Tables(places=tables.places, paths=tables.paths, last_hlc=tables.last_hlc))
+        tables = self.catalog.tables
+        self.catalog.restore(Tables(places=tables.places, paths=tables.paths, last_hlc=tables.last_hlc))
         self.known = False
 
     def pending(self) -> list[Entry]:

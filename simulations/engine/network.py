@@ -70,7 +70,7 @@ class Network:
         self._sessions_made = 0
         self._views: dict[NodeId, dict[NodeId, Session]] = {}  # by whose view it is, and by peer
         self._dialling: dict[NodeId, dict[NodeId, int]] = {}  # since when
-        self._doors: dict[NodeId, dict[tuple[NodeId, int], Hello]] = {}  # newcomers that a core is looking at
+        self._apis: dict[NodeId, dict[tuple[NodeId, int], Hello]] = {}  # newcomers that a core is looking at
 
     # --- links ---
 
@@ -79,7 +79,7 @@ class Network:
         self.links.domains[node.name] = domain
         self.nodes[node.name] = node
         self._views[node.name] = {}
-        self._doors[node.name] = {}
+        self._apis[node.name] = {}
         self._dialling[node.name] = {}
 
     def latency_ms(self, a: NodeId, b: NodeId) -> int:
@@ -173,14 +173,14 @@ class Network:
         hello, standing = self.nodes[node].hello(), self._views[peer].get(node)
         if standing is None or standing.lives[peer] == hello.instance:
             self._let_in(node, peer, hello)
-        elif (node, hello.instance) not in self._doors[peer]:
+        elif (node, hello.instance) not in self._apis[peer]:
             self._count("newcomer_challenged")
-            self._doors[peer][node, hello.instance] = hello
+            self._apis[peer][node, hello.instance] = hello
             self.nodes[peer].handle(Challenged(node, hello.incarnation, hello.instance))
 
     def admit(self, peer: NodeId, node: NodeId, instance: int, refusal: str) -> None:
         """The acceptor's core has judged a newcomer."""
-        hello = self._doors[peer].pop((node, instance), None)
+        hello = self._apis[peer].pop((node, instance), None)
         if hello is None or not self.nodes[node].up:
             return
         if refusal or not self.dialable(node, peer):
@@ -253,7 +253,7 @@ class Network:
     def node_down(self, node: NodeId, quick: bool) -> None:
         """A process or a machine died: its own views are gone with it."""
         self._dialling[node].clear()
-        self._doors[node].clear()
+        self._apis[node].clear()
         views, self._views[node] = self._views[node], {}
         for session in views.values():
             self._break(session, "the connection was reset" if quick else SILENT, quick)

@@ -14,7 +14,7 @@ from typing import Any
 from protocol.chunks import CHUNK_BYTES, chunk_count
 from protocol.effects import Abandon, Fetch, Pull, Upload
 from protocol.events import Arrived, Pulled, Uploaded
-from protocol.values import ChunkRange, Digest, NodeId, Parcel, Record
+from protocol.values import ChunkRange, Digest, NodeId, OfferItem, Record
 from simulations.engine.network import Network
 from simulations.engine.rng import between
 from simulations.engine.uplinks import Uplinks
@@ -191,9 +191,9 @@ class Streams:
         elif self.lies(run.sender, record.digest):
             run.sender.bite("wrong_bytes")
             run.failed.append((record, f"{run.sender.name} sent wrong bytes"))
-        elif not run.receiver.depot.write(record, part):
+        elif not run.receiver.blobstore.write(record, part):
             run.failed.append((record, "no room is reserved for it"))
-        elif run.receiver.depot.staged[record.digest].complete:
+        elif run.receiver.blobstore.staged[record.digest].complete:
             run.complete.append(record)
 
     def _end(self, run: Run, error: str) -> None:
@@ -247,7 +247,7 @@ class Streams:
         self.payload_bytes += asked.size_bytes
         if not self.differences.take(node, self.nodes[source], record, asked):
             self._from_next(node, effect, [source, *sources])
-        elif node.depot.write(record, _whole(record)):
+        elif node.blobstore.write(record, _whole(record)):
             node.handle(Arrived(node.name, effect.transfer, (record,)))
         else:
             node.handle(Arrived(node.name, effect.transfer, (), ((record, "no room is reserved for it"),)))
@@ -292,7 +292,7 @@ class Streams:
         if not self.gets_through(node.name, effect.source):
             node.bite("pull_broken")
             error = "the connection was reset"
-        elif not source.depot.has_run(digest, effect.run) and not source.reads(digest):
+        elif not source.blobstore.has_run(digest, effect.run) and not source.reads(digest):
             error = f"{effect.source} does not hold it"
         elif lies:
             node.bite("wrong_bytes")
@@ -301,7 +301,7 @@ class Streams:
             whole = replace(self._ask(node, effect.source, effect.record, effect.run), missing=asked.missing)
             self._request(node, effect, whole, self.network.latency_ms(node.name, effect.source))
             return
-        elif not node.depot.write(effect.record, effect.run):
+        elif not node.blobstore.write(effect.record, effect.run):
             error = "no room is reserved for it"
         if self.random.random() < self.weather.stalls:
             node.bite("pull_stalled")
@@ -314,7 +314,7 @@ def _whole(record: Record) -> ChunkRange:
     return ChunkRange(0, max(1, chunk_count(record.size)))
 
 
-def _steps(parcels: Sequence[Parcel]) -> list[Step]:
+def _steps(parcels: Sequence[OfferItem]) -> list[Step]:
     """Small artifacts many to a step, large ones in a few steps each, only the chunks that are missing."""
     steps: list[Step] = []
     batch: list[tuple[Record, ChunkRange]] = []
@@ -334,7 +334,7 @@ def _steps(parcels: Sequence[Parcel]) -> list[Step]:
     return steps
 
 
-def _large(parcel: Parcel) -> list[Step]:
+def _large(parcel: OfferItem) -> list[Step]:
     stripes = parcel.stripes or (ChunkRange(0, chunk_count(parcel.record.size)),)
     stride = max(1, -(-sum(stripe.count for stripe in stripes) // STEPS_MAX))
     runs = [

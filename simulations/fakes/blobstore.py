@@ -18,7 +18,7 @@ from protocol.effects import Entry, PrivateCopy, Publication, Referenced
 from protocol.fleet import Routing
 from protocol.names import PEERS_FOLDER
 from protocol.replication.speculative import Waste
-from protocol.values import ChunkRange, Digest, NodeId, Parcel, Place, Record
+from protocol.values import ChunkRange, Digest, NodeId, OfferItem, Place, Record
 from simulations.engine.disks import LocalDisk, SimFile, Staged, StoreDisk
 
 MARK_CHUNKS = 8  # chunks between two syncs of a partial; a crash costs at most these
@@ -47,7 +47,7 @@ class Publishing:
     local: list[tuple[str, Record]]  # where a user's file is in the way of what: it is accepted first
 
 
-class SimDepot:
+class SimBlobStore:
     """One node's access to its store."""
 
     def __init__(self, node: NodeId, store: StoreDisk, disk: LocalDisk, routing: Routing, random: Random) -> None:
@@ -77,18 +77,18 @@ class SimDepot:
     def cap_bytes(self) -> int:
         return int(self.store.capacity_bytes * self.routing.disk_cap_percent / 100)
 
-    def local_room(self) -> bool:
+    def local_space(self) -> bool:
         return self.store.free_bytes() > self.routing.min_free_bytes
 
     def look(self) -> bool:
         """Whether bytes for others are taken now, with hysteresis."""
         self._give_way(0)
         slack = 0 if self.accepting else int(self.store.capacity_bytes * HYSTERESIS_PERCENT / 100)
-        self.accepting = self.store.used_bytes() + slack < self.cap_bytes() and self.local_room()
+        self.accepting = self.store.used_bytes() + slack < self.cap_bytes() and self.local_space()
         return self.accepting
 
     def excess_bytes(self) -> int:
-        """What must go to end an emergency, as the agent's `Room` says it."""
+        """What must go to end an emergency, as the agent's `DiskSpace` says it."""
         percent = max(self.routing.emergency_disk_percent, self.routing.disk_cap_percent + HYSTERESIS_PERCENT)
         used, capacity = self.store.used_bytes(), self.store.capacity_bytes
         stop = self.routing.min_free_bytes
@@ -124,7 +124,7 @@ class SimDepot:
 
     # --- staging ---
 
-    def reserve(self, peer: NodeId, transfer: int, parcels: tuple[Parcel, ...]) -> Reserved:
+    def reserve(self, peer: NodeId, transfer: int, parcels: tuple[OfferItem, ...]) -> Reserved:
         missing: list[tuple[ChunkRange, ...]] = []
         refused: list[str] = []
         for parcel in parcels:
@@ -137,11 +137,11 @@ class SimDepot:
 
     def _admit(self, record: Record) -> str:
         staged = self.staged.get(record.digest)
-        more = record.size - (staged.room_bytes if staged else 0)
+        more = record.size - (staged.space_bytes if staged else 0)
         if self._has_trouble("reserve_refused"):
             return "there is no room: the disk failed"
         self._give_way(more)
-        if not self.has_room(more):
+        if not self.has_space(more):
             self.on_trouble("disk_full")
             self.on_full()
             return f"the disk of {self.node} has {self.store.used_bytes()} bytes used and its cap is {self.cap_bytes()}"
@@ -154,7 +154,7 @@ class SimDepot:
     def is_receiving(self) -> bool:
         return bool(self._reserved)
 
-    def has_room(self, size_bytes: int) -> bool:
+    def has_space(self, size_bytes: int) -> bool:
         """For so much more of what others made."""
         return self.store.used_bytes() + size_bytes <= self.cap_bytes()
 
@@ -180,7 +180,7 @@ class SimDepot:
 
     def place_at(self, path: str) -> Place | None:
         """What we know to lie at a path, if it still does: published in this life, or committed."""
-        for place in (self._remembered.get(path), self.disk.catalogue.place(path)):
+        for place in (self._remembered.get(path), self.disk.catalog.place(path)):
             if place is not None and self.store.stands(place):
                 return place
         return None
@@ -200,7 +200,7 @@ class SimDepot:
 
     def readable(self, digest: Digest, withdrawn: Callable[[Place], None]) -> bool:
         """Whether the bytes can be served; places that are no longer true are reported and passed over."""
-        for place in self.disk.catalogue.places(digest):
+        for place in self.disk.catalog.places(digest):
             if self.store.stands(place):
                 return True
             if self._remembered.get(place.path, place).digest == digest:
@@ -263,7 +263,7 @@ class SimDepot:
         if there is not None and there.digest != record.digest:
             self.on_replace(path, there, record)
             aside = self.version_path(there.digest)
-            self.store.by_mate[there.digest] = self.node
+            self.store.by_root_peer[there.digest] = self.node
             if aside not in self.store.files:
                 self.store.write(aside, there.digest, there.size, now_ms)
             self._remembered[aside] = self.store.place(aside, True)
@@ -305,8 +305,8 @@ class SimDepot:
         """As the agent's depot: what made room just before a crash."""
         found = []
         for path, file in self.store.files.items():
-            if path == self.version_path(file.digest) and self.disk.catalogue.place(path) is None:
-                recorded = self.disk.catalogue.places(file.digest)
+            if path == self.version_path(file.digest) and self.disk.catalog.place(path) is None:
+                recorded = self.disk.catalog.places(file.digest)
                 if recorded and not any(map(self.store.stands, recorded)):
                     found.append(self.store.place(path, True))
         return tuple(found)
@@ -340,5 +340,5 @@ class SimDepot:
     def unlink(self, places: tuple[Place, ...]) -> None:
         for place in places:
             if self.store.is_same(place):
-                self.store.by_mate[place.digest] = self.node
+                self.store.by_root_peer[place.digest] = self.node
                 self.store.remove(place.path)

@@ -47,7 +47,7 @@ class Uploader:
 
     def _upload(self, record: Record) -> None:
         node = self.node
-        if node.disk.catalogue.record(record.key) is None or not node.reads(record.digest):
+        if node.disk.catalog.record(record.key) is None or not node.reads(record.digest):
             return
         if node.random.random() < FAILURE_CHANCE:
             self.accepted(record)

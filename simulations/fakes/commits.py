@@ -95,7 +95,7 @@ class SimCommitter:
             self._failed(group, "the manifest does not take writes")
             return
         batches = [effect.batch for effect in group if isinstance(effect, Commit)]
-        self.disk.catalogue.apply(batches)
+        self.disk.catalog.apply(batches)
         for batch in batches:
             self.oracle.committed(self.owner.name, batch)
         self.owner.burn("crash_in_commit")

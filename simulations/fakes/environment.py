@@ -19,7 +19,7 @@ if TYPE_CHECKING:  # streams move bytes between nodes, and nodes start streams
 
 
 @dataclass(slots=True, eq=False)
-class Surroundings:
+class Environment:
     """Shared by all nodes of one world. `bites` counts, for each fault, how often it really struck."""
 
     fleet: Fleet

@@ -95,8 +95,8 @@ class Tables:
         )
 
 
-class MemoryCatalogue:
-    """A `Catalogue` over dictionaries that also takes batches, as the manifest of `node` in `cluster` would."""
+class MemoryCatalog:
+    """A `Catalog` over dictionaries that also takes batches, as the manifest of `node` in `cluster` would."""
 
     def __init__(self, cluster: str, node: NodeId, cells: int = CELLS) -> None:
         self._fingerprints = Fingerprints.of_cluster(cluster)
@@ -124,7 +124,7 @@ class MemoryCatalogue:
         self._sketch = SharedSketch(self._fingerprints.key, len(self._sketch))
         self._sketch.apply(list(tables.prints))
 
-    def adopt(self, other: MemoryCatalogue) -> None:
+    def adopt(self, other: MemoryCatalog) -> None:
         """Have what another has: a thousand nodes that know the same are made from one."""
         self._tables, self._sketch = other._tables.copy(), other._sketch.copy()
         self._sorted = self._shelves = None

@@ -14,7 +14,7 @@ from random import Random
 from typing import Any
 
 from protocol import effects as f
-from protocol.core import Replica
+from protocol.core import NodeCore
 from protocol.effects import Entry
 from protocol.events import (
     Boot,
@@ -32,22 +32,22 @@ from protocol.events import (
 from protocol.gossip.rumors import pages
 from protocol.messages import Hello, Lacking, Message, RowsMessage
 from protocol.swim.view import NOTHING, Base
-from protocol.values import STORE_BYTES, Batch, Digest, NodeId, Parcel, Place, RecordKey
+from protocol.values import STORE_BYTES, Batch, Digest, NodeId, OfferItem, Place, RecordKey
 from simulations.engine.disks import EPOCH_MS, LocalDisk, SimFile, StoreDisk
 from simulations.engine.rng import between
 from simulations.engine.schedule import Act
-from simulations.fakes.blobstore import Publishing, SimDepot
+from simulations.fakes.blobstore import Publishing, SimBlobStore
 from simulations.fakes.buckets import Uploader
 from simulations.fakes.commits import SimCommitter
-from simulations.fakes.environment import Surroundings
-from simulations.fakes.manifest import MemoryCatalogue, Tables
+from simulations.fakes.environment import Environment
+from simulations.fakes.manifest import MemoryCatalog, Tables
 from simulations.fakes.snapshot_sync import SimTables
-from simulations.fakes.speculative import Desk, Guessing
+from simulations.fakes.speculative import Desk, SimSpeculativeUploader
 from simulations.fakes.watcher import Watching
 
 HEARTBEAT_MS = 8_000  # a process that stands still for longer loses its sessions
-ROOM_MS = 2_000  # the disk is looked at this often
-ROOM_TOLD_MS = 10_000  # and told at least this often
+SPACE_MS = 2_000  # the disk is looked at this often
+SPACE_TOLD_MS = 10_000  # and told at least this often
 RESERVE_MS = 2
 PUBLISH_MS = 6  # fdatasync and rename of a batch
 PAGE_ROWS = 200  # smaller than in the agent, so that small runs stream several pages
@@ -61,8 +61,8 @@ class Died(Exception):
 class Version:
     """What a node is made of: the core, and what the agent around it does with the files of its root."""
 
-    core: Callable[..., Any] = Replica  # or a released one, which is no subclass: compiled code would refuse it
-    depot: type[SimDepot] = SimDepot
+    core: Callable[..., Any] = NodeCore  # or a released one, which is no subclass: compiled code would refuse it
+    blobstore: type[SimBlobStore] = SimBlobStore
     watching: type[Watching] = Watching
 
 
@@ -75,7 +75,7 @@ class SimNode:
     def __init__(
         self,
         name: NodeId,
-        around: Surroundings,
+        around: Environment,
         store: StoreDisk,
         disk: LocalDisk,
         random: Random,
@@ -87,14 +87,14 @@ class SimNode:
         self.disk = disk
         self.random = random
         self.version = version
-        self.depot = self._new_depot()
+        self.blobstore = self._new_blobstore()
         self.watching = version.watching(self)
         self.uploader = Uploader(self)
         self.is_recent = version is TODAY  # it knows guesses and differences
-        self.replica: Replica | Any
+        self.core: NodeCore | Any
         self.committer: SimCommitter
         self.tables = SimTables(self)
-        self.guessing: Guessing
+        self.guessing: SimSpeculativeUploader
         self.desk: Desk
         self.up = False
         self.gone = False
@@ -114,20 +114,20 @@ class SimNode:
         self.receiving_now: dict[tuple[NodeId, int], None] = {}
         self._anchor_ms = 0
         self._timers: dict[str, int] = {}
-        self._told_room: tuple[bool, bool] | None = None
-        self._told_room_ms = 0
+        self._told_space: tuple[bool, bool] | None = None
+        self._told_space_ms = 0
         self._perform: dict[type, Callable[[Any], None]] = self._table()
 
-    def _new_depot(self) -> SimDepot:
+    def _new_blobstore(self) -> SimBlobStore:
         around, name = self.around, self.name
-        depot = self.version.depot(name, self.store, self.disk, around.fleet.routing_for(name), self.random)
-        depot.on_trouble = self.bite
-        depot.on_full = lambda: around.shortcuts.short_of_room(self)
-        depot.seconds = lambda: self.clock_ms() / 1000
+        blobstore = self.version.blobstore(name, self.store, self.disk, around.fleet.routing_for(name), self.random)
+        blobstore.on_trouble = self.bite
+        blobstore.on_full = lambda: around.shortcuts.short_of_space(self)
+        blobstore.seconds = lambda: self.clock_ms() / 1000
         if self.version is TODAY:
-            depot.on_replace = lambda path, there, record: around.oracle.replacing(name, path, there, record)
-        depot.recorded = lambda path, inode: (path, inode) in self.watching.claims.recorded
-        return depot
+            blobstore.on_replace = lambda path, there, record: around.oracle.replacing(name, path, there, record)
+        blobstore.recorded = lambda path, inode: (path, inode) in self.watching.claims.recorded
+        return blobstore
 
     # --- life ---
 
@@ -140,24 +140,24 @@ class SimNode:
         self.disk.boots += 1
         self._anchor_ms = self.clock_offset_ms
         self._timers.clear()
-        self._told_room = None
-        pending = tuple(self.depot.followed(self.disk.pending()))
-        self.disk.catalogue.apply([Batch(places=self.depot.unrecorded())])
+        self._told_space = None
+        pending = tuple(self.blobstore.followed(self.disk.pending()))
+        self.disk.catalog.apply([Batch(places=self.blobstore.unrecorded())])
         if pending:
             self.bite("booted_with_pending")
         self.around.oracle.booted(self.name, pending)
         seed = self.seed or self.random.getrandbits(32)
         self.seed = 0
-        core = partial(Replica, many_rows=self.around.many_rows) if self._serves_tables() else self.version.core
-        self.replica = core(
-            self.name, self.store.store, self.around.fleet, self.disk.catalogue, Random(seed), self.disk.boots, base
+        core = partial(NodeCore, many_rows=self.around.many_rows) if self._serves_tables() else self.version.core
+        self.core = core(
+            self.name, self.store.store, self.around.fleet, self.disk.catalog, Random(seed), self.disk.boots, base
         )
         self.tables.boot()
         self.committer = SimCommitter(self, self.disk, self.random, self.around.oracle)
-        self.guessing, self.desk = Guessing(self), Desk(self)
+        self.guessing, self.desk = SimSpeculativeUploader(self), Desk(self)
         backups = self.uploader.boot([entry.record for entry in pending])
-        self.handle(Boot(pending, self.disk.catalogue.last_hlc(), backups))
-        self._look_at_room()
+        self.handle(Boot(pending, self.disk.catalog.last_hlc(), backups))
+        self._look_at_space()
         self.watching.start()
 
     def crash(self, power: bool) -> None:
@@ -180,7 +180,7 @@ class SimNode:
         if lost:
             self.bite("wal_tail_lost")
         self.store.crash(self.name, power, self.random, self.around.schedule.now_ms)
-        self.depot.forget_reservations()
+        self.blobstore.forget_reservations()
         self.around.network.node_down(self.name, quick)
         self.around.oracle.down(self.name)
 
@@ -196,7 +196,7 @@ class SimNode:
 
     def replace_machine(self) -> None:
         """A new machine with an empty root and an empty manifest takes over the name of one that is gone."""
-        self.disk = LocalDisk(MemoryCatalogue(self.around.fleet.cluster, self.name))
+        self.disk = LocalDisk(MemoryCatalog(self.around.fleet.cluster, self.name))
         self._mount_empty_root()
         self.uploader = Uploader(self)
         self.gone = self.away = False
@@ -210,7 +210,7 @@ class SimNode:
         self.store.set_back({})
         self.store.gone = True
         self.bite("root_lost")
-        self._tell_room()
+        self._tell_space()
 
     def renew_root(self) -> None:
         """The agent is restarted on an empty root, which gets a new UUID."""
@@ -225,7 +225,7 @@ class SimNode:
     def _mount_empty_root(self) -> None:
         uuid = self.random.randbytes(STORE_BYTES)
         self.store = StoreDisk(uuid, False, self.store.capacity_bytes, ephemeral=self.store.ephemeral)
-        self.depot = self._new_depot()
+        self.blobstore = self._new_blobstore()
         self._image = None
 
     def stall(self, duration_ms: int, clock_too: bool) -> None:
@@ -307,7 +307,7 @@ class SimNode:
     # --- the core ---
 
     def hello(self) -> Hello:
-        hello: Hello = self.replica.hello()
+        hello: Hello = self.core.hello()
         return replace(hello, tables=True) if self._serves_tables() else hello
 
     def _serves_tables(self) -> bool:
@@ -328,7 +328,7 @@ class SimNode:
         self.around.events[type(event)] = None
         self._performing = True
         try:
-            for effect in self.replica.handle(event, EPOCH_MS + now_ms + self._anchor_ms):
+            for effect in self.core.handle(event, EPOCH_MS + now_ms + self._anchor_ms):
                 if self.fuse:
                     self.burn("crash_between_effects")
                 self._perform[type(effect)](effect)
@@ -399,16 +399,16 @@ class SimNode:
 
     def _stream_rows(self, effect: f.StreamRows) -> None:
         if effect.only is None:
-            found = list(self.disk.catalogue.rows_pages(PAGE_ROWS))
+            found = list(self.disk.catalog.rows_pages(PAGE_ROWS))
         else:
-            found = pages(self.disk.catalogue.rows_of(effect.only))
+            found = pages(self.disk.catalog.rows_of(effect.only))
         self._send_slowly(effect.peer, [RowsMessage(page, effect.backlog) for page in found])
 
     def _stream_prints(self, effect: f.StreamPrints) -> None:
-        self._send_slowly(effect.peer, list(self.disk.catalogue.prints_pages(PAGE_ROWS)))
+        self._send_slowly(effect.peer, list(self.disk.catalog.prints_pages(PAGE_ROWS)))
 
     def _compare_prints(self, effect: f.ComparePrints) -> None:
-        rows, lacking = self.disk.catalogue.compare(effect.prints)
+        rows, lacking = self.disk.catalog.compare(effect.prints)
         if lacking:  # at once: what is asked for later may have come meanwhile
             self.send(f.Send(effect.peer, Lacking(lacking, backlog=True)))
         self._send_slowly(effect.peer, [RowsMessage(page, backlog=True) for page in pages(rows)] if rows else [])
@@ -418,13 +418,15 @@ class SimNode:
             self.later(index * 3, self.send, f.Send(peer, message))
 
     def _reserve(self, effect: f.Reserve) -> None:
-        self.around.oracle.reserving(self.name, effect.peer, self._told_room, [p.record.digest for p in effect.parcels])
+        self.around.oracle.reserving(
+            self.name, effect.peer, self._told_space, [p.record.digest for p in effect.parcels]
+        )
         delay = between(self.random, 0, RESERVE_MS)
         self.later(delay, self._reserved, effect.peer, effect.transfer, effect.parcels)
 
-    def _reserved(self, peer: NodeId, transfer: int, parcels: tuple[Parcel, ...]) -> None:
-        missing, refused = self.depot.reserve(peer, transfer, parcels)
-        self.around.oracle.reserved(self.name, self.store.used_bytes(), self.depot.cap_bytes(), refused)
+    def _reserved(self, peer: NodeId, transfer: int, parcels: tuple[OfferItem, ...]) -> None:
+        missing, refused = self.blobstore.reserve(peer, transfer, parcels)
+        self.around.oracle.reserved(self.name, self.store.used_bytes(), self.blobstore.cap_bytes(), refused)
         if peer != self.name and not all(refused):
             self.expected[peer, transfer] = None
         self.handle(Reserved(peer, transfer, missing, refused))
@@ -432,7 +434,7 @@ class SimNode:
     def _unreserve(self, effect: f.Unreserve) -> None:
         self.expected.pop((effect.peer, effect.transfer), None)
         self.receiving_now.pop((effect.peer, effect.transfer), None)
-        self.depot.unreserve(effect.peer, effect.transfer)
+        self.blobstore.unreserve(effect.peer, effect.transfer)
 
     def _publish(self, effect: f.Publish) -> None:
         self.around.oracle.publishing(self.name, effect)
@@ -441,7 +443,7 @@ class SimNode:
     def _rename(self, effect: f.Publish) -> None:
         self.burn("crash_in_publish")
         self.around.shortcuts.publishing(self, effect.items)
-        work = self.depot.rename(effect.items, self.around.schedule.now_ms)
+        work = self.blobstore.rename(effect.items, self.around.schedule.now_ms)
         for item in work.renamed:
             self.watching.published(item.path)
         for path, record in work.local:
@@ -450,13 +452,13 @@ class SimNode:
 
     def _sync(self, op: int, work: Publishing) -> None:
         self.burn("crash_in_publish")
-        done, failed = self.depot.sync(work, self.around.schedule.now_ms)
+        done, failed = self.blobstore.sync(work, self.around.schedule.now_ms)
         self.burn("crash_in_publish")
         self.handle(Published(op, tuple(done), tuple(failed), tuple(work.moved)))
 
     def _unlink(self, effect: f.Unlink) -> None:
         self.around.oracle.unlinking(self.name, effect.places)
-        self.depot.unlink(effect.places)
+        self.blobstore.unlink(effect.places)
         for place in effect.places:
             if not place.private and place.path not in self.store.files:
                 self.later(0, self.handle, Withdrawn(place, "it was removed with the last version that needed it"))
@@ -470,7 +472,7 @@ class SimNode:
     def _index(self, effect: f.Index) -> None:
         file = self.store.files.get(effect.path)
         stands = file is not None and file.digest == effect.record.digest and not file.synced_by
-        known = stands and file is not None and self.depot.recorded(effect.path, file.inode)
+        known = stands and file is not None and self.blobstore.recorded(effect.path, file.inode)
         place = None
         if known and file is not None:
             place = replace(self.store.place(effect.path, False), published=not file.users)
@@ -499,7 +501,7 @@ class SimNode:
         self.later(between(self.random, 1, 20), self._scanned, effect)
 
     def _scanned(self, effect: f.Scan) -> None:
-        page, last = self.disk.catalogue.scan(effect.after, effect.limit)
+        page, last = self.disk.catalog.scan(effect.after, effect.limit)
         self.handle(Scanned(effect.op, page, last))
 
     def _report(self, effect: f.Report) -> None:
@@ -514,24 +516,24 @@ class SimNode:
 
     # --- the disk, seen from the process ---
 
-    def _look_at_room(self) -> None:
-        self._tell_room()
-        self.later(ROOM_MS, self._look_at_room)
+    def _look_at_space(self) -> None:
+        self._tell_space()
+        self.later(SPACE_MS, self._look_at_space)
 
-    def _tell_room(self) -> None:
+    def _tell_space(self) -> None:
         if self.store.gone:
-            self._told_room = (False, False)
+            self._told_space = (False, False)
             self.handle(DiskChanged(False, False, 0, 0, trouble=True))
             return
         now = self.around.schedule.now_ms
-        room, excess = (self.depot.look(), self.depot.local_room()), self.depot.excess_bytes()
-        if excess or not all(room):
-            self.around.shortcuts.short_of_room(self)
-        if excess or room != self._told_room or now - self._told_room_ms >= ROOM_TOLD_MS:
-            if self._told_room is not None and not room[0]:
+        space, excess = (self.blobstore.look(), self.blobstore.local_space()), self.blobstore.excess_bytes()
+        if excess or not all(space):
+            self.around.shortcuts.short_of_space(self)
+        if excess or space != self._told_space or now - self._told_space_ms >= SPACE_TOLD_MS:
+            if self._told_space is not None and not space[0]:
                 self.bite("cap_reached")
-            self._told_room, self._told_room_ms = room, now
-            self.handle(DiskChanged(*room, self.store.capacity_bytes, self.store.used_bytes(), excess))
+            self._told_space, self._told_space_ms = space, now
+            self.handle(DiskChanged(*space, self.store.capacity_bytes, self.store.used_bytes(), excess))
 
     def reads(self, digest: Digest) -> bool:
         """Whether this node can serve a digest now; places that are no longer true are withdrawn."""
@@ -539,9 +541,9 @@ class SimNode:
         def withdrawn(place: Place) -> None:
             self.later(0, self.handle, self.withdrawal(place, "the file was changed or removed"))
 
-        return self.depot.readable(digest, withdrawn)
+        return self.blobstore.readable(digest, withdrawn)
 
     def withdrawal(self, place: Place, why: str) -> Withdrawn:
         """As the agent says it: what the log still answers for is looked for among what mates have moved aside."""
-        owed = self.store.shared and self.disk.protects(place.digest)
-        return Withdrawn(place, why, aside=self.depot.aside(place.digest) if owed else None)
+        unreplicated = self.store.shared and self.disk.protects(place.digest)
+        return Withdrawn(place, why, aside=self.blobstore.aside(place.digest) if unreplicated else None)

@@ -35,11 +35,11 @@ class SimTables:
         self.node.later(between(self.node.random, 1, 20), self._serve, effect)
 
     def _serve(self, effect: ServeTable) -> None:
-        catalogue = self.node.disk.catalogue
+        catalog = self.node.disk.catalog
         if effect.wanted.after == BEFORE_HOLDINGS:
-            for rows in pages(Rows(members=catalogue.members())):
+            for rows in pages(Rows(members=catalog.members())):
                 self.node.send(Send(effect.peer, RowsMessage(rows, backlog=True)))
-        self.node.send(Send(effect.peer, _read_page(catalogue.tables, effect.wanted)))
+        self.node.send(Send(effect.peer, _read_page(catalog.tables, effect.wanted)))
 
     def take(self, effect: TakeRows) -> None:
         if not self._waiting:
@@ -61,10 +61,10 @@ class SimTables:
                 node.handle(answer)
 
     def _commit_page(self, page: TableRows) -> RowsTaken:
-        catalogue = self.node.disk.catalogue
-        tables = catalogue.tables
-        records = [row for row in page.records if catalogue.record(RecordKey(*row[:3])) != record_of(row)]
-        holdings = [row for row in page.holdings if catalogue.holding(HoldingKey(*row[:3])) != _holding_of(row)]
+        catalog = self.node.disk.catalog
+        tables = catalog.tables
+        records = [row for row in page.records if catalog.record(RecordKey(*row[:3])) != record_of(row)]
+        holdings = [row for row in page.holdings if catalog.holding(HoldingKey(*row[:3])) != _holding_of(row)]
         new = TableRows(
             [row for row in records if row[0] not in tables.names],
             [row for row in holdings if row[:3] not in tables.holdings],
@@ -73,7 +73,7 @@ class SimTables:
             [row for row in records if row[0] in tables.names], [row for row in holdings if row[:3] in tables.holdings]
         )
         batch = Batch(Rows(tuple(map(record_of, new.records)), tuple(map(_holding_of, new.holdings))))
-        catalogue.apply([batch])
+        catalog.apply([batch])
         self.node.around.oracle.committed(self.node.name, batch)
         return RowsTaken(new, known)
 

@@ -63,7 +63,7 @@ class Lane:
     asking: bool = False
 
 
-class Guessing:
+class SimSpeculativeUploader:
     """The sending end, for one life of a node."""
 
     def __init__(self, node: SimNode) -> None:
@@ -124,14 +124,14 @@ class Guessing:
             self._waste.add(0 if file.became else len(file.sent) * CHUNK_BYTES, now_ms / 1000)
 
     def _is_safe(self, digest: Digest) -> bool:
-        owed = any(debt.record.digest == digest for debt in self.node.replica.debts.open.values())
-        return bool(self.node.disk.catalogue.sharers(digest)) and not owed
+        unreplicated = any(pending.record.digest == digest for pending in self.node.core.backlog.open.values())
+        return bool(self.node.disk.catalog.sharers(digest)) and not unreplicated
 
     def _steer(self) -> None:
-        replica, wanted = self.node.replica, dict[NodeId, list[Unfinished]]()
-        for file in () if replica.outbound.held else self.files.values():
-            for peer in receivers(replica.ctx, replica.members, file.kind, file.name):
-                if not file.barred and replica.abilities.is_recent(peer):
+        core, wanted = self.node.core, dict[NodeId, list[Unfinished]]()
+        for file in () if core.outbound.held else self.files.values():
+            for peer in receivers(core.ctx, core.members, file.kind, file.name):
+                if not file.barred and core.capabilities.is_recent(peer):
                     wanted.setdefault(peer, []).append(file)
         for peer in sorted({*wanted, *self._lanes}):
             lane = self._lanes.setdefault(peer, Lane(self.node.around.streams.nodes[peer]))
@@ -175,7 +175,7 @@ class Guessing:
             chunk = changed(chunk, 1, streams.random) if chunk and streams.lies(node) else chunk
             peer.desk.take(node.name, due.number, due.name, index, chunk)
         lane.said = peer.desk.keep(node.name, list(lane.ahead))
-        lane.said_ms, lane.failures, lane.waits = node.clock_ms(), 0, peer.depot.is_receiving()
+        lane.said_ms, lane.failures, lane.waits = node.clock_ms(), 0, peer.blobstore.is_receiving()
         lane.ahead = {n: at for n, at in lane.ahead.items() if (at < 0 or n in lane.said) and n in self.files}
         if not lane.waits:
             self._ask(lane)
@@ -198,24 +198,24 @@ class Desk:
     def take(self, origin: NodeId, number: int, name: str, index: int, chunk: bytes) -> None:
         """Begin a guess, where `index` is -1; else keep a chunk of it."""
         node, key = self.node, (origin, number)
-        guess, fits = self._kept.get(key), node.depot.is_ample(2 * CHUNK_BYTES)
-        allowed = node.depot.waste.get(origin, Waste()).allows_more(node.depot.seconds())
+        guess, fits = self._kept.get(key), node.blobstore.is_ample(2 * CHUNK_BYTES)
+        allowed = node.blobstore.waste.get(origin, Waste()).allows_more(node.blobstore.seconds())
         if index < 0 and fits and self._takes(kind_in(name)) and allowed:
-            self._kept[key] = Guess(name, self.node.depot.seconds())
+            self._kept[key] = Guess(name, self.node.blobstore.seconds())
             self._expire(key)
         elif guess is not None:
             guess.chunks[index] = chunk
             if not fits or (len(guess.chunks) == PROBED_CHUNKS and self._is_as_before(guess)):
                 node.bite("guess_refused")
-                self.node.depot.drop_guess(key)
+                self.node.blobstore.drop_guess(key)
 
     def keep(self, origin: NodeId, numbers: list[int]) -> list[int]:
         """An origin says which of its guesses live; its others go. Those that are here."""
         for key in [key for key in self._kept if key[0] == origin]:
-            self._kept[key].heard_seconds = self.node.depot.seconds()
+            self._kept[key].heard_seconds = self.node.blobstore.seconds()
             if key[1] not in numbers:
                 self.node.bite("guess_withdrawn")
-                self.node.depot.drop_guess(key)
+                self.node.blobstore.drop_guess(key)
         return [number for number in numbers if (origin, number) in self._kept]
 
     def fill(self, record: Record, chunks: Chunks) -> None:
@@ -224,12 +224,12 @@ class Desk:
         if alike:
             guess = self._kept.pop(max(alike, key=lambda key: len(self._kept[key].chunks)))
             right = proved(guess.chunks, chunks)
-            self.node.depot.staged[record.digest].take({index: guess.chunks[index] for index in right})
+            self.node.blobstore.staged[record.digest].take({index: guess.chunks[index] for index in right})
             self.node.bite("guess_used" if len(right) == len(guess.chunks) else "guess_partly_wrong")
 
     def _takes(self, kind: str) -> bool:
         node = self.node
-        barred = node.replica.inbound.stopping or node.replica.ctx.excluded or node.store.shared
+        barred = node.core.inbound.stopping or node.core.ctx.excluded or node.store.shared
         return not barred and node.around.fleet.receives(node.name, kind)
 
     def _is_as_before(self, guess: Guess) -> bool:
@@ -239,8 +239,8 @@ class Desk:
         return are_alike(before, b"".join(guess.chunks.values()))
 
     def _expire(self, key: tuple[NodeId, int]) -> None:
-        if key in self._kept and self.node.depot.seconds() - self._kept[key].heard_seconds > LEASE_SECONDS:
+        if key in self._kept and self.node.blobstore.seconds() - self._kept[key].heard_seconds > LEASE_SECONDS:
             self.node.bite("guess_expired")
-            self.node.depot.drop_guess(key)
+            self.node.blobstore.drop_guess(key)
         elif key in self._kept:
             self.node.later(RENEW_MS, self._expire, key)

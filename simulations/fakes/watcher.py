@@ -63,7 +63,7 @@ class Watching:
     def begin_with_folders(self) -> None:
         """As the agent does at each start."""
         self.follow_fleet()
-        if name := self.node.replica.abilities.declaration():
+        if name := self.node.core.capabilities.declaration():
             self.node.handle(Declare(0, name))
 
     # --- what users do ---
@@ -101,7 +101,7 @@ class Watching:
 
     def _rescan(self) -> None:
         """Look at every file and every place: events are missed, and nothing was seen while the node was down."""
-        places = self.node.disk.catalogue.tables.places
+        places = self.node.disk.catalog.tables.places
         for path in sorted({**self.node.store.files, **places}):
             self._look(path)
         self.scanned = True
@@ -117,13 +117,13 @@ class Watching:
 
     def _waits(self, path: str, inode: int) -> bool:
         file = self.node.store.files.get(path)
-        if file is None or file.inode != inode or self.node.depot.place_at(path) is not None:
+        if file is None or file.inode != inode or self.node.blobstore.place_at(path) is not None:
             return False
         return self.claims.taken.get((path, inode), (self.node.name, 0))[0] == self.node.name
 
     def follow_fleet(self) -> None:
         """As the agent's intake: while a member knows no folders, each file goes by itself."""
-        self.together = not self.node.replica.abilities.without_folders()
+        self.together = not self.node.core.capabilities.without_folders()
         self.node.later(FLEET_MS, self.follow_fleet)
 
     def _goes_with_folder(self, path: str) -> bool:
@@ -132,7 +132,7 @@ class Watching:
             return False
         files = self.node.store.below(path.rpartition("/")[0] + "/")
         claimed = any((each, file.inode) in self.claims.taken for each, file in files.items())
-        return not claimed and all(self.node.depot.place_at(each) is None for each in files)
+        return not claimed and all(self.node.blobstore.place_at(each) is None for each in files)
 
     def _make_whole(self, folder: str) -> None:
         """One artifact is made of a folder when it is complete."""
@@ -150,8 +150,8 @@ class Watching:
         if self.node.store.gone:
             return
         file = self.node.store.files.get(path)
-        place = self.node.disk.catalogue.place(path)
-        if self.node.depot.place_at(path) is not None:
+        place = self.node.disk.catalog.place(path)
+        if self.node.blobstore.place_at(path) is not None:
             if file is not None and place is not None and self.node.store.stands(place):
                 self.claims.recorded[path, file.inode] = None
                 self._recognise(path, place)
@@ -183,7 +183,7 @@ class Watching:
     def found(self, path: str, kind: Kind | None) -> None:
         """A file that is not known as it is now."""
         file = self.node.store.files.get(path)
-        place = self.node.disk.catalogue.place(path)
+        place = self.node.disk.catalog.place(path)
         if file is not None and not self.scanned:
             self.old[path, file.inode] = None
         if file is not None and kind is not None and self._claim(path, file, kind):
@@ -216,7 +216,7 @@ class Watching:
         kind = self.node.around.fleet.kind_of_path(path)
         if kind is None or kind_in(name) != kind.name or not self.node.disk.known:
             return False
-        return all(version.digest != file.digest for version in self.node.disk.catalogue.versions(name))
+        return all(version.digest != file.digest for version in self.node.disk.catalog.versions(name))
 
     def _accepted(self, path: str, file: SimFile, kind: Kind, live: bool) -> None:
         if self.node.store.files.get(path) is not file:
@@ -224,7 +224,7 @@ class Watching:
             self._notice(path)
             return
         place = self.node.store.place(path, False)
-        if self.node.depot.place_at(path) == place:
+        if self.node.blobstore.place_at(path) == place:
             return
         fleet = self.node.around.fleet
         name = self._name(path, kind)
@@ -254,7 +254,7 @@ class Watching:
         if file.size <= INLINE_BYTES_MAX:
             return Inline(file.digest)
         if file.size <= copy_bytes_max:
-            return PrivateCopy(self.node.depot.keep(file.digest, file.size, self.node.around.schedule.now_ms))
+            return PrivateCopy(self.node.blobstore.keep(file.digest, file.size, self.node.around.schedule.now_ms))
         return Referenced(place)
 
     # --- claims ---
@@ -268,7 +268,7 @@ class Watching:
             return True
         if (path, file.inode) in self.claims.recorded:
             return False
-        told = self.node.disk.catalogue.versions(self._name(path, kind))
+        told = self.node.disk.catalog.versions(self._name(path, kind))
         if told or now - since < CLAIM_MS_MAX:
             return False
         self.claims.taken[path, file.inode] = (self.node.name, now)

@@ -37,7 +37,7 @@ class Differences:
 
     def ask(self, node: SimNode, source: SimNode, record: Record, run: ChunkRange, bytes_per_second: int) -> Asked:
         """A node asks a source for a run."""
-        chunks, staged = node.around.chunks.get(record.digest), node.depot.staged.get(record.digest)
+        chunks, staged = node.around.chunks.get(record.digest), node.blobstore.staged.get(record.digest)
         if chunks is None or staged is None or not staged.reserved or not (node.is_recent and source.up):
             return Asked(min(run.count * CHUNK_BYTES, record.size - run.first * CHUNK_BYTES))
         missing = None
@@ -58,7 +58,7 @@ class Differences:
 
     def take(self, node: SimNode, source: SimNode, record: Record, asked: Asked) -> bool:
         """The differences have come. False when some made wrong chunks: those are fetched whole, without blame."""
-        staged = node.depot.staged.get(record.digest)
+        staged = node.blobstore.staged.get(record.digest)
         if not asked.packed or staged is None or not staged.reserved:
             return True
         chunks, made = node.around.chunks[record.digest], dict[int, bytes]()
@@ -75,11 +75,11 @@ class Differences:
 
     def predecessor(self, node: SimNode, name: str, but: Digest = b"") -> Digest:
         """The best one that lies at a node: a version of this name, else of the latest in its series; or nothing."""
-        catalogue, series = node.disk.catalogue, series_of(name)
-        numbered = [(series_of(other), other) for other in catalogue.tables.names] if series else []
+        catalog, series = node.disk.catalog, series_of(name)
+        numbered = [(series_of(other), other) for other in catalog.tables.names] if series else []
         steps = [(found[1], other) for found, other in numbered if found and series and found[0] == series[0]]
         for each in (name, *(other for _, other in sorted(steps, reverse=True))):
-            for version in catalogue.versions(each):
+            for version in catalog.versions(each):
                 if version.digest != but and version.digest in node.around.chunks and node.store.holds(version.digest):
                     return version.digest
         return b""

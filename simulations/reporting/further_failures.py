@@ -19,7 +19,7 @@ DEATHS = (1, 2, 3)  # more at once is another storm
 
 
 @dataclass(frozen=True, slots=True)
-class Peril:
+class FurtherFailure:
     """If so many more machines died at that moment: what would be lost on average, and at most."""
 
     deaths: int
@@ -34,13 +34,13 @@ class Copies:
     machines: int
     artifacts: tuple[tuple[int, int], ...]  # (copies, artifacts), fewest copies first
 
-    def perils(self) -> tuple[Peril, ...]:
-        return tuple(self._peril(deaths) for deaths in DEATHS if deaths <= self.machines)
+    def perils(self) -> tuple[FurtherFailure, ...]:
+        return tuple(self._further_failure(deaths) for deaths in DEATHS if deaths <= self.machines)
 
-    def _peril(self, deaths: int) -> Peril:
+    def _further_failure(self, deaths: int) -> FurtherFailure:
         endangered = [(copies, count) for copies, count in self.artifacts if copies <= deaths]
         mean = sum(count * _chance(self.machines, deaths, copies) for copies, count in endangered)
-        return Peril(deaths, round(mean, 4), sum(count for _, count in endangered))
+        return FurtherFailure(deaths, round(mean, 4), sum(count for _, count in endangered))
 
 
 def _chance(machines: int, deaths: int, copies: int) -> float:

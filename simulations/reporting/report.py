@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from protocol.values import State
-from simulations.reporting.further_failures import Peril
+from simulations.reporting.further_failures import FurtherFailure
 from simulations.reporting.losses import Loss, at_risk, durable_losses, losses
 from simulations.workloads.broadcast import Broadcast
 from simulations.workloads.workers import Workers
@@ -37,7 +37,7 @@ class Report:
     bites: tuple[tuple[str, int], ...] = ()
     accepted: int = 0
     losses: tuple[Loss, ...] = ()
-    perils: tuple[Peril, ...] = ()
+    perils: tuple[FurtherFailure, ...] = ()
     at_risk: int = 0
     refused: int = 0
     steps: int = 0
@@ -82,7 +82,7 @@ def _coverage(world: World) -> float:
     """Tables are compared as sets of keys: a thousand nodes with a million pairs take a second. Where users have
     deleted all that there was, nobody lacks anything."""
     living, may_differ = world.verdict.living(), world.verdict.may_differ()
-    tables = [node.disk.catalogue.tables.records for node in living]
+    tables = [node.disk.catalog.tables.records for node in living]
     live = {
         key
         for node, records in zip(living, tables, strict=True)

@@ -14,7 +14,7 @@ from protocol.events import Put
 from protocol.replication.broadcast_time import Bound, bound
 from protocol.values import NodeId, StoreId
 from simulations.checks.oracle import Request
-from simulations.fakes.environment import Surroundings
+from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.options import Options
 
@@ -28,7 +28,7 @@ WIRE_MAX = 1.05  # bytes that left uplinks, for each byte that arrived; what wen
 class Broadcast:
     """The one user of such a run; afterwards its judge."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
         self.nodes = nodes
         self.size = options.broadcast_bytes
@@ -54,7 +54,7 @@ class Broadcast:
         node = self.nodes[self.source]
         now_ms = self.last_ms = self.around.schedule.now_ms
         request = self.around.oracle.ask(Request(node.name, "put", NAME, self.digest, 0, now_ms + 30_000))
-        kept = node.depot.keep(self.digest, self.size, now_ms)
+        kept = node.blobstore.keep(self.digest, self.size, now_ms)
         node.handle(Put(request, NAME, self.digest, self.digest, self.size, 0o644, PrivateCopy(kept)))
 
     # --- afterwards ---
@@ -108,7 +108,7 @@ class Broadcast:
 
     def _left_with_the_dead(self) -> int:
         dead = [node for node in self.nodes.values() if node.gone]
-        staged = [node.depot.staged.get(self.digest) for node in dead]
+        staged = [node.blobstore.staged.get(self.digest) for node in dead]
         part = sum(s.written.bit_count() * self.size // s.chunks for s in staged if s is not None)
         return part + self.size * sum(self.digest in node.store.held_since for node in dead)
 

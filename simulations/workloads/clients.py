@@ -17,7 +17,7 @@ from protocol.values import ROTATED_MARK, Digest, NodeId, Record, State
 from simulations.checks.oracle import Request
 from simulations.checks.retention import is_outgrown
 from simulations.engine.disks import is_users
-from simulations.fakes.environment import Surroundings
+from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.fakes.watcher import FOLDERS, INLINE_BYTES_MAX
 from simulations.options import Options
@@ -38,7 +38,7 @@ OWN_PATHS = ("{}/{}", "common/{1}", ".{}/{}")  # where users keep what `spore` w
 class Clients:
     """Draws operations and performs them on nodes that are up (and on the disks of those that are not)."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
         self.nodes = nodes
         self.options = options
@@ -135,7 +135,7 @@ class Clients:
         if node is None:
             return
         name = f"game/{node.name}/games/g{self.random.randrange(NAMES)}.db"
-        before = [v for v in node.replica.ctx.versions(name)[:1] if v.state is State.LIVE]
+        before = [v for v in node.core.ctx.versions(name)[:1] if v.state is State.LIVE]
         digest, size = self._content()
         self.around.bites["begun_anew"] = self.around.bites.get("begun_anew", 0) + len(before)
         apart = tuple((version, f"{self.around.schedule.now_ms}") for version in before)
@@ -173,7 +173,7 @@ class Clients:
         )
         source: Source = Inline(digest)
         if size > INLINE_BYTES_MAX:
-            source = PrivateCopy(node.depot.keep(digest, size, self.around.schedule.now_ms))
+            source = PrivateCopy(node.blobstore.keep(digest, size, self.around.schedule.now_ms))
         meta = (("later", 1),) if node.newer else ()  # what a later version adds, older ones carry along
         put = Put(request, name, digest, digest, size, 0o644, source, meta=meta + (ROTATED_MARK,) * rotated)
         node.handle(replace(put, apart=apart, wait_copies=copies, deadline_ms=deadline))

@@ -17,7 +17,7 @@ from protocol.values import NO_DIGEST, NodeId, Record, State
 from protocol.verdict import CopyReport, Evidence, FileReport, MemberVerdict, Verdict, decide
 from simulations.checks.oracle import Request
 from simulations.engine.disks import StoreDisk
-from simulations.fakes.environment import Surroundings
+from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.workloads.faults import AWAY_MS
 
@@ -44,7 +44,7 @@ class Question:
 class Destruction:
     """Asks, destroys, and checks what survives."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], busy_ms: int, random: Random) -> None:
+    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], busy_ms: int, random: Random) -> None:
         self.around = around
         self.oracle = around.oracle
         self.nodes = nodes
@@ -69,13 +69,13 @@ class Destruction:
             each.handle(Audit(request, each.clock_ms() + wait_ms, ending))
 
     def _stored_on(self, node: SimNode) -> list[Record]:
-        catalogue = node.disk.catalogue
-        listed = [record for _, record in sorted(catalogue.tables.records.items()) if record.state is State.LIVE]
+        catalog = node.disk.catalog
+        listed = [record for _, record in sorted(catalog.tables.records.items()) if record.state is State.LIVE]
         return [
             record
             for record in listed
             if record.digest != NO_DIGEST
-            and (any(map(node.store.stands, catalogue.places(record.digest))) or node.disk.inline(record.digest))
+            and (any(map(node.store.stands, catalog.places(record.digest))) or node.disk.inline(record.digest))
         ]
 
     # --- the verdict ---

@@ -8,8 +8,8 @@ from protocol.events import Flush
 from protocol.values import NodeId, State
 from simulations.engine.links import Cut
 from simulations.engine.rng import between
-from simulations.fakes.environment import Surroundings
-from simulations.fakes.manifest import MemoryCatalogue
+from simulations.fakes.environment import Environment
+from simulations.fakes.manifest import MemoryCatalog
 from simulations.fakes.node import SimNode
 from simulations.options import Options
 from simulations.reporting.further_failures import count_copies
@@ -38,7 +38,7 @@ FORGOTTEN_MS = (2_000, 30_000)  # from the end of those days to its return: the 
 class Faults:
     """Strikes one node, or the network, at a time; several may overlap."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
         self.nodes = nodes
         self.options = options
@@ -53,7 +53,7 @@ class Faults:
         self.around.network.weather.loss = self.options.loss
         self.around.network.weather.packet_loss = self.options.packet_loss
         for node in self._nodes():
-            node.depot.trouble = self.options.disk_trouble
+            node.blobstore.trouble = self.options.disk_trouble
         if self.options.skew_ms_max:
             self._skew()
         if self.options.storm:
@@ -172,8 +172,8 @@ class Faults:
     def _months_later(self, absent: SimNode) -> None:
         """Clocks move at a start: so everybody else is restarted. Whoever was away has no certificate any more."""
         others = [node for node in self._nodes() if node is not absent]
-        agreed = len({node.disk.catalogue.sketch().fold() for node in others}) == 1
-        swept = all(_is_swept(node.disk.catalogue) for node in others)  # work of seconds, for which there were months
+        agreed = len({node.disk.catalog.sketch().fold() for node in others}) == 1
+        swept = all(_is_swept(node.disk.catalog) for node in others)  # work of seconds, for which there were months
         if not (self.healed and agreed and swept and all(node.up for node in others)):
             self.around.schedule.after(SETTLED_MS, self._months_later, absent)
             return
@@ -285,14 +285,14 @@ class Faults:
         self.around.network.weather.heal()
         for node in self._nodes():
             node.fuse = 0
-            node.depot.trouble = 0.0
+            node.blobstore.trouble = 0.0
             node.io_fails = False
             if not self.options.rehearsal:
                 self._empty(node)
             node.start()
 
 
-def _is_swept(catalogue: MemoryCatalogue) -> bool:
+def _is_swept(catalog: MemoryCatalog) -> bool:
     """Whether every delete has taken the versions that it is about."""
-    tables = catalogue.tables
+    tables = catalog.tables
     return all(tables.records[key].state is State.LIVE for keys in tables.names.values() for key in keys[1:])

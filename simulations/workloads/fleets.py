@@ -91,8 +91,8 @@ def _more_shared(hosts: dict[str, Host], names: list[str], shape: Shape) -> None
     free = [name for name in names if not hosts[name].excluded and not hosts[name].ephemeral]
     grouped = 0
     for domain in sorted({hosts[name].own_domain for name in free}):
-        mates = [name for name in free if hosts[name].own_domain == domain][: shape.nfs_size]
-        if len(mates) == shape.nfs_size and grouped + len(mates) <= max(len(names) // 2, shape.nfs_size):
-            grouped += len(mates)
-            for name in mates:
-                hosts[name] = replace(hosts[name], nfs_group=mates[0])
+        root_peers = [name for name in free if hosts[name].own_domain == domain][: shape.nfs_size]
+        if len(root_peers) == shape.nfs_size and grouped + len(root_peers) <= max(len(names) // 2, shape.nfs_size):
+            grouped += len(root_peers)
+            for name in root_peers:
+                hosts[name] = replace(hosts[name], nfs_group=root_peers[0])

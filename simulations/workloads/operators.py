@@ -15,7 +15,7 @@ from protocol.effects import Answer, Inline, PrivateCopy, Source
 from protocol.events import Adopt, Await, Cancel, FleetChanged, Follow, Sync, Want
 from protocol.values import NO_DIGEST, NodeId, Record, State
 from simulations.checks.oracle import Request
-from simulations.fakes.environment import Surroundings
+from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.fakes.watcher import INLINE_BYTES_MAX
 from simulations.options import Options
@@ -33,7 +33,7 @@ ROLES = ("training", "selfplay", "worker")
 class Operators:
     """Draws `options.commands` commands and runs each on a node that is up."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
         self.oracle = around.oracle
         self.nodes = nodes
@@ -69,8 +69,8 @@ class Operators:
 
     def _listed(self, node: SimNode, count: int) -> list[Record]:
         """Draw up to `count` of the artifacts that `spore ls` would show on this node."""
-        catalogue = node.disk.catalogue
-        newest = [catalogue.versions(name)[0] for name in sorted(catalogue.tables.names)]
+        catalog = node.disk.catalog
+        newest = [catalog.versions(name)[0] for name in sorted(catalog.tables.names)]
         live = [record for record in newest if record.state is State.LIVE and record.digest != NO_DIGEST]
         return self.random.sample(live, min(count, len(live)))
 
@@ -78,7 +78,7 @@ class Operators:
 
     def _get(self, node: SimNode, here: bool = False) -> None:
         for record in self._listed(node, 1):
-            if not node.replica.ctx.holds(record.digest):
+            if not node.core.ctx.holds(record.digest):
                 node.handle(Want(self._ask(node, "get", record, partial(self._fetched, node, record, here)), record))
             elif here:
                 self._follow(node, record)
@@ -89,7 +89,7 @@ class Operators:
     def _fetched(self, node: SimNode, record: Record, here: bool, answer: Answer) -> None:
         if answer.error:
             return
-        staged = node.depot.staged.get(record.digest)
+        staged = node.blobstore.staged.get(record.digest)
         if not (staged is not None and staged.complete) and not node.store.paths_of(record.digest):
             self.oracle.violation(f"{node.name} answered that it fetched {record.name}, and its disk does not have it")
         elif here:
@@ -97,7 +97,7 @@ class Operators:
 
     def _follow(self, node: SimNode, record: Record) -> None:
         """Ask for the name at its path, unless a user's file is there: the agent would first give that another name."""
-        path = node.replica.policy.wished_path(record)
+        path = node.core.policy.wished_path(record)
         there = node.store.files.get(path) if path is not None else None
         if path is not None and (there is None or not there.users):
             request = self._ask(node, "follow", record, partial(self._followed, node, path))
@@ -124,7 +124,7 @@ class Operators:
         node.later(POLL_MS, self._poll_sync, node, request, until_ms)
 
     def _poll_sync(self, node: SimNode, request: int, until_ms: int) -> None:
-        sync = node.replica.sync_requests.requests[request]
+        sync = node.core.sync_requests.requests[request]
         if not sync.ended and self.around.schedule.now_ms < until_ms:
             node.later(POLL_MS, self._poll_sync, node, request, until_ms)
             return
@@ -134,7 +134,7 @@ class Operators:
                 if not self.oracle.ever_held(sync.to, item.record.digest):
                     self.oracle.violation(f"{node.name} reports {item.record.name} on {sync.to}, which never had it")
         node.handle(Cancel(request))
-        if node.up and request in node.replica.sync_requests.requests:
+        if node.up and request in node.core.sync_requests.requests:
             self.oracle.violation(f"{node.name} keeps a sync that was cancelled")
 
     # --- cancel ---
@@ -164,15 +164,15 @@ class Operators:
     def _adopt_one(self, node: SimNode, record: Record) -> None:
         source: Source = Inline(record.digest)
         if record.size > INLINE_BYTES_MAX:
-            source = PrivateCopy(node.depot.keep(record.digest, record.size, self.around.schedule.now_ms))
+            source = PrivateCopy(node.blobstore.keep(record.digest, record.size, self.around.schedule.now_ms))
         node.handle(
             Adopt(self._ask(node, "adopt", record, partial(self._adopted, node, record, source)), record, source)
         )
 
     def _adopted(self, node: SimNode, record: Record, source: Source, answer: Answer) -> None:
         """Remove a private copy that the core did not need. After a yes, the bytes must be on some disk."""
-        if isinstance(source, PrivateCopy) and node.replica.ctx.place(source.place.path) is None:
-            node.depot.unlink((source.place,))
+        if isinstance(source, PrivateCopy) and node.core.ctx.place(source.place.path) is None:
+            node.blobstore.unlink((source.place,))
         if answer.error or answer.record is None:
             return
         if answer.record.digest != record.digest:

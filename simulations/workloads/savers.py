@@ -145,8 +145,8 @@ class Savers:
             return
         node, stores = self.random.choice((receiver, source)), self.around.oracle.distinct_stores()
         others = [s for s in stores if s is not node.store and not s.ephemeral and s.holds(older)]
-        owed = any(each.disk.protects(older) for each in self.clients.nodes.values())
-        if len(others) < 2 or owed or not node.store.holds(older) or any(older in s.rotten for s in stores):
+        unreplicated = any(each.disk.protects(older) for each in self.clients.nodes.values())
+        if len(others) < 2 or unreplicated or not node.store.holds(older) or any(older in s.rotten for s in stores):
             return
         if self.random.random() < 0.5:
             self._rot(node, older)

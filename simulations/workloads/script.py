@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from protocol.fleet import Fleet
 from protocol.values import NodeId
 from simulations.engine.links import Cut
-from simulations.fakes.environment import Surroundings
+from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.reporting.further_failures import count_copies
 
@@ -97,7 +97,7 @@ def _ms(seconds: str, what: str) -> int:
 class Script:
     """Performs actions; those with an end are ended even when the run is healed before."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], actions: tuple[Action, ...]) -> None:
+    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], actions: tuple[Action, ...]) -> None:
         self.around = around
         self.nodes = nodes
         self.actions = actions

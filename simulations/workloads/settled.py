@@ -14,7 +14,7 @@ from protocol.swim.claims import Standing, first_incarnation
 from protocol.swim.view import Base, Belief
 from protocol.values import Batch, Member, NodeId, Rows
 from simulations.engine.disks import EPOCH_MS
-from simulations.fakes.manifest import MemoryCatalogue
+from simulations.fakes.manifest import MemoryCatalog
 from simulations.fakes.node import SimNode
 
 BEFORE_MS = 3_600_000  # when each node said what it says of itself
@@ -24,15 +24,15 @@ def start_settled(nodes: dict[NodeId, SimNode]) -> None:
     """Start all nodes, in the first moment, as a fleet that has settled."""
     everybody = list(nodes.values())
     around = everybody[0].around
-    known = MemoryCatalogue(around.fleet.cluster, "")
+    known = MemoryCatalog(around.fleet.cluster, "")
     known.apply([Batch(Rows(members=tuple(_row(node) for node in everybody)))])
     for node in everybody:
-        node.disk.catalogue.adopt(known)
+        node.disk.catalog.adopt(known)
     base = Base.build({node.name: _entry(node) for node in everybody})
     for node in everybody:
         node.start(base)
     for node in everybody:
-        for peer in node.replica.members.swim.kept():
+        for peer in node.core.members.swim.kept():
             if node.name < peer:
                 around.network.introduce(node.name, peer)
 
@@ -57,7 +57,7 @@ def _row(node: SimNode) -> Member:
         node.store.store,
         ephemeral=host.ephemeral,
         excluded=host.excluded,
-        accepting=node.depot.look(),
+        accepting=node.blobstore.look(),
         capacity_bytes=node.store.capacity_bytes,
         used_bytes=node.store.used_bytes(),
         policy_hash=fleet.hash[:16],

@@ -9,7 +9,7 @@ from protocol.effects import Answer
 from protocol.events import Drain, Notice
 from protocol.values import Record
 from simulations.checks.oracle import Request
-from simulations.fakes.environment import Surroundings
+from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 
 DRAIN_MS = 15_000  # the deadline of a drain
@@ -20,7 +20,7 @@ UNDO_MS = (0, 5_000)  # from the answer to a drain until its operator undoes it
 class Departures:
     """Drains nodes and gives them preemption notices."""
 
-    def __init__(self, around: Surroundings, random: Random) -> None:
+    def __init__(self, around: Environment, random: Random) -> None:
         self.around = around
         self.oracle = around.oracle
         self.random = random
@@ -28,7 +28,7 @@ class Departures:
     # --- drain ---
 
     def drain(self, node: SimNode) -> None:
-        if node.replica.drain.active:
+        if node.core.drain.active:
             return
         then = partial(self._drained, node, self._stored_on(node))
         deadline_ms = self.around.schedule.now_ms + DRAIN_MS
@@ -38,9 +38,9 @@ class Departures:
     def _stored_on(self, node: SimNode) -> list[Record]:
         """The accepted versions that this node lists and has the bytes of."""
         disk = node.disk
-        listed = [record for _, record in sorted(disk.catalogue.tables.records.items())]
+        listed = [record for _, record in sorted(disk.catalog.tables.records.items())]
         accepted = [record for record in listed if (record.name, record.digest) in self.oracle.promises]
-        stated = {h.digest for h in disk.catalogue.tables.holdings.values() if h.node == node.name and h.present}
+        stated = {h.digest for h in disk.catalog.tables.holdings.values() if h.node == node.name and h.present}
         return [r for r in accepted if (r.digest in stated and node.store.holds(r.digest)) or disk.inline(r.digest)]
 
     def _drained(self, node: SimNode, stored: list[Record], answer: Answer) -> None:

@@ -15,7 +15,7 @@ from protocol.fleet import MIB, Kind
 from protocol.values import NodeId
 from simulations.checks.oracle import Request
 from simulations.engine.rng import between
-from simulations.fakes.environment import Surroundings
+from simulations.fakes.environment import Environment
 from simulations.fakes.node import SimNode
 from simulations.fakes.watcher import INLINE_BYTES_MAX
 from simulations.options import Options
@@ -34,7 +34,7 @@ SIZES = (  # share of what is added, and its bytes: games and models, sets of sa
 class Workers:
     """Draws what each node adds and when, before time begins."""
 
-    def __init__(self, around: Surroundings, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
+    def __init__(self, around: Environment, nodes: dict[NodeId, SimNode], options: Options, seed: int) -> None:
         self.around = around
         self.nodes = nodes
         self.options = options
@@ -72,7 +72,7 @@ class Workers:
         request = self.around.oracle.ask(Request(node.name, "put", name, digest, 0, now_ms + 30_000))
         source: Source = Inline(digest)
         if size > INLINE_BYTES_MAX:
-            source = PrivateCopy(node.depot.keep(digest, size, now_ms))
+            source = PrivateCopy(node.blobstore.keep(digest, size, now_ms))
         node.handle(Put(request, name, digest, digest, size, 0o644, source))
 
 

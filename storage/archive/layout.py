@@ -38,7 +38,7 @@ _LETTERS = {said: letter for letter, said in _TYPES.items()}
 Read = Callable[[int, int], bytes]  # (size, offset) → that many bytes, fewer only at the end
 
 
-class ListingRefused(StoreError):
+class InvalidListingError(StoreError):
     """What came is not the listing of a folder, or one that no folder can have."""
 
 
@@ -58,14 +58,16 @@ class Listing:
 
     @classmethod
     def decode(cls, packed: bytes) -> Listing:
-        """Of bytes from anywhere. Raises ListingRefused unless a folder can be made of it, within itself."""
+        """Of bytes from anywhere. Raises InvalidListingError unless a folder can be made of it, within itself."""
         try:
             version, mode, rows = json.loads(packed)
             if version != FORMAT:
-                raise ListingRefused(f"a folder of format {version!r} came; this release knows {FORMAT}: upgrade it")
+                raise InvalidListingError(
+                    f"a folder of format {version!r} came; this release knows {FORMAT}: upgrade it"
+                )
             entries = tuple(_entry(row) for row in rows)
         except (ValueError, TypeError, KeyError, RecursionError) as problem:
-            raise ListingRefused("the listing of the folder is garbled") from problem
+            raise InvalidListingError("the listing of the folder is garbled") from problem
         check_entries(entries)
         return cls(entries, _mode(mode))
 
@@ -119,22 +121,22 @@ class Layout:
 
 
 def find_listing(size: int, read: Read) -> tuple[int, int]:
-    """Where the listing begins in an archive of this size, and its length. Raises ListingRefused."""
+    """Where the listing begins in an archive of this size, and its length. Raises InvalidListingError."""
     found = _SAID.search(read(FOOTER_BYTES, max(0, size - FOOTER_BYTES)))
     if found is None:
-        raise ListingRefused("these are not the bytes of a folder")
+        raise InvalidListingError("these are not the bytes of a folder")
     begin, length = map(int, found.groups())
     if not 0 <= begin <= size - FOOTER_BYTES or length > LISTING_BYTES_MAX:
-        raise ListingRefused("the listing of the folder is not where it should be")
+        raise InvalidListingError("the listing of the folder is not where it should be")
     return begin, length
 
 
 def read_listing(size: int, read: Read) -> Listing:
-    """Of an archive of this size. Raises ListingRefused."""
+    """Of an archive of this size. Raises InvalidListingError."""
     begin, length = find_listing(size, read)
     packed = _text_of(read(size - FOOTER_BYTES - begin, begin))
     if len(packed) != length:
-        raise ListingRefused("the listing of the folder is garbled")
+        raise InvalidListingError("the listing of the folder is garbled")
     return Listing.decode(packed)
 
 
@@ -145,7 +147,7 @@ def _text_of(comments: bytes) -> bytes:
         body = at + BLOCK
         length = comments[body : body + 20].partition(b" ")[0]
         if not length.isdigit():
-            raise ListingRefused("the listing of the folder is garbled")
+            raise InvalidListingError("the listing of the folder is garbled")
         record = comments[body : body + int(length)]
         pieces.append(record.partition(b"=")[2][:-1])
         at = body + len(record) + -len(record) % BLOCK
@@ -153,9 +155,9 @@ def _text_of(comments: bytes) -> bytes:
 
 
 def check_entries(entries: Sequence[Entry]) -> None:
-    """Raises ListingRefused for what would leave the folder, or cannot lie in one."""
+    """Raises InvalidListingError for what would leave the folder, or cannot lie in one."""
     if len(entries) > ENTRIES_MAX:
-        raise ListingRefused(f"the folder has {len(entries)} entries, and {ENTRIES_MAX} is the most; divide it")
+        raise InvalidListingError(f"the folder has {len(entries)} entries, and {ENTRIES_MAX} is the most; divide it")
     before, leaves, folders = b"", set[bytes](), set[bytes]()
     for entry in entries:
         path = os.fsencode(entry.path)
@@ -167,7 +169,7 @@ def check_entries(entries: Sequence[Entry]) -> None:
             problem = "lies below a file"
         folders.add(folder)
         if problem:
-            raise ListingRefused(f"{entry.path[:80]!r} {problem}")
+            raise InvalidListingError(f"{entry.path[:80]!r} {problem}")
         leaves.add(path)
         before = path
 

@@ -22,7 +22,7 @@ from blake3 import blake3
 from storage.archive.headers import ZEROS, Entry
 from storage.archive.layout import Layout, Listing, stays_inside
 from storage.archive.link_targets import DANGLING, LINK_OUT, WEIGHTS, LinkError, LinkTarget, resolve
-from storage.errors import WrongBytes
+from storage.errors import WrongBytesError
 from storage.files import FileLayer
 
 MODE_MASK = 0o777  # permission bits; set-user-id and its kin never travel
@@ -205,7 +205,8 @@ class TreeMaker:
             index += 1
 
     def finish(self, source: Source) -> Tree:
-        """Make what is not made yet. Raises OSError, or WrongBytes when what stands between the files is not what it
+        """Make what is not made yet. Raises OSError, or WrongBytesError when what stands between the files is not
+        what it
         should be: then nobody could serve these bytes again."""
         layout, small = self.layout, _SmallPieces(source)
         moved: list[tuple[int, Path]] = []  # in the end: they also have the beginning of what follows them
@@ -230,7 +231,7 @@ class TreeMaker:
             else:
                 self._make_file(index, partial(source.copy, size=entry.size, offset=content))
         if source.read(len(layout.end), layout.begins[-1]) != layout.end:
-            raise WrongBytes("the archive of the folder does not end as its listing says")
+            raise WrongBytesError("the archive of the folder does not end as its listing says")
         for index, part in moved:
             self._take_part(index, part)
         os.chmod(self.folder, layout.listing.mode | WRITABLE)
@@ -321,7 +322,7 @@ def _write(fd: int, content: memoryview) -> None:
 
 def _require(stands: bool, entry: Entry) -> None:
     if not stands:
-        raise WrongBytes(f"{entry.path[:80]!r} does not stand in the archive as its listing says")
+        raise WrongBytesError(f"{entry.path[:80]!r} does not stand in the archive as its listing says")
 
 
 def make_parents(files: FileLayer, folder: Path, path: str, made: set[str]) -> None:
@@ -353,7 +354,7 @@ class ArchiveFile:
             except OSError:
                 count = self.files.pwrite(target_fd, self.read(min(COPIED_BYTES, left), at), to + done)
             if not count:
-                raise WrongBytes(f"the archive ends {left} bytes early")
+                raise WrongBytesError(f"the archive ends {left} bytes early")
             done += count
 
     def part(self, size: int, offset: int) -> Path | None:

@@ -15,7 +15,7 @@ from protocol.values import ChunkRange, Place
 from storage.archive.layout import Layout
 from storage.blobstore.partials import ChunkedPartial
 from storage.blobstore.safe_paths import Stamp, stamp_of
-from storage.errors import BlobChanged, failure
+from storage.errors import BlobChangedError, failure
 from storage.files import FileLayer
 
 Withdraw = Callable[[Place, str], None]
@@ -28,11 +28,13 @@ class Blob(Protocol):
     def size(self) -> int: ...
 
     def read_into(self, view: memoryview, offset: int) -> int:
-        """Fill `view` from `offset` on; the count is shorter only at the end. Raises BlobChanged or StorageFailed."""
+        """Fill `view` from `offset` on; the count is shorter only at the end. Raises BlobChangedError or
+        StorageFailedError."""
         ...
 
     def check(self) -> None:
-        """Raises BlobChanged when the file is not the one that was opened. Call it before sending what was read."""
+        """Raises BlobChangedError when the file is not the one that was opened. Call it before sending what was
+        read."""
         ...
 
     def fileno(self) -> int:
@@ -110,9 +112,9 @@ class FileBlob:
             self._files.close(self._fd)
             self._fd = -1
 
-    def _changed(self, why: str) -> BlobChanged:
+    def _changed(self, why: str) -> BlobChangedError:
         self._withdraw(self.place, why)
-        return BlobChanged(f"{self.place.path} no longer holds what it did: {why}")
+        return BlobChangedError(f"{self.place.path} no longer holds what it did: {why}")
 
 
 class PartialBlob:

@@ -17,20 +17,20 @@ from protocol.chunks import chunk_count, chunk_digest, overlap
 from protocol.effects import Entry, PrivateCopy, Publication, Referenced
 from protocol.fleet import GIB, MIB
 from protocol.names import is_folder, is_folder_path, is_held
-from protocol.values import ChunkRange, Digest, Parcel, Place, Record
+from protocol.values import ChunkRange, Digest, OfferItem, Place, Record
 from protocol.wire.codec import STRIPES_MAX
 from storage.archive.tree import Tree
 from storage.blobstore.blobs import Blob, FileBlob, InlineBlob, PartialBlob, whole, write_blob
 from storage.blobstore.claims import Claims
-from storage.blobstore.delta_base import Predecessors
-from storage.blobstore.delta_base_cache import LastSaves
-from storage.blobstore.disk_space import Room
+from storage.blobstore.delta_base import DeltaBases
+from storage.blobstore.delta_base_cache import DeltaBaseCache
+from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.file_io import Pace, hash_file
 from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.folder_ingest import FolderAcceptance
 from storage.blobstore.folder_publication import FolderPublisher
-from storage.blobstore.ingest import Accepted, Safekeeping
-from storage.blobstore.locations import DepotLookups, Places
+from storage.blobstore.ingest import Accepted, Spool
+from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.partials import Chunk, ChunkedPartial, Partial
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.publication import Outcome, Publisher, QuickCheck
@@ -39,18 +39,18 @@ from storage.blobstore.reuse import Reuse
 from storage.blobstore.revalidation import Likeness, Recognition
 from storage.blobstore.safe_paths import Stamp, entry_status, place_of, remove_if_there, same_file, stamp_of
 from storage.blobstore.shared_root import SharedRoot
-from storage.blobstore.speculative import Guesses
+from storage.blobstore.speculative import SpeculativeStaging
 from storage.blobstore.staged_bytes import parts_of
 from storage.blobstore.staging import NOTHING_MISSING, Reservation, Staging
 from storage.blobstore.store import Store
 from storage.blobstore.trash import Dropped, Trash
 from storage.blobstore.trees import Trees, hash_blob
 from storage.blobstore.unpacking import Unpacking
-from storage.errors import StorageFailed, StoreError, sentences
+from storage.errors import StorageFailedError, StoreError, sentences
 from storage.files import FileLayer
 
 
-class Depot:
+class BlobStore:
     """The bytes of one node. `on_withdrawn(place, why)` is called from any thread when a place proves untrue, and
     `on_damaged(place, why)` instead when the disk changed the bytes and they were set aside;
     `on_recognised(place, now)` when another file proved to have the bytes of a place.
@@ -59,8 +59,8 @@ class Depot:
     def __init__(
         self,
         store: Store,
-        room: Room,
-        lookups: DepotLookups | None = None,
+        space: DiskSpace,
+        lookups: BlobStoreLookups | None = None,
         *,
         files: FileLayer | None = None,
         copy_max_bytes: int = 64 * MIB,
@@ -71,8 +71,8 @@ class Depot:
         on_recognised: Callable[[Place, Place], None] = lambda place, now: None,
     ) -> None:
         self.store = store
-        self.room = room
-        self._lookups = lookups or DepotLookups()
+        self.space = space
+        self._lookups = lookups or BlobStoreLookups()
         self._files = files or FileLayer()
         self._staging_bytes_max = staging_bytes_max
         self._on_withdrawn = on_withdrawn
@@ -83,35 +83,35 @@ class Depot:
             *(self._end, on_damaged or on_withdrawn, on_recognised),
         )
         self._reuse = Reuse(self._lookups, self.open_blob)
-        self.predecessors = Predecessors(self._lookups, self.open_blob, LastSaves(store, self._lookups.is_recorded))
+        self.predecessors = DeltaBases(self._lookups, self.open_blob, DeltaBaseCache(store, self._lookups.is_recorded))
         self._staging = Staging(store.staging, self._files, lambda new: self.guesses.fill(new) + self._reuse.fill(new))
-        self.guesses = Guesses(self._staging, self._files, room, staging_bytes_max)
-        room.give_way(lambda: self.guesses.size_bytes, self.guesses, self.predecessors.saves)
+        self.guesses = SpeculativeStaging(self._staging, self._files, space, staging_bytes_max)
+        space.give_way(lambda: self.guesses.size_bytes, self.guesses, self.predecessors.saves)
         self.is_receiving, self.some_chunks = self._staging.is_busy, self._reuse.chunks
         self.is_own_link = self._places.is_own_link
         self._private = PrivateFiles(store, self._files, self._staging, self._places)
-        shared = (store, self._files, self._staging, self._private, self._places, room)
-        self.mates = SharedRoot(store, self._files, self._places, self.trees)
-        self._acceptance = Safekeeping(*shared, copy_max_bytes, self.recognition.withdraw_if_present)
+        shared = (store, self._files, self._staging, self._private, self._places, space)
+        self.root_peers = SharedRoot(store, self._files, self._places, self.trees)
+        self._acceptance = Spool(*shared, copy_max_bytes, self.recognition.withdraw_if_present)
         self._publisher = Publisher(*shared, self._lookups, self.open_blob, quick_check)
-        self.trash = room.trash = Trash(store, self._files, self._has_file)
+        self.trash = space.trash = Trash(store, self._files, self._has_file)
         self._removal = Removal(
-            store, self._files, self._places, self._private, self._lookups, self.recognition, self.trash, room
+            store, self._files, self._places, self._private, self._lookups, self.recognition, self.trash, space
         )
-        self._folder_acceptance = FolderAcceptance(self.trees, self._private, self._staging, room, copy_max_bytes)
-        self._folder_publisher = FolderPublisher(self.trees, self._staging, room, self._lookups, self.open_blob)
+        self._folder_acceptance = FolderAcceptance(self.trees, self._private, self._staging, space, copy_max_bytes)
+        self._folder_publisher = FolderPublisher(self.trees, self._staging, space, self._lookups, self.open_blob)
 
     # What is held
 
     def open_blob(self, digest: Digest) -> Blob | None:
         """The bytes of a digest: from its pending WAL entry if they stand there, else from the first place that still
         is what it was."""
-        trouble: StorageFailed | None = None
+        trouble: StorageFailedError | None = None
         try:
             content = self._lookups.inline_of(digest)
             if content is not None:
                 return InlineBlob(content)
-        except StorageFailed as problem:
+        except StorageFailedError as problem:
             trouble = problem
         blob = self._open_file(digest)
         if blob is None and trouble is not None:
@@ -155,7 +155,7 @@ class Depot:
         """Copy a version that exists only in the WAL to the trash, before the core drops it: it has no file to move."""
         with suppress(StoreError):
             content = self._lookups.inline_of(dropped.record.digest)
-            if content is not None and self.room.can_spare(len(content)):
+            if content is not None and self.space.can_spare(len(content)):
                 self.trash.copy_in(dropped, InlineBlob(content))
 
     def open_partial(self, digest: Digest) -> PartialBlob | None:
@@ -180,11 +180,11 @@ class Depot:
         if blob is None:
             return None
         try:
-            self.room.require_local(blob.size)
-            draft = self._staging.draft()
-            with sentences(f"write the archive of {record.name}"), draft.open("xb") as file:
+            self.space.require_local(blob.size)
+            temp_file = self._staging.temp_file()
+            with sentences(f"write the archive of {record.name}"), temp_file.open("xb") as file:
                 write_blob(blob, file.fileno())
-            return draft
+            return temp_file
         finally:
             blob.close()
 
@@ -277,9 +277,9 @@ class Depot:
         """Older versions that made room just before a crash, and whose new places are not in the manifest."""
         return self._private.unrecorded() + self.trees.unrecorded()
 
-    def of_mates(self, digest: Digest) -> Place | None:
+    def of_root_peers(self, digest: Digest) -> Place | None:
         """What a member of our NFS group moved aside to make room; from now on we have a name of our own for it."""
-        return self._private.of_mates(digest)
+        return self._private.of_root_peers(digest)
 
     def held(self) -> tuple[str, ...]:
         """The second names by which files too large to copy are held until they are sent."""
@@ -321,7 +321,7 @@ class Depot:
         with suppress(OSError, StoreError):
             status = entry_status(self._files, self.store.root / place.path)
             if status is None or not same_file(place, stamp_of(status)):
-                aside = self._private.existing(place.digest) or self._private.of_mates(place.digest)
+                aside = self._private.existing(place.digest) or self._private.of_root_peers(place.digest)
                 return Entry(entry.record, PrivateCopy(aside)) if aside else entry
         return entry
 
@@ -332,13 +332,13 @@ class Depot:
 
     # What arrives
 
-    def reserve(self, transfer: int, parcels: Sequence[Parcel]) -> Reservation:
+    def reserve(self, transfer: int, parcels: Sequence[OfferItem]) -> Reservation:
         """Reserve room for a transfer, allocate it on the disk, and say what of it is missing."""
         self.trash.evict_first(parcel.record.digest for parcel in parcels)
         missing: list[tuple[ChunkRange, ...]] = []
         refused: list[str] = []
         small = [(p.record.digest, p.record.size) for p in parcels if chunk_count(p.record.size) <= 1]
-        answers = iter(self.room.reserve_many(transfer, small))
+        answers = iter(self.space.reserve_many(transfer, small))
         for parcel in parcels:
             is_small = chunk_count(parcel.record.size) <= 1
             refusal = next(answers) if is_small else self._reserve_chunked(transfer, parcel.record)
@@ -346,7 +346,7 @@ class Depot:
             try:
                 stripes = stripes if refusal else self._missing(parcel)
             except StoreError as error:
-                self.room.release(transfer, parcel.record.digest)
+                self.space.release(transfer, parcel.record.digest)
                 refusal = str(error)
             refused.append(refusal)
             missing.append(stripes)
@@ -354,7 +354,7 @@ class Depot:
 
     def unreserve(self, transfer: int) -> None:
         """Give back the room a transfer did not use. What it brought and was verified stays in staging."""
-        self.room.release(transfer)
+        self.space.release(transfer)
 
     def partial(self, record: Record) -> Partial:
         """The partial of a record whose room was reserved; close it when done."""
@@ -363,7 +363,7 @@ class Depot:
     def unpack(self, partial: Partial) -> None:
         """Make the files of a folder while its bytes come: it is to be published."""
         if isinstance(partial, ChunkedPartial) and is_folder(partial.record.name):
-            partial.unpack(Unpacking(self.trees, self.room, partial.record, partial.staged, partial.lacking))
+            partial.unpack(Unpacking(self.trees, self.space, partial.record, partial.staged, partial.lacking))
 
     def older(self, partial: Partial) -> Blob | None:
         """The newest other version of the same name that lies here, to compare a changed chunk with."""
@@ -373,7 +373,7 @@ class Depot:
         """Verify artifacts of one chunk and write them to staging; returns what failed, each with the reason."""
         failed = self._staging.arrive_small(items)
         for record, _ in items:
-            self.room.allocated(record.digest)
+            self.space.allocated(record.digest)
         return failed
 
     def publish(self, items: Sequence[Publication]) -> Outcome:
@@ -382,7 +382,7 @@ class Depot:
         for item in items:
             if is_folder(item.record.name):
                 outcome += self._folder_publisher.publish(item)
-        self.room.published({r.digest: r.size for r, _ in outcome.done if r.origin != self.store.node})
+        self.space.published({r.digest: r.size for r, _ in outcome.done if r.origin != self.store.node})
         return outcome
 
     # What is accepted
@@ -415,14 +415,15 @@ class Depot:
         """As `accept_bytes`, for any number of blocks; memory stays bounded by one block."""
         return self._remember_leaves(self._acceptance.accept_stream(blocks, mode))
 
-    def draft(self, size_bytes: int = 0) -> Path:
-        """A path for a file of our own making, such as a snapshot, to be given to `accept_draft`. Raises NoRoom."""
-        self.room.require_local(size_bytes)
-        return self._staging.draft()
+    def temp_file(self, size_bytes: int = 0) -> Path:
+        """A path for a file of our own making, such as a snapshot, to be given to `accept_draft`. Raises
+        NoSpaceError."""
+        self.space.require_local(size_bytes)
+        return self._staging.temp_file()
 
-    def accept_draft(self, draft: Path, mode: int = 0o644) -> Accepted:
+    def accept_temp_file(self, temp_file: Path, mode: int = 0o644) -> Accepted:
         """Make a file at a path from `draft` safe; it is used up, whatever happens."""
-        return self._remember_leaves(self._acceptance.accept_draft(draft, mode))
+        return self._remember_leaves(self._acceptance.accept_temp_file(temp_file, mode))
 
     # What goes
 
@@ -457,7 +458,7 @@ class Depot:
         freed_bytes = self._staging.sweep(now_seconds, starting)
         excess_bytes = self._staging.staged_bytes - self._staging_bytes_max
         if excess_bytes > 0:
-            freed_bytes += self._staging.make_room(excess_bytes, now_seconds)
+            freed_bytes += self._staging.make_space(excess_bytes, now_seconds)
         with sentences("sweep old claims"):
             Claims(self.store, self._files).sweep(now_seconds)
         if starting and keep is not None:
@@ -480,25 +481,25 @@ class Depot:
             allocated = self._staging.is_allocated(record)
             if not allocated:
                 self._require_staging(record)
-            refusal = self.room.reserve(transfer, record.digest, 0 if allocated else record.size)
+            refusal = self.space.reserve(transfer, record.digest, 0 if allocated else record.size)
             if refusal:
                 return refusal
             self._staging.allocate(record)
         except StoreError as error:
-            self.room.release(transfer, record.digest)
+            self.space.release(transfer, record.digest)
             return str(error)
-        self.room.allocated(record.digest)
+        self.space.allocated(record.digest)
         return ""
 
     def _require_staging(self, record: Record) -> None:
         excess_bytes = self._staging.staged_bytes + record.size - self._staging_bytes_max
         if excess_bytes + self.guesses.size_bytes > 0:
             self.guesses.drop_all()
-        if excess_bytes > 0 and self._staging.make_room(excess_bytes, time.time()) < excess_bytes:
+        if excess_bytes > 0 and self._staging.make_space(excess_bytes, time.time()) < excess_bytes:
             limit = f"its limit of {self._staging_bytes_max} bytes"
-            raise StorageFailed(f"staging holds {limit}; other transfers come first")
+            raise StorageFailedError(f"staging holds {limit}; other transfers come first")
 
-    def _missing(self, parcel: Parcel) -> tuple[ChunkRange, ...]:
+    def _missing(self, parcel: OfferItem) -> tuple[ChunkRange, ...]:
         record = parcel.record
         if chunk_count(record.size) <= 1:
             return NOTHING_MISSING if self._staging.here(record) else parcel.stripes

@@ -89,14 +89,14 @@ def decode_map(content: bytes, digest: Digest, size: int) -> ChunkSet | None:
 
 def replace_file(files: FileLayer, path: Path, content: bytes) -> None:
     """Replace a small file by a complete and synced one. After a crash the name holds the old or the new content."""
-    draft = path.with_name(path.name + ".new")
-    fd = files.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+    temp_file = path.with_name(path.name + ".new")
+    fd = files.open(temp_file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     try:
         files.write(fd, content)
         files.fdatasync(fd)
     finally:
         files.close(fd)
-    files.rename(draft, path)
+    files.rename(temp_file, path)
 
 
 def read_file(files: FileLayer, path: Path, size_bytes_max: int) -> bytes | None:

@@ -20,7 +20,7 @@ from protocol.names import NODE_PATTERN
 from protocol.values import Digest
 from storage.blobstore.safe_paths import remove_if_there
 from storage.blobstore.store import Store
-from storage.errors import ClaimedElsewhere
+from storage.errors import ClaimedElsewhereError
 from storage.files import FileLayer
 
 CLAIM_SECONDS_MAX = 7 * 86_400  # by then every member has seen the record, or the file is long forgotten
@@ -39,7 +39,7 @@ class Claims:
     files: FileLayer
 
     def claim(self, relpath: str, size: int, mtime_ns: int, take_over: bool = False) -> None:
-        """Claim one state of one file. Raises ClaimedElsewhere, unless `take_over` sets an old claim aside.
+        """Claim one state of one file. Raises ClaimedElsewhereError, unless `take_over` sets an old claim aside.
 
         One that was recorded stays: a manifest knows that file, and taken for a new one it would beat what replaced it.
         """
@@ -53,10 +53,10 @@ class Claims:
             if claimer == self.store.node:
                 return
             if not take_over or self._content(path).endswith(RECORDED):
-                raise ClaimedElsewhere(claimer, age_seconds)
+                raise ClaimedElsewhereError(claimer, age_seconds)
             self._set_aside(path)
             take_over = False
-        raise ClaimedElsewhere(*self._read(path))
+        raise ClaimedElsewhereError(*self._read(path))
 
     def release(self, relpath: str, size: int, mtime_ns: int) -> None:
         """Set aside a claim whose record never came here, though it had time. What was published others know."""

@@ -17,9 +17,9 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.replication.series import series_of
 from protocol.values import Digest
 from storage.blobstore.blobs import Blob, PartialBlob
-from storage.blobstore.delta_base_cache import LastSaves
+from storage.blobstore.delta_base_cache import DeltaBaseCache
 from storage.blobstore.folder_blob import FolderBlob, RearrangedBlob
-from storage.blobstore.locations import DepotLookups
+from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError
 
@@ -38,10 +38,12 @@ class Predecessor:
     by_path: bool
 
 
-class Predecessors:
+class DeltaBases:
     """Finds and opens; safe in any thread. Whoever gets a blob closes it."""
 
-    def __init__(self, lookups: DepotLookups, open_blob: Callable[[Digest], Blob | None], saves: LastSaves) -> None:
+    def __init__(
+        self, lookups: BlobStoreLookups, open_blob: Callable[[Digest], Blob | None], saves: DeltaBaseCache
+    ) -> None:
         self._lookups = lookups
         self._open_blob = open_blob
         self.saves = saves

@@ -7,7 +7,7 @@ that is open outlives its name, so nothing is written, and a crash leaves nothin
 - Of a file that is overwritten in place, the private copy that was made to accept it stays open, if there was one (a
   reflink, or up to `copy_max`). It stands in for an older version: so only while its kind keeps the one before.
 
-No promise rests on any of it. All goes when room is short (`Room.give_way`), a file's when its user removes it.
+No promise rests on any of it. All goes when room is short (`DiskSpace.give_way`), a file's when its user removes it.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class _Save:
     instead_of: Digest | None
 
 
-class LastSaves:
+class DeltaBaseCache:
     """Thread-safe; false while it keeps nothing."""
 
     def __init__(self, store: Store, is_recorded: Callable[[Digest], bool]) -> None:

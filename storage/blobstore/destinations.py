@@ -18,7 +18,7 @@ from storage.blobstore.file_io import hash_file
 from storage.blobstore.locations import Places
 from storage.blobstore.safe_paths import Folder, checked_parts, entry_status, place_of, refuse_own, stamp_of, walk
 from storage.blobstore.store import Store
-from storage.errors import PathRefused
+from storage.errors import InvalidPathError
 from storage.files import FileLayer
 
 
@@ -56,12 +56,12 @@ class Destinations:
 
     def look(self, relpath: str, item: Publication) -> Destination | None:
         """What an artifact meets at a path; None where a user's own file, folder or link is in its way, or only they
-        may write. Raises PathRefused for a path that no artifact may have."""
+        may write. Raises InvalidPathError for a path that no artifact may have."""
         parts = checked_parts(relpath)
         refuse_own(relpath)
         try:
             around = self._reach(parts[:-1])
-        except (PathRefused, PermissionError):
+        except (InvalidPathError, PermissionError):
             return None
         if around is None:
             return None

@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol
 
 from protocol.fleet import Routing
 from protocol.values import Digest
-from storage.errors import NoRoom
+from storage.errors import NoSpaceError
 from storage.files import FileLayer
 
 RESUME_POINTS = 2.0  # stop and resume apart by this much of the disk, so that one deletion does not flap the bit
@@ -47,7 +47,7 @@ class DiskUsage:
 
 
 @dataclass(frozen=True, slots=True)
-class RoomLimits:
+class DiskLimits:
     """The thresholds, each from one key of the hosts file; `max_bytes` (None: none) bounds what is held for others."""
 
     cap_percent: float = DEFAULTS.disk_cap_percent
@@ -61,12 +61,12 @@ class RoomLimits:
         return max(self.emergency_disk_percent, self.cap_percent + RESUME_POINTS)
 
     @classmethod
-    def of(cls, routing: Routing) -> RoomLimits:
+    def of(cls, routing: Routing) -> DiskLimits:
         return cls(routing.disk_cap_percent, routing.min_free_bytes, routing.max_bytes, routing.emergency_disk_percent)
 
 
 @dataclass(frozen=True, slots=True)
-class RoomState:
+class DiskState:
     """The room at one moment, for the core (`DiskChanged`) and for `spore status`."""
 
     accepting: bool
@@ -98,7 +98,7 @@ class TrashSize(NamedTuple):
 
 
 class Evictable(Protocol):
-    """The part of `storage.blobstore.trash.Trash` that `Room` calls, under its own lock."""
+    """The part of `storage.blobstore.trash.Trash` that `DiskSpace` calls, under its own lock."""
 
     def size(self, exact: bool = False) -> TrashSize: ...
 
@@ -123,7 +123,7 @@ def disk_usage(files: FileLayer, path: Path) -> DiskUsage | None:
     return usage if usage.total_bytes > 0 else None
 
 
-class Room:
+class DiskSpace:
     """Reservations and the two bits with hysteresis. Thread-safe; `usage` and `held_bytes` are called under its lock.
 
     `usage` gives None for unknown. `held_bytes` is what we hold for others already, for `max_bytes`. `trouble` says why
@@ -132,7 +132,7 @@ class Room:
 
     def __init__(
         self,
-        limits: RoomLimits,
+        limits: DiskLimits,
         usage: Callable[[], DiskUsage | None],
         held_bytes: Callable[[], int] = lambda: 0,
         trouble: Callable[[], str] = lambda: "",
@@ -165,16 +165,16 @@ class Room:
         with self._lock:
             return not self._trouble and self._is_ample(self._usage(), size_bytes)
 
-    def set_limits(self, limits: RoomLimits) -> None:
+    def set_limits(self, limits: DiskLimits) -> None:
         self._limits = limits  # one reference, so the event loop need not wait for the lock
 
-    def state(self) -> RoomState:
+    def state(self) -> DiskState:
         with self._lock:
             usage = self._look()
             self._trouble = self._look_for_trouble()
             self._decide(usage)
             seen = usage or DiskUsage(0, 0)
-            return RoomState(
+            return DiskState(
                 self._accepting,
                 self._local,
                 seen.used_percent,
@@ -268,16 +268,16 @@ class Room:
             return digest in self._reservations
 
     def require_local(self, size_bytes: int) -> None:
-        """Raises NoRoom where acceptance of our own bytes stops."""
+        """Raises NoSpaceError where acceptance of our own bytes stops."""
         with self._lock:
             usage = self._look(own_bytes=size_bytes)
             self._decide(usage)
             if usage is None:
-                raise NoRoom("the free space of the disk cannot be measured; check that the root is mounted")
+                raise NoSpaceError("the free space of the disk cannot be measured; check that the root is mounted")
             left_bytes = usage.available_bytes - self._pending_bytes - size_bytes
             if not self._local or left_bytes < self._limits.min_free_bytes:
                 missing = max(1, self._limits.min_free_bytes - left_bytes)
-                raise NoRoom(
+                raise NoSpaceError(
                     f"the disk has {usage.available_bytes} bytes free and min_free_bytes is "
                     f"{self._limits.min_free_bytes}: {missing} are missing; free some space or lower min_free_bytes"
                 )
@@ -414,17 +414,17 @@ class Allowance:
     """Room for many small files of our own that are written one after the other: the disk is asked once for a megabyte
     of them, and for each where it has not that much to spare."""
 
-    def __init__(self, room: Room) -> None:
-        self._room = room
+    def __init__(self, space: DiskSpace) -> None:
+        self._space = space
         self._left_bytes = 0
 
     def require(self, size_bytes: int) -> None:
-        """As `Room.require_local`."""
+        """As `DiskSpace.require_local`."""
         taken_bytes = size_bytes + BLOCK_BYTES  # its last block is taken whole
         if taken_bytes > self._left_bytes:
             try:
-                self._room.require_local(taken_bytes + ALLOWANCE_BYTES)
+                self._space.require_local(taken_bytes + ALLOWANCE_BYTES)
                 self._left_bytes = taken_bytes + ALLOWANCE_BYTES
-            except NoRoom:
-                self._room.require_local(size_bytes)
+            except NoSpaceError:
+                self._space.require_local(size_bytes)
         self._left_bytes = max(0, self._left_bytes - taken_bytes)

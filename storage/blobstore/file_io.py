@@ -83,6 +83,6 @@ def try_reflink(files: FileLayer, source_fd: int, target_fd: int) -> bool:
     return True
 
 
-def create_draft(files: FileLayer, path: Path) -> int:
+def create_temp_file(files: FileLayer, path: Path) -> int:
     """Open a new file of our own for writing; it must not exist."""
     return files.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)

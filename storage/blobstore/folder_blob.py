@@ -13,7 +13,7 @@ from storage.archive.headers import ZEROS
 from storage.archive.layout import Layout
 from storage.archive.tree import Tree
 from storage.blobstore.safe_paths import FILE_FLAGS
-from storage.errors import BlobChanged, failure
+from storage.errors import BlobChangedError, failure
 
 
 class ArchiveBlob(ABC):
@@ -110,9 +110,9 @@ class FolderBlob(ArchiveBlob):
         if self._tree.stamp(index) != (status.st_ino, status.st_size, status.st_mtime_ns):
             raise self._broken(f"{self.layout.listing.entries[index].path[:80]} was changed")
 
-    def _broken(self, why: str) -> BlobChanged:
+    def _broken(self, why: str) -> BlobChangedError:
         self._changed(self.place, f"{self.place.path}: {why}")
-        return BlobChanged(f"{self.place.path} no longer holds what it did: {why}")
+        return BlobChangedError(f"{self.place.path} no longer holds what it did: {why}")
 
 
 class RearrangedBlob(ArchiveBlob):

@@ -21,15 +21,15 @@ from storage.archive.layout import Layout, read_listing
 from storage.archive.tree import ArchiveFile, Tree, make_parents, make_tree, read_tree, sync_tree
 from storage.blobstore.access import umask_meta
 from storage.blobstore.claims import Claims
-from storage.blobstore.disk_space import Room
-from storage.blobstore.file_io import Hashed, copy_hashed, create_draft, finish, try_reflink
-from storage.blobstore.ingest import Accepted, DraftWriter
+from storage.blobstore.disk_space import DiskSpace
+from storage.blobstore.file_io import Hashed, copy_hashed, create_temp_file, finish, try_reflink
+from storage.blobstore.ingest import Accepted, TempFileWriter
 from storage.blobstore.private import NO_LINK, PrivateFiles
 from storage.blobstore.safe_paths import FILE_FLAGS, refuse_own
 from storage.blobstore.staged_bytes import parts_meta
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees, without_modes
-from storage.errors import BlobChanged, FileChanging, FileGone, StoreError, sentences
+from storage.errors import BlobChangedError, FileChangingError, FileGoneError, StoreError, sentences
 from storage.files import FileLayer
 
 
@@ -40,18 +40,18 @@ class Pins:
     files: FileLayer
     folder: Path
     listed: Tree
-    draft: Path
+    temp_file: Path
     copy_max_bytes: int
     linked: bool = False  # some file is the user's own under a second name, and changes when somebody writes to it
     _shares: bool = True  # extents, as far as is known
     _copied_bytes: int = 0
 
     def make(self) -> bool:
-        """False where there can be none. Raises BlobChanged when the folder changes meanwhile, and OSError."""
-        self.files.mkdir(self.draft)
-        made, source, target = {""}, os.fspath(self.folder), os.fspath(self.draft)
+        """False where there can be none. Raises BlobChangedError when the folder changes meanwhile, and OSError."""
+        self.files.mkdir(self.temp_file)
+        made, source, target = {""}, os.fspath(self.folder), os.fspath(self.temp_file)
         for entry in self.listed.listing.entries:
-            make_parents(self.files, self.draft, entry.path, made)
+            make_parents(self.files, self.temp_file, entry.path, made)
             path = f"{target}/{entry.path}"
             if entry.type == "folder":
                 os.mkdir(path)
@@ -63,12 +63,12 @@ class Pins:
 
     def tree(self) -> Tree:
         """What was made, with the modes of the user's folder, if each file is the one that was listed."""
-        made, listed = read_tree(self.draft), self.listed
+        made, listed = read_tree(self.temp_file), self.listed
         same = made.mtimes_ns == listed.mtimes_ns and (
             not self.linked or self._copied_bytes or made.inodes == listed.inodes
         )
         if not same or without_modes(made.listing) != without_modes(listed.listing):
-            raise BlobChanged("a file in it was changed")
+            raise BlobChangedError("a file in it was changed")
         return replace(made, listing=listed.listing)
 
     def _pin(self, source: str, target: str, size: int) -> bool:
@@ -80,7 +80,7 @@ class Pins:
                 or self._copy(source, target, size)
             )
         except FileNotFoundError:
-            raise BlobChanged("a file in it was removed") from None
+            raise BlobChangedError("a file in it was removed") from None
 
     def _share(self, source: str, target: str) -> bool:
         """Share the extents of a file."""
@@ -113,7 +113,7 @@ class Pins:
         """A file, and a new one that the body fills from it; it keeps the time, by which it is compared."""
         source_fd = os.open(source, FILE_FLAGS)
         try:
-            fd = create_draft(self.files, Path(target))
+            fd = create_temp_file(self.files, Path(target))
             try:
                 yield source_fd, fd
                 self.files.futime_ns(fd, os.fstat(source_fd).st_mtime_ns)
@@ -130,47 +130,49 @@ class FolderAcceptance:
     trees: Trees
     private: PrivateFiles
     staging: Staging
-    room: Room
+    space: DiskSpace
     copy_max_bytes: int
 
     def accept(self, relpath: str, found: Tree | None = None, take_over: bool = False) -> Accepted:
         """Accept a folder of the root, whose path ends in "/". `found`: as it was when it proved to be complete.
-        Raises FileChanging, FileGone, PathRefused, ClaimedElsewhere, StorageFailed."""
+        Raises FileChangingError, FileGoneError, InvalidPathError, ClaimedElsewhereError, StorageFailedError."""
         refuse_own(relpath)
         trees, folder = self.trees, self.trees.store.root / relpath
         with sentences(f"accept {relpath}"):
             tree = found or _read(folder, relpath)
             if trees.store.shared:
                 Claims(trees.store, trees.files).claim(relpath, Layout(tree.listing).size, tree.mtime_ns, take_over)
-            draft = trees.draft()
+            temp_file = trees.temp_file()
             try:
-                return self._accept(relpath, folder, tree, draft)
-            except BlobChanged as changed:
-                raise FileChanging(f"{relpath} changed while it was read; it is accepted when it is quiet") from changed
+                return self._accept(relpath, folder, tree, temp_file)
+            except BlobChangedError as changed:
+                raise FileChangingError(
+                    f"{relpath} changed while it was read; it is accepted when it is quiet"
+                ) from changed
             finally:
-                trees.discard(draft)
+                trees.discard(temp_file)
 
-    def _accept(self, relpath: str, folder: Path, tree: Tree, draft: Path) -> Accepted:
+    def _accept(self, relpath: str, folder: Path, tree: Tree, temp_file: Path) -> Accepted:
         trees = self.trees
-        pins = Pins(trees.files, folder, tree, draft, self.copy_max_bytes)
+        pins = Pins(trees.files, folder, tree, temp_file, self.copy_max_bytes)
         pinned = pins.tree() if pins.make() else None
         layout = Layout(tree.listing)
-        hashed = trees.hash(draft, pinned, layout) if pinned else trees.hash(folder, tree, layout)
+        hashed = trees.hash(temp_file, pinned, layout) if pinned else trees.hash(folder, tree, layout)
         if pinned is None and _read(folder, relpath).mark != tree.mark:
-            raise FileChanging(f"{relpath} changed while it was read; it is accepted when it is quiet")
+            raise FileChangingError(f"{relpath} changed while it was read; it is accepted when it is quiet")
         place = trees.place_at(relpath, hashed.digest, hashed.size, tree)
-        sync_tree(trees.files, draft if pinned else folder, tree.listing)
+        sync_tree(trees.files, temp_file if pinned else folder, tree.listing)
         trees.save_listing(hashed.digest, tree.listing)
         if pinned is None:
             source: Source = Referenced(place)
         elif pins.linked:
             held = held_path(hashed.digest, trees.store.node, time.time_ns(), folder=True)
-            trees.files.rename(draft, trees.store.root / held)
+            trees.files.rename(temp_file, trees.store.root / held)
             source = Referenced(trees.place_at(held, hashed.digest, hashed.size, pinned))
             trees.places.remember(source.place)
             trees.seen(source.place, pinned, layout)
         else:
-            source = self._keep(draft, hashed, pinned)
+            source = self._keep(temp_file, hashed, pinned)
         trees.files.fsync_dir(trees.folder)
         trees.places.drop(relpath)  # what we once published there is not what lies there now
         trees.seen(place, tree, layout)
@@ -181,8 +183,8 @@ class FolderAcceptance:
 
     def accept_archive(self, blocks: Iterable[bytes]) -> Accepted:
         """Accept a folder that comes as its archive, from the command line. Raises StoreError; then nothing is left."""
-        writer = DraftWriter(self.trees.files, self.staging, self.room, in_memory_max=0)
-        draft = self.trees.draft()
+        writer = TempFileWriter(self.trees.files, self.staging, self.space, in_memory_max=0)
+        temp_file = self.trees.temp_file()
         try:
             for block in blocks:
                 writer.write(block)
@@ -190,18 +192,18 @@ class FolderAcceptance:
             source = ArchiveFile(self.trees.files, writer.fd)
             with sentences("keep the folder of a put"):
                 layout = Layout(read_listing(hashed.size, source.read))
-                make_tree(self.trees.files, source, layout, draft, time.time_ns())
-                sync_tree(self.trees.files, draft, layout.listing)
+                make_tree(self.trees.files, source, layout, temp_file, time.time_ns())
+                sync_tree(self.trees.files, temp_file, layout.listing)
                 self.trees.save_listing(hashed.digest, layout.listing)
-                kept = self._keep(draft, hashed, read_tree(draft))
+                kept = self._keep(temp_file, hashed, read_tree(temp_file))
                 self.trees.files.fsync_dir(self.trees.folder)
             mode, meta = layout.listing.mode, parts_meta(layout.large_files())
             return Accepted(hashed.digest, hashed.blake3, hashed.size, mode, kept, None, hashed.leaves, meta)
         finally:
             writer.discard()
-            self.trees.discard(draft)
+            self.trees.discard(temp_file)
 
-    def _keep(self, draft: Path, hashed: Hashed, tree: Tree) -> PrivateCopy:
+    def _keep(self, temp_file: Path, hashed: Hashed, tree: Tree) -> PrivateCopy:
         """Name a folder that is ours alone. Nothing removes it until the put is committed or refused."""
         relpath = self.trees.private_path(hashed.digest)
         self.private.pin(relpath)
@@ -210,7 +212,7 @@ class FolderAcceptance:
             if place is None:
                 target = self.trees.store.root / relpath
                 self.trees.discard(target)  # something worthless bears the name
-                self.trees.files.rename(draft, target)
+                self.trees.files.rename(temp_file, target)
                 place = self.trees.place_at(relpath, hashed.digest, hashed.size, tree)
                 self.trees.places.remember(place)
         except BaseException:
@@ -223,6 +225,6 @@ def _read(folder: Path, relpath: str) -> Tree:
     try:
         return read_tree(folder)
     except FileNotFoundError as error:
-        raise FileGone(f"{relpath} is not there any more") from error
+        raise FileGoneError(f"{relpath} is not there any more") from error
     except NotADirectoryError as error:
         raise StoreError(f"{relpath} is no folder") from error

@@ -22,9 +22,9 @@ from storage.archive.layout import Layout
 from storage.archive.tree import ArchiveFile, Source, Tree, TreeMaker, read_tree, sync_tree
 from storage.blobstore.access import umask_of
 from storage.blobstore.claims import Claims
-from storage.blobstore.disk_space import Room
+from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.folder_blob import FolderBlob
-from storage.blobstore.locations import DepotLookups
+from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.publication import OpenBlob, Outcome
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import checked_parts, entry_status, refuse_own, walk
@@ -32,11 +32,11 @@ from storage.blobstore.staged_bytes import StagedBytes, are_there, remove_parts
 from storage.blobstore.staging import Staging
 from storage.blobstore.trees import Trees
 from storage.blobstore.unpacking import begin_tree
-from storage.errors import PathRefused, StoreError, sentences
+from storage.errors import InvalidPathError, StoreError, sentences
 from storage.files import FileLayer
 
 
-class _Draft(NamedTuple):
+class _TempFile(NamedTuple):
     """A folder that has no name yet."""
 
     path: Path
@@ -100,29 +100,29 @@ class FolderPublisher:
 
     trees: Trees
     staging: Staging
-    room: Room
-    lookups: DepotLookups
+    space: DiskSpace
+    lookups: BlobStoreLookups
     open_blob: OpenBlob
     _naming: Lock = field(default_factory=Lock)
 
     def publish(self, item: Publication) -> Outcome:
         """Never raises for the item."""
         record = item.record
-        draft: _Draft | None = None
+        temp_file: _TempFile | None = None
         try:
             with sentences(f"publish {record.name}"):
-                while (named := self._name(item, draft)) is None:
-                    draft = self._make(record)
+                while (named := self._name(item, temp_file)) is None:
+                    temp_file = self._make(record)
         except StoreError as error:
             return Outcome(failed=((record, str(error)),))
         finally:
-            if draft is not None:
-                self.trees.discard(draft.path)
+            if temp_file is not None:
+                self.trees.discard(temp_file.path)
         with suppress(OSError, StoreError):
             self.staging.forget(record.digest)
         return Outcome(done=((record, named.place),), moved=named.moved)
 
-    def _name(self, item: Publication, draft: _Draft | None) -> _Named | None:
+    def _name(self, item: Publication, temp_file: _TempFile | None) -> _Named | None:
         """Give the draft the first name that it can have; None where there is none yet, and one is needed."""
         record = item.record
         links = ReplicaLinks(self.trees.store, self.trees.files)
@@ -131,22 +131,22 @@ class FolderPublisher:
                 if links.is_deleted(relpath, record.digest):
                     continue
                 known, free = self.trees.places.at(relpath), self._is_free(relpath)
-                if draft is None and (free or (known is not None and known.digest != record.digest)):
+                if temp_file is None and (free or (known is not None and known.digest != record.digest)):
                     return None
                 older = self._standing(relpath)
                 if older is not None and older.digest == record.digest:
                     return _Named(older)
-                if draft is not None and (free or (older and (older.published or older.digest == item.over))):
+                if temp_file is not None and (free or (older and (older.published or older.digest == item.over))):
                     with suppress(FileExistsError):
-                        named = self._take(draft, relpath, record, None if free else older)
+                        named = self._take(temp_file, relpath, record, None if free else older)
                         links.published(record, named.place, replaced=not free)
                         return named
             existing = self.trees.existing(record.digest, record.size)
-            if existing is not None or draft is None:
+            if existing is not None or temp_file is None:
                 return _Named(existing) if existing is not None else None
             kept = self.trees.private_path(record.digest)
             self.trees.discard(self.trees.store.root / kept)  # something worthless bears the name
-            return _Named(self._give_name(draft, kept, record))
+            return _Named(self._give_name(temp_file, kept, record))
 
     def _standing(self, relpath: str) -> Place | None:
         """The folder of ours at a path, if nobody has changed anything in it."""
@@ -167,15 +167,15 @@ class FolderPublisher:
             return False  # in another artifact: its holders would take that for a new version of theirs
         try:
             above = walk(self.trees.files, self.trees.store.root, parts[:-1], make=True)
-        except (PathRefused, PermissionError):
+        except (InvalidPathError, PermissionError):
             return False
         return entry_status(self.trees.files, above.path / parts[-1]) is None
 
-    def _make(self, record: Record) -> _Draft:
+    def _make(self, record: Record) -> _TempFile:
         """The folder as a draft, durable but for its name. What has arrived is used up."""
         staged = self.staging.here(record)
         maker = self.staging.unpacked(record.digest) if staged else None
-        path = self.trees.draft() if maker is None else maker.folder
+        path = self.trees.temp_file() if maker is None else maker.folder
         try:
             if staged:
                 return self._make_of_staged(record, path, maker)
@@ -187,16 +187,16 @@ class FolderPublisher:
             self.trees.discard(path)
             raise
 
-    def _make_of_staged(self, record: Record, path: Path, maker: TreeMaker | None) -> _Draft:
+    def _make_of_staged(self, record: Record, path: Path, maker: TreeMaker | None) -> _TempFile:
         files, staging = self.trees.files, self.staging.path(record.digest)
         staged = StagedBytes(files, staging, record)
         try:
             if leaves := self.staging.leaves(record):
                 self.lookups.save_leaves(record.digest, leaves)
-            draft = self._sync(record, self._unpack(record, StagedSource(files, staging, staged), path, maker))
+            temp_file = self._sync(record, self._unpack(record, StagedSource(files, staging, staged), path, maker))
             remove_parts(files, staging, len(staged.parts))
             self.staging.forget(record.digest)
-            return draft
+            return temp_file
         except BaseException:
             if not are_there(files, staging, record):  # some went into the draft: the rest is of no use without them
                 self.staging.forget(record.digest)
@@ -204,69 +204,69 @@ class FolderPublisher:
         finally:
             staged.close()
 
-    def _unpack(self, record: Record, source: Source, path: Path, maker: TreeMaker | None = None) -> _Draft:
+    def _unpack(self, record: Record, source: Source, path: Path, maker: TreeMaker | None = None) -> _TempFile:
         if maker is None:
-            maker = begin_tree(self.trees, self.room, record, source.read, path)
-        return _Draft(path, maker.finish(source), maker.layout)
+            maker = begin_tree(self.trees, self.space, record, source.read, path)
+        return _TempFile(path, maker.finish(source), maker.layout)
 
-    def _sync(self, record: Record, draft: _Draft) -> _Draft:
+    def _sync(self, record: Record, temp_file: _TempFile) -> _TempFile:
         if umask := umask_of(record):  # the saved listing keeps the original mode, which the digest covers
-            os.chmod(draft.path, stat.S_IMODE(os.stat(draft.path).st_mode) & ~umask)
-        sync_tree(self.trees.files, draft.path, draft.layout.listing)
-        self.trees.save_listing(record.digest, draft.layout.listing)
-        return draft
+            os.chmod(temp_file.path, stat.S_IMODE(os.stat(temp_file.path).st_mode) & ~umask)
+        sync_tree(self.trees.files, temp_file.path, temp_file.layout.listing)
+        self.trees.save_listing(record.digest, temp_file.layout.listing)
+        return temp_file
 
-    def _give_name(self, draft: _Draft, relpath: str, record: Record) -> Place:
+    def _give_name(self, temp_file: _TempFile, relpath: str, record: Record) -> Place:
         """Raises FileExistsError where something bears the name."""
         files, target = self.trees.files, self.trees.store.root / relpath
-        place = replace(self.trees.place_at(relpath, record.digest, record.size, draft.tree), published=True)
-        Claims(self.trees.store, files).note(relpath, record.size, draft.tree.mtime_ns, record.digest)
+        place = replace(self.trees.place_at(relpath, record.digest, record.size, temp_file.tree), published=True)
+        Claims(self.trees.store, files).note(relpath, record.size, temp_file.tree.mtime_ns, record.digest)
         self.trees.places.remember(place)  # before the name is there: a scan must recognise it as ours at once
         try:
-            self._rename_new(draft.path, target)
+            self._rename_new(temp_file.path, target)
             files.fsync_dir(target.parent)
             files.fsync_dir(self.trees.folder)
         except OSError:
             self.trees.places.drop(relpath)
             raise
-        self.trees.seen(place, draft.tree, draft.layout)
+        self.trees.seen(place, temp_file.tree, temp_file.layout)
         return place
 
-    def _rename_new(self, draft: Path, target: Path) -> None:
+    def _rename_new(self, temp_file: Path, target: Path) -> None:
         try:
-            self.trees.files.rename_new(draft, target)
+            self.trees.files.rename_new(temp_file, target)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
             if entry_status(self.trees.files, target) is not None:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
-            self.trees.files.rename(draft, target)  # on NFS: over an empty folder at worst
+            self.trees.files.rename(temp_file, target)  # on NFS: over an empty folder at worst
 
-    def _take(self, draft: _Draft, relpath: str, record: Record, older: Place | None) -> _Named:
+    def _take(self, temp_file: _TempFile, relpath: str, record: Record, older: Place | None) -> _Named:
         """Raises FileExistsError where something else came there meanwhile, or where no names can be exchanged."""
         if older is None:
-            return _Named(self._give_name(draft, relpath, record))
+            return _Named(self._give_name(temp_file, relpath, record))
         trees, kept = self.trees, self.trees.private_path(older.digest)
         there = trees.existing(older.digest, older.size)
-        aside = draft.path if there is not None else trees.store.root / kept
+        aside = temp_file.path if there is not None else trees.store.root / kept
         if there is None:  # the older one has its own name the moment it makes room
             trees.discard(aside)
-            trees.files.rename(draft.path, aside)
-        place = replace(trees.place_at(relpath, record.digest, record.size, draft.tree), published=True)
+            trees.files.rename(temp_file.path, aside)
+        place = replace(trees.place_at(relpath, record.digest, record.size, temp_file.tree), published=True)
         trees.places.remember(place)
         try:
             was = self._exchange(aside, trees.store.root / relpath, older)
         except OSError as error:
             trees.places.remember(older)
-            if aside != draft.path:
-                trees.files.rename(aside, draft.path)
+            if aside != temp_file.path:
+                trees.files.rename(aside, temp_file.path)
             if error.errno == errno.EINVAL:  # as on NFS
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), relpath) from error
             raise
         if there is None:
             there = trees.place_at(kept, older.digest, older.size, was)
             trees.places.remember(there)
-        trees.seen(place, draft.tree, draft.layout)
+        trees.seen(place, temp_file.tree, temp_file.layout)
         return _Named(place, ((relpath, there),))
 
     def _exchange(self, made: Path, target: Path, older: Place) -> Tree:

@@ -22,19 +22,27 @@ from storage.archive.tree import MODE_MASK
 from storage.blobstore.access import umask_meta
 from storage.blobstore.blobs import Withdraw
 from storage.blobstore.claims import Claims
-from storage.blobstore.disk_space import Room
-from storage.blobstore.file_io import Hashed, copy_hashed, create_draft, finish, hash_file, try_reflink
+from storage.blobstore.disk_space import DiskSpace
+from storage.blobstore.file_io import Hashed, copy_hashed, create_temp_file, finish, hash_file, try_reflink
 from storage.blobstore.locations import Places
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.replica_links import ReplicaLinks
-from storage.blobstore.safe_paths import Stamp, discard_draft, entry_status, open_below, place_of, refuse_own, stamp_of
+from storage.blobstore.safe_paths import (
+    Stamp,
+    discard_temp_file,
+    entry_status,
+    open_below,
+    place_of,
+    refuse_own,
+    stamp_of,
+)
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
-from storage.errors import FileChanging, NoRoom, sentences
+from storage.errors import FileChangingError, NoSpaceError, sentences
 from storage.files import FileLayer
 
 INLINE_BYTES_MAX = 64 << 10  # what an entry of the WAL carries; above, a file of its own costs less than rewriting it
-ROOM_LOOK_BYTES = 64 << 20  # a stream of unknown length looks at the disk this often
+SPACE_LOOK_BYTES = 64 << 20  # a stream of unknown length looks at the disk this often
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +59,7 @@ class Accepted:
     meta: tuple[tuple[str, str], ...] = ()  # what its record is to say of the bytes
 
 
-class Safekeeping:
+class Spool:
     """Accepts files of the root and bytes from elsewhere. Thread-safe: each call works on a draft of its own."""
 
     def __init__(
@@ -61,7 +69,7 @@ class Safekeeping:
         staging: Staging,
         private: PrivateFiles,
         places: Places,
-        room: Room,
+        space: DiskSpace,
         copy_max_bytes: int,
         withdraw: Withdraw,
     ) -> None:
@@ -70,7 +78,7 @@ class Safekeeping:
         self._staging = staging
         self._private = private
         self._places = places
-        self._room = room
+        self._space = space
         self._copy_max_bytes = copy_max_bytes
         self._withdraw = withdraw
         self._claims = Claims(store, files)
@@ -79,14 +87,15 @@ class Safekeeping:
     def accept_file(
         self, relpath: str, expected: Stamp | None, take_over: bool = False, copy_max_bytes: int | None = None
     ) -> Accepted:
-        """Accept a file of the root. Raises FileChanging, FileGone, PathRefused, ClaimedElsewhere, StorageFailed."""
+        """Accept a file of the root. Raises FileChangingError, FileGoneError, InvalidPathError,
+        ClaimedElsewhereError, StorageFailedError."""
         refuse_own(relpath)
         fd, status = open_below(self._files, self._store.root, relpath)
         try:
             with sentences(f"accept {relpath}"):
                 stamp = stamp_of(status)
                 if expected is not None and stamp != expected:
-                    raise FileChanging(f"{relpath} changed since it was found; it is looked at again")
+                    raise FileChangingError(f"{relpath} changed since it was found; it is looked at again")
                 if expected is not None and self._links.has_link(relpath) and self._places.at(relpath) is None:
                     self._links.wait_for_record(relpath, stamp.mtime_ns)
                 self._claims.claim(relpath, stamp.size, stamp.mtime_ns, take_over)
@@ -121,8 +130,8 @@ class Safekeeping:
         return self.accept_stream([content], mode)
 
     def accept_stream(self, blocks: Iterable[bytes], mode: int = 0o644) -> Accepted:
-        """Accept bytes of unknown length. Raises NoRoom or StorageFailed; then nothing of them is left."""
-        intake = DraftWriter(self._files, self._staging, self._room)
+        """Accept bytes of unknown length. Raises NoSpaceError or StorageFailedError; then nothing of them is left."""
+        intake = TempFileWriter(self._files, self._staging, self._space)
         try:
             for block in blocks:
                 intake.write(block)
@@ -130,27 +139,27 @@ class Safekeeping:
         finally:
             intake.discard()
 
-    def accept_draft(self, draft: Path, mode: int = 0o644) -> Accepted:
+    def accept_temp_file(self, temp_file: Path, mode: int = 0o644) -> Accepted:
         """Accept a file that we made ourselves at a path from `draft()`: a snapshot. The draft is used up."""
         try:
             with sentences("accept a snapshot"):
-                fd = self._files.open(draft, os.O_RDONLY | os.O_NOFOLLOW)
+                fd = self._files.open(temp_file, os.O_RDONLY | os.O_NOFOLLOW)
                 try:
                     hashed = hash_file(self._files, fd)
                     content = self._files.pread(fd, hashed.size, 0) if hashed.size <= INLINE_BYTES_MAX else None
-                    source = Inline(content) if content is not None else self._keep(draft, fd, hashed)
+                    source = Inline(content) if content is not None else self._keep(temp_file, fd, hashed)
                 finally:
                     self._files.close(fd)
                 return _accepted(hashed, mode, source, None)
         finally:
-            discard_draft(self._files, draft)
+            discard_temp_file(self._files, temp_file)
 
-    def _take_in(self, intake: DraftWriter, mode: int) -> Accepted:
+    def _take_in(self, intake: TempFileWriter, mode: int) -> Accepted:
         with sentences("keep the bytes of a put"):
             hashed = finish(intake.hasher)
-            if intake.draft is None:
+            if intake.temp_file is None:
                 return _accepted(hashed, mode, Inline(bytes(intake.inline)), None)
-            return _accepted(hashed, mode, self._keep(intake.draft, intake.fd, hashed), None)
+            return _accepted(hashed, mode, self._keep(intake.temp_file, intake.fd, hashed), None)
 
     def _secure(self, fd: int, relpath: str, stamp: Stamp, copy_max_bytes: int) -> Accepted:
         if stamp.size <= INLINE_BYTES_MAX:
@@ -158,37 +167,37 @@ class Safekeeping:
             self._require_unchanged(fd, relpath, stamp, hashed)
             place = place_of(relpath, hashed.digest, stamp)
             return _accepted(hashed, 0, Inline(content), place)
-        draft = self._staging.draft()
+        temp_file = self._staging.temp_file()
         try:
-            draft_fd = create_draft(self._files, draft)
+            temp_file_fd = create_temp_file(self._files, temp_file)
             try:
-                copied = self._copy(fd, draft_fd, stamp.size, copy_max_bytes)
+                copied = self._copy(fd, temp_file_fd, stamp.size, copy_max_bytes)
                 if copied is not None:
                     self._require_unchanged(fd, relpath, stamp, copied)
                     place = place_of(relpath, copied.digest, stamp)
-                    return _accepted(copied, 0, self._keep(draft, draft_fd, copied), place)
+                    return _accepted(copied, 0, self._keep(temp_file, temp_file_fd, copied), place)
             finally:
-                self._files.close(draft_fd)
+                self._files.close(temp_file_fd)
         finally:
-            discard_draft(self._files, draft)
+            discard_temp_file(self._files, temp_file)
         return self._refer(fd, relpath, stamp)
 
     def _refer(self, fd: int, relpath: str, stamp: Stamp) -> Accepted:
         """The second name comes first: a trainer that rotates checkpoints may remove this one while it is hashed."""
-        draft = self._private.second_name(self._store.root / relpath, stamp)
+        temp_file = self._private.second_name(self._store.root / relpath, stamp)
         try:
             hashed = hash_file(self._files, fd)
-            self._require_unchanged(fd, relpath, stamp, hashed, named=draft is None)
+            self._require_unchanged(fd, relpath, stamp, hashed, named=temp_file is None)
             self._files.fsync(fd)
             place = place_of(relpath, hashed.digest, stamp)
-            if draft is None:
+            if temp_file is None:
                 return _accepted(hashed, 0, Referenced(place), place)
-            held = self._private.hold(draft, hashed.digest, stamp)
+            held = self._private.hold(temp_file, hashed.digest, stamp)
             self._private.sync()
             return _accepted(hashed, 0, Referenced(held), place)
         finally:
-            if draft is not None:
-                discard_draft(self._files, draft)
+            if temp_file is not None:
+                discard_temp_file(self._files, temp_file)
 
     def _read_small(self, fd: int) -> tuple[Hashed, bytes]:
         content = b""
@@ -198,22 +207,22 @@ class Safekeeping:
         hasher.update(content)
         return finish(hasher), content
 
-    def _copy(self, fd: int, draft_fd: int, size: int, copy_max_bytes: int) -> Hashed | None:
+    def _copy(self, fd: int, temp_file_fd: int, size: int, copy_max_bytes: int) -> Hashed | None:
         """A private copy; None when there can be none: too large to copy, or no room for it on the disk."""
-        if try_reflink(self._files, fd, draft_fd):
-            return hash_file(self._files, draft_fd)
+        if try_reflink(self._files, fd, temp_file_fd):
+            return hash_file(self._files, temp_file_fd)
         if size > copy_max_bytes:
             return None
         try:
-            self._room.require_local(size)
-        except NoRoom:
+            self._space.require_local(size)
+        except NoSpaceError:
             return None  # a full disk still evacuates: a reference costs no byte here
-        return copy_hashed(self._files, fd, draft_fd)
+        return copy_hashed(self._files, fd, temp_file_fd)
 
-    def _keep(self, draft: Path, draft_fd: int, hashed: Hashed) -> PrivateCopy:
-        self._files.fsync(draft_fd)  # not fdatasync: the place names the mtime, which must survive as well
-        stamp = stamp_of(self._files.fstat(draft_fd))
-        place = self._private.adopt_draft(draft, hashed.digest, stamp, pin=True)
+    def _keep(self, temp_file: Path, temp_file_fd: int, hashed: Hashed) -> PrivateCopy:
+        self._files.fsync(temp_file_fd)  # not fdatasync: the place names the mtime, which must survive as well
+        stamp = stamp_of(self._files.fstat(temp_file_fd))
+        place = self._private.adopt_temp_file(temp_file, hashed.digest, stamp, pin=True)
         try:
             self._private.sync()
         except BaseException:
@@ -226,48 +235,50 @@ class Safekeeping:
         entry = entry_status(self._files, self._store.root / relpath) if named else None
         same = not named or (entry is not None and stat.S_ISREG(entry.st_mode) and stamp_of(entry) == stamp)
         if not same or stamp_of(self._files.fstat(fd)) != stamp or hashed.size != stamp.size:
-            raise FileChanging(f"{relpath} changed while it was read; it is accepted when it is quiet")
+            raise FileChangingError(f"{relpath} changed while it was read; it is accepted when it is quiet")
 
 
-class DraftWriter:
+class TempFileWriter:
     """Bytes of unknown length on their way in: in memory up to 64 KiB, then in a draft."""
 
-    def __init__(self, files: FileLayer, staging: Staging, room: Room, in_memory_max: int = INLINE_BYTES_MAX) -> None:
+    def __init__(
+        self, files: FileLayer, staging: Staging, space: DiskSpace, in_memory_max: int = INLINE_BYTES_MAX
+    ) -> None:
         self._in_memory_max = in_memory_max
         self._files = files
         self._staging = staging
-        self._room = room
+        self._space = space
         self._looked_at = 0
         self.hasher = Hasher()
         self.inline = bytearray()
-        self.draft: Path | None = None
+        self.temp_file: Path | None = None
         self.fd = -1
-        room.require_local(0)
+        space.require_local(0)
 
     def write(self, block: bytes) -> None:
         with sentences("keep the bytes of a put"):
-            if self.draft is None and len(self.inline) + len(block) > self._in_memory_max:
-                self._begin_draft()
-            if self.draft is None:
+            if self.temp_file is None and len(self.inline) + len(block) > self._in_memory_max:
+                self._begin_temp_file()
+            if self.temp_file is None:
                 self.inline += block
             else:
                 self._files.pwrite(self.fd, block, self.hasher.size)
         self.hasher.update(block)
-        if self.hasher.size - self._looked_at >= ROOM_LOOK_BYTES:
-            self._room.require_local(CHUNK_BYTES)
+        if self.hasher.size - self._looked_at >= SPACE_LOOK_BYTES:
+            self._space.require_local(CHUNK_BYTES)
             self._looked_at = self.hasher.size
 
     def discard(self) -> None:
         """Close and remove what was not kept; call it in any case."""
-        if self.draft is not None:
+        if self.temp_file is not None:
             self._files.close(self.fd)
-            discard_draft(self._files, self.draft)
-            self.draft = None
+            discard_temp_file(self._files, self.temp_file)
+            self.temp_file = None
 
-    def _begin_draft(self) -> None:
-        draft = self._staging.draft()
-        self.fd = create_draft(self._files, draft)
-        self.draft = draft
+    def _begin_temp_file(self) -> None:
+        temp_file = self._staging.temp_file()
+        self.fd = create_temp_file(self._files, temp_file)
+        self.temp_file = temp_file
         self._files.pwrite(self.fd, self.inline, 0)
 
 

@@ -20,7 +20,7 @@ from protocol.names import (
     OWN_FOLDER,
     PEERS_FOLDER,
     REMOVED_FOLDER,
-    NameRefused,
+    InvalidNameError,
     check_path,
     folder_name,
     is_folder,
@@ -229,7 +229,7 @@ def _is_old(path: str | Path) -> bool:
 def _is_nameable(path: str) -> bool:
     try:
         check_path(path)
-    except NameRefused:
+    except InvalidNameError:
         return False
     return True
 

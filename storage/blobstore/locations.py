@@ -23,7 +23,7 @@ def _nothing(_asked: object) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class DepotLookups:
+class BlobStoreLookups:
     """What the depot asks of the manifest and the WAL. Called from any thread: the driver makes them safe for that.
 
     `places_of` and `place_at` read committed places; `inline_of` the bytes of a pending WAL entry; `load_leaves` and
@@ -47,7 +47,7 @@ class DepotLookups:
 class Places:
     """Committed and recent places. Thread-safe."""
 
-    def __init__(self, lookups: DepotLookups) -> None:
+    def __init__(self, lookups: BlobStoreLookups) -> None:
         self._lookups = lookups
         self._lock = threading.Lock()
         self._recent: OrderedDict[str, Place] = OrderedDict()

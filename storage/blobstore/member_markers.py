@@ -37,15 +37,15 @@ class MemberMarks:
         """Write our own. Raises StoreError."""
         with sentences("write our mark into the root"):
             ensure_folder(self.files, self.folder)
-            draft = self.folder / f"{self.store.node}.new"
-            remove_if_there(self.files, draft)
-            fd = self.files.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
+            temp_file = self.folder / f"{self.store.node}.new"
+            remove_if_there(self.files, temp_file)
+            fd = self.files.open(temp_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
             try:
                 self.files.write(fd, nonce.hex().encode())
                 self.files.fsync(fd)
             finally:
                 self.files.close(fd)
-            self.files.rename(draft, self.folder / self.store.node)
+            self.files.rename(temp_file, self.folder / self.store.node)
             self.files.fsync_dir(self.folder)
 
     def shows(self, node: NodeId, nonce: bytes) -> bool:

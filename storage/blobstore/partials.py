@@ -22,7 +22,7 @@ from storage.archive.layout import Layout
 from storage.blobstore.chunkmap import ChunkSet, decode_map, encode_map, map_bytes, read_file, replace_file
 from storage.blobstore.staged_bytes import StagedBytes
 from storage.blobstore.unpacking import Unpacking
-from storage.errors import StorageFailed, WrongBytes, sentences
+from storage.errors import StorageFailedError, WrongBytesError, sentences
 from storage.files import FileLayer
 
 MARK_CHUNKS = 64  # chunks (64 MiB) between syncs: what a power loss may cost, and a second of a fast disk
@@ -51,7 +51,7 @@ class Partial(Protocol):
         ...
 
     def set_leaves(self, leaves: Sequence[Digest]) -> None:
-        """Take the chunk list, from anywhere. Raises WrongBytes unless it is the list of this digest."""
+        """Take the chunk list, from anywhere. Raises WrongBytesError unless it is the list of this digest."""
         ...
 
     def fill(self) -> int:
@@ -80,7 +80,7 @@ class Partial(Protocol):
         ...
 
     def write_chunk(self, index: int, chunk: Chunk) -> None:
-        """Verify and write one chunk. Raises WrongBytes (nothing was written) or StorageFailed."""
+        """Verify and write one chunk. Raises WrongBytesError (nothing was written) or StorageFailedError."""
         ...
 
     def close(self) -> None: ...
@@ -137,7 +137,7 @@ class ChunkedPartial:
 
     def set_leaves(self, leaves: Sequence[Digest]) -> None:
         if not list_matches(self.record.digest, self.record.size, leaves):
-            raise WrongBytes(f"the chunk list for {self.record.name} is not that of its digest; it was dropped")
+            raise WrongBytesError(f"the chunk list for {self.record.name} is not that of its digest; it was dropped")
         with self._marking:
             if self._leaves is None:
                 with sentences(f"keep the chunk list of {self.record.name}"):
@@ -192,7 +192,7 @@ class ChunkedPartial:
         if len(self._unmarked) >= MARK_CHUNKS and not self.complete:
             self.mark(MARK_CHUNKS)
 
-    def take_file(self, draft: Path, fd: int, first: int, right: Sequence[int]) -> bool:
+    def take_file(self, temp_file: Path, fd: int, first: int, right: Sequence[int]) -> bool:
         """Let a draft take the place of the staging file that begins at chunk `first`. The chunks `right` stand in it
         with the digests of our list, and count as written. False when that could not be: then nothing has changed.
 
@@ -209,8 +209,8 @@ class ChunkedPartial:
                     chunk = self.staged.read(chunk_length(self.record.size, index), index * CHUNK_BYTES)
                     self._verify(index, chunk)
                     self._files.pwrite(fd, chunk, (index - first) * CHUNK_BYTES)
-                self.staged.replace(self._path, first * CHUNK_BYTES, draft, fd)
-            except (OSError, WrongBytes):
+                self.staged.replace(self._path, first * CHUNK_BYTES, temp_file, fd)
+            except (OSError, WrongBytesError):
                 return False
             self._name_durable = False
             for index in right:
@@ -221,7 +221,7 @@ class ChunkedPartial:
 
     def mark(self, chunks_min: int = 0) -> None:
         """Sync what is written, then say so in the map; not if fewer chunks are left of it once another thread has
-        done so. Raises StorageFailed; what failed is missing again."""
+        done so. Raises StorageFailedError; what failed is missing again."""
         with self._marking, sentences(f"sync {self.record.name} in staging"):
             with self._changed:
                 pending = frozenset(self._unmarked)
@@ -255,7 +255,7 @@ class ChunkedPartial:
 
     def close(self) -> None:
         """Keep what is written for a later try; a complete artifact is synced by its publication instead."""
-        with suppress(StorageFailed):  # then the next try asks for those chunks again
+        with suppress(StorageFailedError):  # then the next try asks for those chunks again
             if self._unmarked and not self.complete:
                 self.mark()
         self._closed(self)
@@ -270,11 +270,13 @@ class ChunkedPartial:
 
     def _verify(self, index: int, chunk: Chunk) -> Digest:
         if self._leaves is None:
-            raise WrongBytes(f"a chunk of {self.record.name} came before its chunk list; send the list first")
+            raise WrongBytesError(f"a chunk of {self.record.name} came before its chunk list; send the list first")
         if not 0 <= index < self._total or len(chunk) != chunk_length(self.record.size, index):
-            raise WrongBytes(f"chunk {index} of {self.record.name} has {len(chunk)} bytes, which is not its length")
+            raise WrongBytesError(
+                f"chunk {index} of {self.record.name} has {len(chunk)} bytes, which is not its length"
+            )
         if chunk_digest(chunk) != self._leaves[index]:
-            raise WrongBytes(
+            raise WrongBytesError(
                 f"chunk {index} of {self.record.name} has wrong bytes, not those of its digest; it was dropped"
             )
         return self._leaves[index]
@@ -382,7 +384,7 @@ class SmallPartial:
 
     def set_leaves(self, leaves: Sequence[Digest]) -> None:
         if not list_matches(self.record.digest, self.record.size, leaves):
-            raise WrongBytes(f"the chunk list for {self.record.name} is not that of its digest; it was dropped")
+            raise WrongBytesError(f"the chunk list for {self.record.name} is not that of its digest; it was dropped")
 
     def fill(self) -> int:
         return 0  # bytes that lie here under another name are published from there, without a transfer
@@ -401,7 +403,7 @@ class SmallPartial:
 
     def write_chunk(self, index: int, chunk: Chunk) -> None:
         if index:
-            raise WrongBytes(f"{self.record.name} has one chunk, and chunk {index} came")
+            raise WrongBytesError(f"{self.record.name} has one chunk, and chunk {index} came")
         self._arrive(self.record, chunk)
 
     def close(self) -> None:

@@ -19,12 +19,12 @@ from pathlib import Path
 
 from protocol.names import OWN_FOLDER, held_path
 from protocol.values import Digest, Place
-from storage.blobstore.file_io import copy_hashed, create_draft, hash_file, try_reflink
+from storage.blobstore.file_io import copy_hashed, create_temp_file, hash_file, try_reflink
 from storage.blobstore.locations import Places
-from storage.blobstore.safe_paths import Stamp, discard_draft, entry_status, place_of, same_file, stamp_of
+from storage.blobstore.safe_paths import Stamp, discard_temp_file, entry_status, place_of, same_file, stamp_of
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
-from storage.errors import FileChanging
+from storage.errors import FileChangingError
 from storage.files import FileLayer
 
 PIN_SECONDS_MAX = 600.0  # a put is committed or refused in seconds; a pin nobody takes off ends after ten minutes
@@ -48,7 +48,7 @@ class PrivateFiles:
         self._pins_lock = threading.Lock()  # never held across disk I/O, so the event loop may take it
         self._pins: dict[str, list[float]] = {}  # path → when each pin ends by itself, the oldest first
 
-    def adopt_draft(self, draft: Path, digest: Digest, stamp: Stamp, *, pin: bool = False) -> Place:
+    def adopt_temp_file(self, temp_file: Path, digest: Digest, stamp: Stamp, *, pin: bool = False) -> Place:
         """Name a synced file of ours; the draft is gone afterwards. Raises OSError.
 
         With `pin`, nothing removes what bears the name until `unpin`, be it this draft or an older file.
@@ -57,35 +57,35 @@ class PrivateFiles:
             relpath = self._store.private_path(digest)
             existing = self._existing(relpath, digest)
             if existing is None:
-                self._give_name(draft, self._store.root / relpath)
+                self._give_name(temp_file, self._store.root / relpath)
                 existing = place_of(relpath, digest, stamp)
                 self._places.remember(existing)
             if pin:
                 self._pin(relpath)
-            discard_draft(self._files, draft)
+            discard_temp_file(self._files, temp_file)
             return existing
 
     def second_name(self, path: Path, stamp: Stamp) -> Path | None:
         """A draft that is a link to a user's file, which then outlives its name. None where there can be none: on
         another file system, for another user's file, beyond the number of links. Raises OSError."""
-        draft = self._staging.draft()
+        temp_file = self._staging.temp_file()
         try:
-            self._files.link(path, draft)
+            self._files.link(path, temp_file)
         except FileNotFoundError:
             return None
         except OSError as error:
             if error.errno not in NO_LINK:
                 raise
             return None
-        if stamp_of(self._files.lstat(draft)) == stamp:
-            return draft
-        discard_draft(self._files, draft)  # another file has taken the name just now
+        if stamp_of(self._files.lstat(temp_file)) == stamp:
+            return temp_file
+        discard_temp_file(self._files, temp_file)  # another file has taken the name just now
         return None
 
-    def hold(self, draft: Path, digest: Digest, stamp: Stamp) -> Place:
+    def hold(self, temp_file: Path, digest: Digest, stamp: Stamp) -> Place:
         """Give such a link the name that the log speaks of."""
         relpath = held_path(digest, self._store.node, time.time_ns())
-        self._give_name(draft, self._store.root / relpath)
+        self._give_name(temp_file, self._store.root / relpath)
         held = place_of(relpath, digest, stamp)
         self._places.remember(held)
         return held
@@ -171,18 +171,19 @@ class PrivateFiles:
             yield not self._is_pinned(path)
 
     def adopt_file(self, path: Path, place: Place) -> Place:
-        """Give a published file a private name too, so that its path can be taken. Raises OSError, FileChanging."""
+        """Give a published file a private name too, so that its path can be taken. Raises OSError,
+        FileChangingError."""
         with self._lock:
             relpath = self._store.private_path(place.digest)
             existing = self._existing(relpath, place.digest)
             if existing:
                 return existing
-            draft = self._staging.draft()
+            temp_file = self._staging.temp_file()
             try:
-                stamp = self._second_name(path, draft, place)
-                self._give_name(draft, self._store.root / relpath)
+                stamp = self._second_name(path, temp_file, place)
+                self._give_name(temp_file, self._store.root / relpath)
             finally:
-                discard_draft(self._files, draft)
+                discard_temp_file(self._files, temp_file)
             kept = place_of(relpath, place.digest, stamp)
             self._places.remember(kept)
             return kept
@@ -192,7 +193,7 @@ class PrivateFiles:
         with self._lock:
             return self._existing(self._store.private_path(digest), digest)
 
-    def of_mates(self, digest: Digest) -> Place | None:
+    def of_root_peers(self, digest: Digest) -> Place | None:
         """What another member of our NFS group moved aside, under a second name that only we take away again."""
         relpath = self._store.private_path(digest)
         with self._lock, suppress(OSError):
@@ -242,42 +243,46 @@ class PrivateFiles:
                 self._files.close(fd)
         return None
 
-    def _give_name(self, draft: Path, target: Path) -> None:
+    def _give_name(self, temp_file: Path, target: Path) -> None:
         """Link, which is certain once `versions/` is synced. A rename, used where a link cannot be had or where
         something worthless bears the name, is certain only once the folder it came from is synced as well."""
         try:
-            self._files.link(draft, target)
+            self._files.link(temp_file, target)
         except OSError as error:
             if error.errno not in NO_LINK | {errno.EEXIST}:
                 raise
-            self._files.rename(draft, target)
-            self._files.fsync_dir(draft.parent)
+            self._files.rename(temp_file, target)
+            self._files.fsync_dir(temp_file.parent)
 
-    def _second_name(self, path: Path, draft: Path, place: Place) -> Stamp:
+    def _second_name(self, path: Path, temp_file: Path, place: Place) -> Stamp:
         """Link the file to a draft, or copy it where links do not work; either way it is what the place says."""
         try:
-            self._files.link(path, draft)
+            self._files.link(path, temp_file)
         except OSError as error:
             if error.errno not in NO_LINK:
                 raise
-            return self._copy(path, draft, place)
-        stamp = stamp_of(self._files.lstat(draft))
+            return self._copy(path, temp_file, place)
+        stamp = stamp_of(self._files.lstat(temp_file))
         if not same_file(place, stamp):
-            raise FileChanging(f"{place.path} changed while it made room for a newer version")
+            raise FileChangingError(f"{place.path} changed while it made room for a newer version")
         return stamp
 
-    def _copy(self, path: Path, draft: Path, place: Place) -> Stamp:
+    def _copy(self, path: Path, temp_file: Path, place: Place) -> Stamp:
         source_fd = self._files.open(path, os.O_RDONLY | os.O_NOFOLLOW)
         try:
-            draft_fd = create_draft(self._files, draft)
+            temp_file_fd = create_temp_file(self._files, temp_file)
             try:
-                cloned = try_reflink(self._files, source_fd, draft_fd)
-                hashed = hash_file(self._files, draft_fd) if cloned else copy_hashed(self._files, source_fd, draft_fd)
+                cloned = try_reflink(self._files, source_fd, temp_file_fd)
+                hashed = (
+                    hash_file(self._files, temp_file_fd)
+                    if cloned
+                    else copy_hashed(self._files, source_fd, temp_file_fd)
+                )
                 if hashed.digest != place.digest:
-                    raise FileChanging(f"{place.path} changed while it made room for a newer version")
-                self._files.fsync(draft_fd)
-                return stamp_of(self._files.fstat(draft_fd))
+                    raise FileChangingError(f"{place.path} changed while it made room for a newer version")
+                self._files.fsync(temp_file_fd)
+                return stamp_of(self._files.fstat(temp_file_fd))
             finally:
-                self._files.close(draft_fd)
+                self._files.close(temp_file_fd)
         finally:
             self._files.close(source_fd)

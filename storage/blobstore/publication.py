@@ -25,16 +25,25 @@ from storage.blobstore.access import umask_of
 from storage.blobstore.blobs import Blob, FileBlob, whole
 from storage.blobstore.claims import Claims
 from storage.blobstore.destinations import Destinations
-from storage.blobstore.disk_space import Allowance, Room
-from storage.blobstore.file_io import copy_hashed, create_draft, hash_file, try_reflink
+from storage.blobstore.disk_space import Allowance, DiskSpace
+from storage.blobstore.file_io import copy_hashed, create_temp_file, hash_file, try_reflink
 from storage.blobstore.leases import OpenState, writer_of
-from storage.blobstore.locations import DepotLookups, Places
+from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.private import NO_LINK, PrivateFiles
 from storage.blobstore.replica_links import ReplicaLinks
-from storage.blobstore.safe_paths import Folder, Stamp, discard_draft, entry_status, place_of, same_file, stamp_of, walk
+from storage.blobstore.safe_paths import (
+    Folder,
+    Stamp,
+    discard_temp_file,
+    entry_status,
+    place_of,
+    same_file,
+    stamp_of,
+    walk,
+)
 from storage.blobstore.staging import Staging
 from storage.blobstore.store import Store
-from storage.errors import FileChanging, PathRefused, StoreError, WrongBytes, failure, sentences
+from storage.errors import FileChangingError, InvalidPathError, StoreError, WrongBytesError, failure, sentences
 from storage.files import FileLayer
 
 TAKEN = "a user's own file has this path"  # not told to anybody: the artifact goes to its next path
@@ -69,7 +78,7 @@ class _Job:
     others: tuple[str | None, ...] = ()  # where it goes if a user's file has this path
     folder: Folder | None = None
     source: Path | None = None  # None: the bytes are at `place` already
-    is_draft: bool = False
+    is_temp_file: bool = False
     stamp: Stamp | None = None
     older: Place | None = None
     moved: Place | None = None
@@ -94,8 +103,8 @@ class Publisher:
         staging: Staging,
         private: PrivateFiles,
         places: Places,
-        room: Room,
-        lookups: DepotLookups,
+        space: DiskSpace,
+        lookups: BlobStoreLookups,
         open_blob: OpenBlob,
         quick_check: QuickCheck | None,
     ) -> None:
@@ -104,7 +113,7 @@ class Publisher:
         self._staging = staging
         self._private = private
         self._places = places
-        self._room = room
+        self._space = space
         self._lookups = lookups
         self._open_blob = open_blob
         self._quick_check = quick_check
@@ -134,15 +143,15 @@ class Publisher:
     def _round(self, jobs: list[_Job]) -> None:
         names_max = NAMES_PER_ITEM * len(jobs) if len(jobs) > SYNC_EACH_MAX else 0
         destinations = Destinations(self._store, self._files, self._places, self._claims, names_max)
-        require_room = Allowance(self._room).require
+        require_space = Allowance(self._space).require
         burst = len(jobs) > SYNC_EACH_MAX and all(job.record.size <= CHUNK_BYTES for job in jobs)
         turn = self._turn if burst else nullcontext()
         try:
             with turn:
                 for job in jobs:
-                    self._guarded(job, lambda job: self._prepare(job, destinations, require_room))
+                    self._guarded(job, lambda job: self._prepare(job, destinations, require_space))
             self._make_durable(_going(jobs))
-            self._make_room(_going(jobs))
+            self._make_space(_going(jobs))
             with turn:
                 for job in _going(jobs):
                     self._guarded(job, self._name)
@@ -175,7 +184,7 @@ class Publisher:
 
     # What to do
 
-    def _prepare(self, job: _Job, destinations: Destinations, require_room: Callable[[int], None]) -> None:
+    def _prepare(self, job: _Job, destinations: Destinations, require_space: Callable[[int], None]) -> None:
         if job.relpath is None:
             job.place = self._private.existing(job.record.digest)
         else:
@@ -187,11 +196,11 @@ class Publisher:
             job.folder, job.older, job.place = found.folder, found.older, found.there
             job.renamed = found.there is not None  # an earlier try may have failed at its last sync: all syncs again
         if job.place is None:
-            self._find_bytes(job, require_room)
+            self._find_bytes(job, require_space)
             self._check_snapshot(job)
             self._set_mode_and_time(job)
 
-    def _find_bytes(self, job: _Job, require_room: Callable[[int], None]) -> None:
+    def _find_bytes(self, job: _Job, require_space: Callable[[int], None]) -> None:
         if self._staging.here(job.record):
             job.source = self._staging.path(job.record.digest)
             return
@@ -199,9 +208,9 @@ class Publisher:
         if blob is None:
             raise StoreError(f"the bytes of {job.record.name} are not here completely; they are fetched again")
         try:
-            require_room(blob.size)
+            require_space(blob.size)
             if isinstance(blob, FileBlob):
-                job.source, job.is_draft = self._staging.draft(), True
+                job.source, job.is_temp_file = self._staging.temp_file(), True
                 self._clone(blob, job.source, job.record)
             else:
                 self._stage(whole(blob), job)
@@ -213,9 +222,9 @@ class Publisher:
         self._staging.arrive_small([(job.record, content)], strict=True)
         job.source = self._staging.path(job.record.digest)
 
-    def _clone(self, blob: FileBlob, draft: Path, record: Record) -> None:
+    def _clone(self, blob: FileBlob, temp_file: Path, record: Record) -> None:
         """Copy bytes that lie elsewhere here to a draft, verified on the way."""
-        fd = create_draft(self._files, draft)
+        fd = create_temp_file(self._files, temp_file)
         try:
             if try_reflink(self._files, blob.fileno(), fd):
                 hashed = hash_file(self._files, fd)
@@ -225,7 +234,7 @@ class Publisher:
             self._files.close(fd)
         blob.check()
         if hashed.digest != record.digest:
-            raise WrongBytes(DAMAGED.format(record.name))
+            raise WrongBytesError(DAMAGED.format(record.name))
 
     def _check_snapshot(self, job: _Job) -> None:
         if SNAPSHOT_MARK in job.record.meta and self._quick_check and job.source:
@@ -237,7 +246,7 @@ class Publisher:
         """Those of the file at its origin. The place has the time that the file system made of it."""
         assert job.source is not None
         mode, mtime_ns = job.record.mode & MODE_MASK & ~umask_of(job.record), modified_ns(job.record)
-        status = self._staging.small_status(job.record.digest) if not job.is_draft else None
+        status = self._staging.small_status(job.record.digest) if not job.is_temp_file else None
         status = status or self._files.lstat(job.source)
         if (stat.S_IMODE(status.st_mode), status.st_mtime_ns) != (mode, mtime_ns):
             fd = self._files.open(job.source, _READ)
@@ -283,10 +292,10 @@ class Publisher:
 
     def _fail_sync(self, job: _Job, error: OSError) -> None:
         job.error = str(failure(error, f"sync {job.record.name}"))
-        if not job.is_draft and job.source:
+        if not job.is_temp_file and job.source:
             self._staging.distrust(job.record.digest)
 
-    def _make_room(self, jobs: list[_Job]) -> None:
+    def _make_space(self, jobs: list[_Job]) -> None:
         """Give the older version at each path a private name, durable before anything takes its path."""
         older = [job for job in jobs if job.older]
         for job in older:
@@ -302,7 +311,7 @@ class Publisher:
         assert job.older is not None
         try:
             job.moved = self._private.adopt_file(self._store.root / job.older.path, job.older)
-        except FileChanging:
+        except FileChangingError:
             job.error = TAKEN
         except FileNotFoundError:
             job.older = None  # its user removed it just now: the path is free
@@ -313,7 +322,7 @@ class Publisher:
         assert job.source is not None
         assert job.stamp is not None
         if job.relpath is None:
-            job.place = self._private.adopt_draft(job.source, job.record.digest, job.stamp)
+            job.place = self._private.adopt_temp_file(job.source, job.record.digest, job.stamp)
             return
         assert job.folder is not None
         target = job.folder.path / job.relpath.rpartition("/")[2]
@@ -402,16 +411,16 @@ class Publisher:
         self._files.fsync_dir(self._store.root / parent)
         reached = walk(self._files, self._store.root, parent.split("/") if parent else [])
         if any(job.folder and job.folder.identity != reached.identity for job in sharers):
-            raise PathRefused(f"the folder {parent} was exchanged during publication; it is tried again")
+            raise InvalidPathError(f"the folder {parent} was exchanged during publication; it is tried again")
 
     def _clear(self, job: _Job) -> None:
         """Leave nothing of a published artifact in staging, and no draft of any."""
         with suppress(OSError):
-            if job.is_draft and job.source:
-                discard_draft(self._files, job.source)
+            if job.is_temp_file and job.source:
+                discard_temp_file(self._files, job.source)
             if job.place and not job.error:
                 chunked = chunk_count(job.record.size) > 1
-                leaves = self._staging.leaves(job.record) if chunked and job.source and not job.is_draft else None
+                leaves = self._staging.leaves(job.record) if chunked and job.source and not job.is_temp_file else None
                 if leaves:
                     self._lookups.save_leaves(job.record.digest, leaves)
                 self._staging.forget(job.record.digest)

@@ -12,14 +12,14 @@ from pathlib import Path
 
 from protocol.names import is_folder_path, is_held
 from protocol.values import Digest, Place
-from storage.blobstore.disk_space import Room
-from storage.blobstore.locations import DepotLookups, Places
+from storage.blobstore.disk_space import DiskSpace
+from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.revalidation import Likeness, Recognition
 from storage.blobstore.safe_paths import checked_parts, entry_status, looks_like, same_file, stamp_of, walk
 from storage.blobstore.store import Store
-from storage.blobstore.trash import Dropped, OtherFileSystem, Reason, Trash
-from storage.errors import LooksAlike, StoreError, failure, sentences
+from storage.blobstore.trash import Dropped, OtherFileSystemError, Reason, Trash
+from storage.errors import LookalikeFileError, StoreError, failure, sentences
 from storage.files import FileLayer
 
 
@@ -32,10 +32,10 @@ class Removal:
         files: FileLayer,
         places: Places,
         private: PrivateFiles,
-        lookups: DepotLookups,
+        lookups: BlobStoreLookups,
         recognition: Recognition,
         trash: Trash,
-        room: Room,
+        space: DiskSpace,
     ) -> None:
         self.store = store
         self.recognition = recognition
@@ -44,7 +44,7 @@ class Removal:
         self._private = private
         self._lookups = lookups
         self._trash = trash
-        self._room = room
+        self._space = space
         self._unlink_later: dict[str, Place] = {}  # one for each private version that a put wanted again, until a sweep
 
     def unlink(self, places: Sequence[Place], dropped: Sequence[Dropped] = ()) -> tuple[str, ...]:
@@ -68,16 +68,16 @@ class Removal:
         for each in reversed(ranked):
             self._trash.refer(each)
         if dropped:
-            self._room.trim_trash()
+            self._space.trim_trash()
         return tuple(stayed)
 
     def _unlink_or_copy(self, place: Place, wanted: dict[Digest, Dropped]) -> bool:
         """Remove one place. A file on another file system is copied to the trash first, if there is space."""
         try:
             return self._unlink_if_ours(place, wanted)
-        except OtherFileSystem:
+        except OtherFileSystemError:
             dropped = wanted.pop(place.digest)
-        if self._room.can_spare(place.size) and (blob := self.recognition.open(place, Likeness.SAME)):
+        if self._space.can_spare(place.size) and (blob := self.recognition.open(place, Likeness.SAME)):
             with closing(blob):
                 self._trash.copy_in(dropped, blob)
         return self._unlink_if_ours(place, wanted)
@@ -95,7 +95,7 @@ class Removal:
         """What merely looks like the file of a place goes only if all its bytes are the same, too."""
         try:
             return self._unlink_unless_pinned(place, wanted)
-        except LooksAlike:
+        except LookalikeFileError:
             now = self.recognition.proved(place)
             if now is None:
                 raise
@@ -138,7 +138,7 @@ class Removal:
                 return True  # its folder is synced all the same: an earlier removal may have failed there
             stamp = stamp_of(status)
             if not is_held(place.path) and not same_file(place, stamp):  # what is written to has its user's name
-                refusal = LooksAlike if looks_like(place, stamp) else StoreError
+                refusal = LookalikeFileError if looks_like(place, stamp) else StoreError
                 raise refusal(f"{place.path} was changed since, so it is a user's file now and stays")
             self._places.taking_away(place.path)
             if not (same_file(place, stamp) and self._move_to_trash(place, wanted, folder.path / parts[-1])):

@@ -26,7 +26,7 @@ from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.safe_paths import FILE_FLAGS, ensure_folder, entry_status, place_of, same_file, stamp_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees, hash_blob, layout_of
-from storage.errors import BlobChanged, FileChanging, StoreError
+from storage.errors import BlobChangedError, FileChangingError, StoreError
 from storage.files import FileLayer
 
 LINKS_FOLDER = f"{OWN_FOLDER}/links"
@@ -61,14 +61,15 @@ class ReplicaLinks:
         return os.path.lexists(self.link_of(path))
 
     def wait_for_record(self, path: str, mtime_ns: int) -> None:
-        """Raise FileChanging, so that the watcher retries, for a replica that has no place shortly after the start.
+        """Raise FileChangingError, so that the watcher retries, for a replica that has no place shortly after the
+        start.
 
         The inventory recognizes the replica when its record arrives. If it were ingested first, it would become this
         node's own version, and later a conflict copy.
         """
         starting = 0 <= time.time_ns() - self.opened_ns < RECORDS_SECONDS * 1e9
         if starting and mtime_ns < self.opened_ns and self.has_link(path):
-            raise FileChanging(f"{path} is a replica whose record has not arrived yet")
+            raise FileChangingError(f"{path} is a replica whose record has not arrived yet")
 
     def published(self, record: Record, place: Place, replaced: bool) -> None:
         """Link a file or directory that was just published. `replaced`: the older version got a private name."""
@@ -236,7 +237,7 @@ def verified(trees: Trees, path: Path, expected: Place, pace: Pace | None = None
             try:
                 if layout.size != expected.size or hash_blob(blob, pace).digest != expected.digest:
                     return None
-            except BlobChanged:
+            except BlobChangedError:
                 return None
         return trees.place_at(expected.path, expected.digest, expected.size, tree)
     fd = trees.files.open(path, FILE_FLAGS)

@@ -18,9 +18,9 @@ from protocol.chunks import CHUNK_BYTES, chunk_length, split_leaves
 from protocol.values import Digest, Record
 from storage.blobstore.blobs import Blob
 from storage.blobstore.folder_blob import FolderBlob, RearrangedBlob
-from storage.blobstore.locations import DepotLookups
+from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.partials import ChunkedPartial, Partial
-from storage.errors import StoreError, WrongBytes
+from storage.errors import StoreError, WrongBytesError
 
 LEAVES_LOOKED_AT = 16_384  # for each missing chunk: about 2 ms, in which a gigabit link brings a quarter of the chunk
 
@@ -30,12 +30,12 @@ Places = dict[Digest, list[int]]  # chunk digest → where it belongs; the same 
 class Reuse:
     """Finds and copies; safe in any thread."""
 
-    def __init__(self, lookups: DepotLookups, open_blob: Callable[[Digest], Blob | None]) -> None:
+    def __init__(self, lookups: BlobStoreLookups, open_blob: Callable[[Digest], Blob | None]) -> None:
         self._lookups = lookups
         self._open_blob = open_blob
 
     def fill(self, partial: ChunkedPartial) -> int:
-        """Copy what is missing and lies here under any name; the bytes it was. Raises StorageFailed."""
+        """Copy what is missing and lies here under any name; the bytes it was. Raises StorageFailedError."""
         copied = self._copy_equal(partial)
         return copied + self._copy_moved(partial)
 
@@ -57,7 +57,7 @@ class Reuse:
         with closing(older):
             for index in (index for run in partial.missing() for index in range(run.first, run.first + run.count)):
                 if isinstance(older, RearrangedBlob) and older.has_moved(index * CHUNK_BYTES):
-                    with suppress(WrongBytes):  # a file in it was changed
+                    with suppress(WrongBytesError):  # a file in it was changed
                         copied += self._copy_one(partial, older, index, [index])
         return copied
 
@@ -104,7 +104,7 @@ class Reuse:
             for index, leaf in enumerate(leaves):
                 if leaf in wanted:
                     copied += self._copy_one(partial, blob, index, wanted.pop(leaf))
-        except WrongBytes:
+        except WrongBytesError:
             pass  # it is damaged there, which a verification will find: a peer has it, too
         finally:
             blob.close()

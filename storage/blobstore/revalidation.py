@@ -21,13 +21,13 @@ from storage.archive.tree import Tree
 from storage.blobstore.blobs import FileBlob
 from storage.blobstore.file_io import Pace, hash_file, hash_from_disk
 from storage.blobstore.folder_blob import FolderBlob
-from storage.blobstore.locations import DepotLookups, Places
+from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.quarantine import set_aside
 from storage.blobstore.replica_links import ReplicaLinks
 from storage.blobstore.safe_paths import Stamp, looks_like, open_below, same_file, stamp_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees
-from storage.errors import FileGone, PathRefused, StorageFailed, StoreError, WrongBytes, sentences
+from storage.errors import FileGoneError, InvalidPathError, StorageFailedError, StoreError, WrongBytesError, sentences
 from storage.files import FileLayer
 
 CHUNKS_COMPARED = 3  # the first, the middle and the last: what trains on writes all of a file
@@ -63,7 +63,7 @@ class Recognition:
 
     store: Store
     files: FileLayer
-    lookups: DepotLookups
+    lookups: BlobStoreLookups
     places: Places
     trees: Trees
     on_withdrawn: OnWithdrawn
@@ -104,17 +104,17 @@ class Recognition:
     def _open_file(self, place: Place, least: Likeness) -> FileBlob | None:
         try:
             fd, status = open_below(self.files, self.store.root, place.path)
-        except (FileGone, PathRefused) as error:
+        except (FileGoneError, InvalidPathError) as error:
             self.withdraw_if_present(place, str(error))
             return None
-        except StorageFailed:
+        except StorageFailedError:
             return None  # it may well be readable again: nothing is withdrawn for a passing failure
         stamp = stamp_of(status)
         if same_file(place, stamp):
             return FileBlob(self.files, fd, place, stamp, self._look_again)
         try:
             likeness = self._compare(fd, place, stamp)
-        except StorageFailed:
+        except StorageFailedError:
             likeness = None
         if likeness is not None and likeness >= max(least, Likeness.DOUBTFUL):
             return FileBlob(self.files, fd, place, stamp, self._look_again)
@@ -171,7 +171,7 @@ class Recognition:
     def _proved_folder(self, place: Place, pace: Pace | None) -> Place | None:
         try:
             return self.trees.proved(place, pace)
-        except WrongBytes:
+        except WrongBytesError:
             raise StoreError(self.found_damaged(place)) from None
 
     def look_at_unseen(self, count: int) -> int:
@@ -191,7 +191,7 @@ class Recognition:
             return self._in_part.popitem(last=False)[1].place if self._in_part else None
 
     def _compare(self, fd: int, place: Place, stamp: Stamp) -> Likeness:
-        """What the bytes say of a file whose stat is not that of its place. Raises StorageFailed."""
+        """What the bytes say of a file whose stat is not that of its place. Raises StorageFailedError."""
         with self._lock:
             found = self._in_part.get(place.path)
         if found is not None and (found.place, found.stamp) == (place, stamp):

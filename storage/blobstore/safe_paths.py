@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from protocol.names import OWN_FOLDER, NameRefused, check_path
+from protocol.names import OWN_FOLDER, InvalidNameError, check_path
 from protocol.values import Digest, Place
-from storage.errors import FileGone, PathRefused, failure
+from storage.errors import FileGoneError, InvalidPathError, failure
 from storage.files import FileLayer
 
 FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -37,9 +37,9 @@ class Stamp(NamedTuple):
 
 
 def refuse_own(relpath: str) -> None:
-    """Raises PathRefused for what is no artifact's place."""
+    """Raises InvalidPathError for what is no artifact's place."""
     if relpath.partition("/")[0] == OWN_FOLDER:
-        raise PathRefused(f"{relpath} lies in spore's own folder; artifacts lie elsewhere")
+        raise InvalidPathError(f"{relpath} lies in spore's own folder; artifacts lie elsewhere")
 
 
 def stamp_of(status: os.stat_result) -> Stamp:
@@ -80,11 +80,11 @@ class Folder:
 
 
 def checked_parts(relpath: str) -> list[str]:
-    """The components of a relative path; raises PathRefused for `..`, absolute, over-long and unprintable ones."""
+    """The components of a relative path; raises InvalidPathError for `..`, absolute, over-long and unprintable ones."""
     try:
         return check_path(relpath).split("/")
-    except NameRefused as refused:
-        raise PathRefused(str(refused)) from refused
+    except InvalidNameError as refused:
+        raise InvalidPathError(str(refused)) from refused
 
 
 def walk(files: FileLayer, root: Path, parts: list[str], make: bool = False) -> Folder:
@@ -122,34 +122,34 @@ def _enter(fd: int, part: str, whole: str, make_at: tuple[FileLayer, Path] | Non
 
 def _refusal(error: OSError, part: str, whole: str) -> Exception:
     if error.errno in (errno.ELOOP, errno.ENOTDIR):
-        return PathRefused(
+        return InvalidPathError(
             f"{part!r} in {whole!r} is a link or a file, not a folder; nothing is followed out of the root"
         )
     return error
 
 
 def open_below(files: FileLayer, root: Path, relpath: str) -> tuple[int, os.stat_result]:
-    """Open a regular file below the root for reading. Raises FileGone, PathRefused or StorageFailed."""
+    """Open a regular file below the root for reading. Raises FileGoneError, InvalidPathError or StorageFailedError."""
     parts = checked_parts(relpath)
     try:
         folder = walk(files, root, parts[:-1])
         fd = files.open(folder.path / parts[-1], FILE_FLAGS)
     except FileNotFoundError as error:
-        raise FileGone(f"{relpath} is not there any more") from error
+        raise FileGoneError(f"{relpath} is not there any more") from error
     except OSError as error:
         if error.errno in (errno.ELOOP, errno.ENXIO):
-            raise PathRefused(f"{relpath} is not a regular file; only plain files are artifacts") from error
+            raise InvalidPathError(f"{relpath} is not a regular file; only plain files are artifacts") from error
         raise failure(error, f"open {relpath}") from error
     try:
         status = files.fstat(fd)
         if not stat.S_ISREG(status.st_mode):
-            raise PathRefused(f"{relpath} is not a regular file; only plain files are artifacts")
+            raise InvalidPathError(f"{relpath} is not a regular file; only plain files are artifacts")
         if walk(files, root, parts[:-1]).identity != folder.identity:
-            raise PathRefused(f"the folder of {relpath} was exchanged while it was opened; try again")
+            raise InvalidPathError(f"the folder of {relpath} was exchanged while it was opened; try again")
     except OSError as error:
         files.close(fd)
         raise failure(error, f"open {relpath}") from error
-    except PathRefused:
+    except InvalidPathError:
         files.close(fd)
         raise
     return fd, status
@@ -179,7 +179,7 @@ def remove_if_there(files: FileLayer, path: Path) -> bool:
     return True
 
 
-def discard_draft(files: FileLayer, path: Path) -> None:
+def discard_temp_file(files: FileLayer, path: Path) -> None:
     """Remove a draft if it is still there. One that cannot be removed means nothing, and the next start clears it."""
     with suppress(OSError):
         files.unlink(path)

@@ -16,7 +16,7 @@ from storage.blobstore.member_markers import MemberMarks
 from storage.blobstore.safe_paths import entry_status, open_below, place_of, same_file, stamp_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees
-from storage.errors import BlobChanged, FileGone, sentences
+from storage.errors import BlobChangedError, FileGoneError, sentences
 from storage.files import FileLayer
 
 
@@ -60,7 +60,7 @@ class SharedRoot:
         return place
 
     def _index_folder(self, record: Record, relpath: str) -> Place | None:
-        with sentences(f"look for {relpath}"), suppress(FileNotFoundError, NotADirectoryError, BlobChanged):
+        with sentences(f"look for {relpath}"), suppress(FileNotFoundError, NotADirectoryError, BlobChangedError):
             folder = self.store.root / relpath
             tree = read_tree(folder)
             claims, state = Claims(self.store, self.files), (relpath, record.size, tree.mtime_ns)
@@ -75,7 +75,7 @@ class SharedRoot:
         return None
 
     def _hashes_to(self, place: Place) -> bool:
-        with suppress(FileGone), sentences(f"hash {place.path}"):
+        with suppress(FileGoneError), sentences(f"hash {place.path}"):
             fd, _ = open_below(self.files, self.store.root, place.path)
             try:
                 digest = hash_file(self.files, fd).digest

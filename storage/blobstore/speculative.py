@@ -5,7 +5,8 @@ as they came. So a guess is never served, never listed, and means nothing after 
 origin arrives, the draft becomes its staging file, and those chunks count as written whose digest is the one in its
 chunk list. The others are fetched as ever.
 
-Guesses have only the room that nobody needs (see `Room.give_way`), and live only while their origin keeps naming them.
+Guesses have only the room that nobody needs (see `DiskSpace.give_way`), and live only while their origin keeps
+naming them.
 Only here is it known that one was dropped unused, so an origin that has too many such is refused new ones.
 """
 
@@ -23,7 +24,7 @@ from protocol.chunks import CHUNK_BYTES, chunk_digest
 from protocol.replication.speculative import LEASE_SECONDS, Waste, is_like, proved
 from protocol.values import Digest, NodeId
 from storage.blobstore.direct_writes import DirectWrites
-from storage.blobstore.disk_space import Room
+from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.partials import WRITE_BACK_CHUNKS, Chunk, ChunkedPartial
 from storage.blobstore.staging import Staging
 from storage.files import FileLayer
@@ -44,11 +45,11 @@ class _Guess:
     leaves: dict[int, Digest] = field(default_factory=dict)  # of the chunks that stand in it
 
 
-class Guesses:
+class SpeculativeStaging:
     """Of one depot. Thread-safe; locks are taken in this order: staging, room, ours, a partial's."""
 
-    def __init__(self, staging: Staging, files: FileLayer, room: Room, staging_bytes_max: int) -> None:
-        self._staging, self._files, self._room = staging, files, room
+    def __init__(self, staging: Staging, files: FileLayer, space: DiskSpace, staging_bytes_max: int) -> None:
+        self._staging, self._files, self._space = staging, files, space
         self._staging_bytes_max = staging_bytes_max
         self._lock = threading.Lock()
         self._kept: dict[tuple[NodeId, int], _Guess] = {}
@@ -61,9 +62,9 @@ class Guesses:
 
     def begin(self, origin: NodeId, number: int, spare: bool = False) -> None:
         """Make one, if there is room for it. `spare`: nobody here will read it soon. Raises StoreError, OSError."""
-        if not (self._waste.get(origin, Waste()).allows_more(self.clock()) and self._has_room()):
+        if not (self._waste.get(origin, Waste()).allows_more(self.clock()) and self._has_space()):
             return
-        path = self._staging.draft()
+        path = self._staging.temp_file()
         with self._lock:
             origins = {origin, *(guess.origin for guess in self._kept.values())}
             if (origin, number) not in self._kept and len(self._kept) < GUESSES_MAX and len(origins) <= ORIGINS_MAX:
@@ -75,7 +76,7 @@ class Guesses:
 
     def write(self, origin: NodeId, number: int, index: int, chunk: Chunk) -> None:
         """Keep one whole chunk. A guess for which that cannot be done is dropped."""
-        leaf, fits = chunk_digest(chunk), len(chunk) == CHUNK_BYTES and index < INDEX_MAX and self._has_room()
+        leaf, fits = chunk_digest(chunk), len(chunk) == CHUNK_BYTES and index < INDEX_MAX and self._has_space()
         with self._lock:
             guess = self._kept.get((origin, number))
             if guess is None:
@@ -126,11 +127,11 @@ class Guesses:
                 taken += self._hand_over(guess, partial, first, leaves[first : first + count])
         return taken
 
-    def _has_room(self) -> bool:
+    def _has_space(self) -> bool:
         """For one more chunk, and for the artifacts: their room is reserved before it is known what they are."""
         size_bytes = self.size_bytes + CHUNK_BYTES
         fits = self._staging.staged_bytes + 2 * size_bytes <= self._staging_bytes_max
-        return fits and self._room.can_spare(size_bytes + CHUNK_BYTES)
+        return fits and self._space.can_spare(size_bytes + CHUNK_BYTES)
 
     def _written(self, guess: _Guess, index: int, chunk: Chunk) -> bool:
         try:

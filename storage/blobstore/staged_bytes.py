@@ -152,7 +152,7 @@ class StagedBytes:
         runs = [(part.begin // CHUNK_BYTES, chunk_count(part.end - part.begin)) for part in self.parts]
         return runs or [(0, total)]
 
-    def replace(self, path: Path, begin: int, draft: Path, fd: int) -> None:
+    def replace(self, path: Path, begin: int, temp_file: Path, fd: int) -> None:
         """Put a draft, synced, in the place of one of these files. Raises OSError; then the old one stays."""
         old = self._locate(begin)[0]
         self._direct[old].end()
@@ -160,7 +160,7 @@ class StagedBytes:
         self._files.ftruncate(fd, size)
         _allocate(self._files, fd, size, [(0, size)])
         self._files.fsync(fd)
-        self._files.rename(draft, (path, *_paths(path, self.parts))[self._fds.index(old)])
+        self._files.rename(temp_file, (path, *_paths(path, self.parts))[self._fds.index(old)])
         os.dup2(fd, old, inheritable=False)  # who reads meanwhile has the one or the other, never a closed descriptor
 
     def locate(self, offset: int) -> tuple[int, int, int]:

@@ -28,7 +28,7 @@ from storage.blobstore.chunkmap import read_file
 from storage.blobstore.partials import Chunk, ChunkedPartial, Partial, SmallPartial, sidecar
 from storage.blobstore.safe_paths import entry_status, remove_if_there
 from storage.blobstore.staged_bytes import StagedBytes, allocate, are_there, remove_parts
-from storage.errors import NotReserved, StoreError, WrongBytes, sentences
+from storage.errors import NotReservedError, StoreError, WrongBytesError, sentences
 from storage.files import FileLayer
 
 STALE_SECONDS = 7 * 86_400  # a transfer that nobody took up again for a week will be asked for anew
@@ -76,7 +76,7 @@ class Staging:
         self._complete: OrderedDict[Digest, None] = OrderedDict()
         self._small: dict[Digest, tuple[Path, os.stat_result]] = {}  # written, or recognised, in this life
         self._left_over: set[str] = set(files.listdir(folder))  # what an earlier life left, or a failed write
-        self._drafts = itertools.count()
+        self._temp_files = itertools.count()
         self._staged_bytes = sum(group.size_bytes for group in self._groups())
         self._maps_unlinked = True  # the life before us may have; a stale map must be durably gone before its file
 
@@ -84,16 +84,16 @@ class Staging:
         small = self._small.get(digest)
         return self._folder / digest.hex() if small is None else small[0]
 
-    def draft(self) -> Path:
+    def temp_file(self) -> Path:
         """A fresh path for a copy of our own making; whatever stands there from an earlier life is removed."""
         with self._lock:
-            path = self._folder / f"draft-{next(self._drafts)}"
+            path = self._folder / f"draft-{next(self._temp_files)}"
             with sentences("clear an old draft in staging"):
                 remove_if_there(self._files, path)
             return path
 
     def is_allocated(self, record: Record) -> bool:
-        """Whether the blocks of an artifact of several chunks are on the disk already. Raises WrongBytes."""
+        """Whether the blocks of an artifact of several chunks are on the disk already. Raises WrongBytesError."""
         with self._lock, sentences(f"look for {record.name} in staging"):
             return record.digest in self._open or self._usable(record)
 
@@ -106,7 +106,8 @@ class Staging:
                 self._create(record)
 
     def partial(self, record: Record) -> Partial:
-        """The partial of a record whose room was reserved. Raises NotReserved, WrongBytes or StorageFailed."""
+        """The partial of a record whose room was reserved. Raises NotReservedError, WrongBytesError or
+        StorageFailedError."""
         if chunk_count(record.size) <= 1:
             return SmallPartial(
                 record, self.here, lambda small, chunk: self.arrive_small([(small, chunk)], strict=True)
@@ -115,12 +116,12 @@ class Staging:
             shared = self._open.get(record.digest)
             if shared:
                 if shared.record.size != record.size:
-                    raise WrongBytes(f"two records disagree about the size of {record.name}; one of them lies")
+                    raise WrongBytesError(f"two records disagree about the size of {record.name}; one of them lies")
                 shared.users += 1
                 self._complete.pop(record.digest, None)
                 return shared
             if not self._usable(record):
-                raise NotReserved(f"no room was reserved for {record.name}; reserve it before its bytes come")
+                raise NotReservedError(f"no room was reserved for {record.name}; reserve it before its bytes come")
             staged = StagedBytes(self._files, self.path(record.digest), record)
             try:
                 partial = ChunkedPartial(
@@ -256,11 +257,11 @@ class Staging:
         """Remove drafts of an earlier life (when `starting`) and partials nobody resumed for a week; bytes freed."""
         with self._lock, sentences("sweep staging"):
             if starting:
-                self._remove_drafts()
+                self._remove_temp_files()
             stale = [g for g in self._groups() if now_seconds - g.newest_seconds > STALE_SECONDS]
             return self._remove(stale, need_bytes=None)
 
-    def make_room(self, need_bytes: int, now_seconds: float) -> int:
+    def make_space(self, need_bytes: int, now_seconds: float) -> int:
         """Under pressure: remove the oldest leftovers that nobody uses until `need_bytes` are free; bytes freed."""
         with self._lock, sentences("make room in staging"):
             quiet = [g for g in self._groups() if now_seconds - g.newest_seconds > QUIET_SECONDS]
@@ -303,7 +304,9 @@ class Staging:
             return are_there(self._files, self.path(record.digest), record)
         packed = read_file(self._files, sidecar(self.path(record.digest), "leaves"), status.st_size)
         if packed and root_digest(status.st_size, split_leaves(packed)) == record.digest:
-            raise WrongBytes(f"{record.name} is said to have {record.size} bytes, but its chunk list proves otherwise")
+            raise WrongBytesError(
+                f"{record.name} is said to have {record.size} bytes, but its chunk list proves otherwise"
+            )
         return False
 
     def _create(self, record: Record) -> None:
@@ -316,7 +319,7 @@ class Staging:
 
     def _arrive_one(self, record: Record, content: Chunk) -> None:
         if record.size > CHUNK_BYTES or len(content) != record.size or not _is_of(record, content):
-            raise WrongBytes(f"wrong bytes came for {record.name}, not those of its digest; they were dropped")
+            raise WrongBytesError(f"wrong bytes came for {record.name}, not those of its digest; they were dropped")
         if record.digest in self._small:
             return
         path = self.path(record.digest)
@@ -353,7 +356,7 @@ class Staging:
         self._small[record.digest] = (path, status)
         return True
 
-    def _remove_drafts(self) -> None:
+    def _remove_temp_files(self) -> None:
         for name in self._files.listdir(self._folder):
             if name.startswith("draft-") or name.endswith(".new"):
                 remove_if_there(self._files, self._folder / name)

@@ -16,7 +16,7 @@ from uuid import UUID, uuid4
 from protocol.names import OWN_FOLDER, check_node
 from protocol.values import Digest, NodeId, StoreId
 from storage.blobstore.safe_paths import ensure_folder, remove_if_there
-from storage.errors import StoreRefused, failure
+from storage.errors import StoreRejectedError, failure
 from storage.files import FileLayer
 
 STORE_FILE_BYTES_MAX = 64  # a UUID in text is 36 bytes and a line end; anything longer is not ours
@@ -67,7 +67,7 @@ class Store:
         """Whether the root still shows this very store. A mount that is away, or fails, says nothing of its files."""
         try:
             return _read_id(files, self.own / "store") == self.uuid
-        except (OSError, StoreRefused):
+        except (OSError, StoreRejectedError):
             return False
 
     def trouble(self, files: FileLayer) -> str:
@@ -90,13 +90,13 @@ class Store:
             return Health(f"the store is not at {self.root} any more: check that its disk is mounted")
         except OSError as error:
             return Health(str(failure(error, f"read the store at {self.root}")))
-        except StoreRefused as refused:
+        except StoreRejectedError as refused:
             return Health(str(refused))
         return Health()
 
 
 def open_store(root: Path, node: NodeId, files: FileLayer, shared: bool = False) -> Store:
-    """Open or create the store of a root. Raises StoreRefused with a sentence that says what to do."""
+    """Open or create the store of a root. Raises StoreRejectedError with a sentence that says what to do."""
     check_node(node)
     own = root / OWN_FOLDER
     try:
@@ -106,7 +106,7 @@ def open_store(root: Path, node: NodeId, files: FileLayer, shared: bool = False)
             _ensure_real_folder(files, folder)
         return Store(root, node, shared, _store_id(files, own, node), _mount_point(root))
     except OSError as error:
-        raise StoreRefused(f"the store {own} cannot be opened: {failure(error, 'prepare it')}") from error
+        raise StoreRejectedError(f"the store {own} cannot be opened: {failure(error, 'prepare it')}") from error
 
 
 def _mount_point(root: Path) -> Path:
@@ -117,31 +117,31 @@ def _mount_point(root: Path) -> Path:
 def _ensure_real_folder(files: FileLayer, folder: Path) -> None:
     ensure_folder(files, folder)
     if folder.is_symlink() or not folder.is_dir():
-        raise StoreRefused(f"{folder} is not a plain folder; move it away, spore makes its own")
+        raise StoreRejectedError(f"{folder} is not a plain folder; move it away, spore makes its own")
 
 
 def _store_id(files: FileLayer, own: Path, node: NodeId) -> StoreId:
     """Read the UUID, or write one: the file gets its name only when it is complete and durable."""
     path = own / "store"
-    draft = own / f"store.{node}.new"
+    temp_file = own / f"store.{node}.new"
     try:
         return _read_id(files, path)
     except FileNotFoundError:
-        remove_if_there(files, draft)
-    _write_draft(files, draft, f"{uuid4()}\n".encode())
+        remove_if_there(files, temp_file)
+    _write_temp_file(files, temp_file, f"{uuid4()}\n".encode())
     try:
-        files.link(draft, path)
+        files.link(temp_file, path)
     except FileExistsError:
         pass  # another member of the group was first; its UUID counts
     except OSError:
-        files.rename(draft, path)  # a file system without links is not shared by several members
-    remove_if_there(files, draft)
+        files.rename(temp_file, path)  # a file system without links is not shared by several members
+    remove_if_there(files, temp_file)
     files.fsync_dir(own)
     return _read_id(files, path)
 
 
-def _write_draft(files: FileLayer, draft: Path, content: bytes) -> None:
-    fd = files.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
+def _write_temp_file(files: FileLayer, temp_file: Path, content: bytes) -> None:
+    fd = files.open(temp_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
     try:
         files.write(fd, content)
         files.fsync(fd)
@@ -158,6 +158,6 @@ def _read_id(files: FileLayer, path: Path) -> StoreId:
     try:
         return UUID(content.decode("ascii").strip()).bytes
     except ValueError as error:
-        raise StoreRefused(
+        raise StoreRejectedError(
             f"{path} does not hold a UUID; restore it from a backup, or move it away to give this root a new identity"
         ) from error

@@ -5,7 +5,7 @@ An entry is `<id>.json` (the record), `<id>` (the file or directory, moved here 
 everything that eviction needs, so one directory listing rebuilds the index. Nodes that share a root share the trash,
 and each of them may evict any entry.
 
-No promise depends on the trash. `Room` evicts from it before every decision that its size could change.
+No promise depends on the trash. `DiskSpace` evicts from it before every decision that its size could change.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 
 from protocol.multimap import Multimap
 from protocol.names import is_folder
-from protocol.values import ROOM_MARK, SNAPSHOT_MARK, Digest, Record, State
+from protocol.values import SNAPSHOT_MARK, SPACE_MARK, Digest, Record, State
 from protocol.wire.rows import pack_record, unpack_record
 from storage.archive.tree import read_tree, remove_tree
 from storage.blobstore.blobs import Blob, FileBlob, write_blob
@@ -75,7 +75,7 @@ class Dropped(NamedTuple):
     def of(cls, record: Record, remaining: Sequence[Record]) -> Dropped:
         """Derive the reason from the records that remain under the same name."""
         newer = [version for version in remaining if version.order > record.order]
-        by_users = (version for version in newer if ROOM_MARK not in version.meta)
+        by_users = (version for version in newer if SPACE_MARK not in version.meta)
         if any(version.state is State.DELETED or version.deletes(record.digest) for version in by_users):
             return cls(record, Reason.DELETED)
         return cls(record, Reason.SUPERSEDED if newer else Reason.EXPIRED)
@@ -128,7 +128,7 @@ class _Entry:
         return cls(int(at, 16), Reason(reason), owner == "replica", int(size), group, bytes.fromhex(digest))
 
 
-class OtherFileSystem(Exception):
+class OtherFileSystemError(Exception):
     """The file is on another file system than the trash, so it can only be copied there."""
 
 
@@ -159,7 +159,7 @@ class Trash:
     def move_in(self, dropped: Dropped, path: Path, listing: Path | None = None) -> bool:
         """Move a file or directory into the trash. Returns False, with `path` untouched, if that fails.
 
-        The caller syncs the directory that contained `path`. Raises OtherFileSystem.
+        The caller syncs the directory that contained `path`. Raises OtherFileSystemError.
         """
         try:
             entry = self._entry(dropped, _disk_bytes(self._files, path))
@@ -170,7 +170,7 @@ class Trash:
                 self._files.rename(path, target)
         except OSError as error:
             if error.errno == errno.EXDEV:
-                raise OtherFileSystem from error
+                raise OtherFileSystemError from error
             return False
         return True
 

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from protocol.chunks import CHUNK_BYTES, Hasher
 from protocol.names import OWN_FOLDER, is_held
 from protocol.values import Digest, Place
-from storage.archive.layout import Layout, Listing, ListingRefused
+from storage.archive.layout import InvalidListingError, Layout, Listing
 from storage.archive.tree import Tree, read_tree, remove_tree
 from storage.blobstore.file_io import Hashed, Pace, finish
 from storage.blobstore.folder_blob import FolderBlob
@@ -31,7 +31,7 @@ from storage.blobstore.hashing import hashed_in_turns, read_by
 from storage.blobstore.locations import Places
 from storage.blobstore.safe_paths import entry_status, remove_if_there
 from storage.blobstore.store import Store
-from storage.errors import BlobChanged, StorageFailed, StoreError, WrongBytes, failure, sentences
+from storage.errors import BlobChangedError, StorageFailedError, StoreError, WrongBytesError, failure, sentences
 from storage.files import FileLayer
 
 OPENED_MAX = 2  # folders whose listing stays in memory: 20 MB for one of 100,000 files
@@ -60,7 +60,7 @@ class Trees:
         self._lock = threading.Lock()
         self._opening = tuple(threading.RLock() for _ in range(OPENED_MAX))  # many ask at once for what one has to read
         self._opened: OrderedDict[str, _Opened] = OrderedDict()
-        self._drafts = itertools.count()
+        self._temp_files = itertools.count()
 
     @property
     def folder(self) -> Path:
@@ -71,19 +71,19 @@ class Trees:
         suffix = f".{self.store.node}" if self.store.shared else ""
         return f"{OWN_FOLDER}/folders/{digest.hex()}{suffix}/"
 
-    def draft(self) -> Path:
+    def temp_file(self) -> Path:
         """A fresh path for a folder that is being made."""
         with suppress(FileExistsError):
             self.files.mkdir(self.folder)
             self.files.fsync_dir(self.store.own)
-        path = self.folder / f"draft-{self.store.node}-{next(self._drafts)}"
+        path = self.folder / f"draft-{self.store.node}-{next(self._temp_files)}"
         remove_tree(path)
         return path
 
-    def discard(self, draft: Path) -> None:
+    def discard(self, temp_file: Path) -> None:
         """Remove a draft if it is there. One that cannot be removed means nothing, and the next start clears it."""
         with suppress(OSError):
-            remove_tree(draft)
+            remove_tree(temp_file)
 
     # What lies here
 
@@ -118,9 +118,9 @@ class Trees:
         if tree.mark != place.inode:
             try:
                 same = found.layout.size == place.size and self._hash(found).digest == place.digest
-            except StorageFailed:
+            except StorageFailedError:
                 return None
-            except BlobChanged:
+            except BlobChangedError:
                 same = False
             if not same:
                 self.withdraw(place, f"{place.path} was changed after it was accepted")
@@ -162,20 +162,21 @@ class Trees:
 
     def proved(self, place: Place, pace: Pace | None = None) -> Place | None:
         """The place as its folder is now, after all of it was read from the disk; None when it is gone or has other
-        files. Raises StorageFailed, and WrongBytes for damage."""
+        files. Raises StorageFailedError, and WrongBytesError for damage."""
         opened = self._open(place)
         if opened is None:
             return None
         try:
             digest = self._hash(opened, pace, from_disk=True).digest
-        except BlobChanged:
+        except BlobChangedError:
             return None
         if digest != place.digest:
-            raise WrongBytes(f"{place.path} is damaged: its bytes are not those of its digest")
+            raise WrongBytesError(f"{place.path} is damaged: its bytes are not those of its digest")
         return opened.place
 
     def hash(self, folder: Path, tree: Tree, layout: Layout) -> Hashed:
-        """The digests of a folder of which nobody knows yet. Raises BlobChanged when a file in it changes meanwhile."""
+        """The digests of a folder of which nobody knows yet. Raises BlobChangedError when a file in it changes
+        meanwhile."""
         nowhere = Place("", bytes(32), 0, 0, 0, 0)
         return hash_blob(FolderBlob(nowhere, folder, tree, layout, lambda place, why: None))
 
@@ -205,22 +206,22 @@ class Trees:
 
     def save_listing(self, digest: Digest, listing: Listing) -> None:
         """Keep it, durably after the next sync of the folder."""
-        path, draft = self.folder / f"{digest.hex()}.json", self.folder / f"draft-{self.store.node}-listing"
+        path, temp_file = self.folder / f"{digest.hex()}.json", self.folder / f"draft-{self.store.node}-listing"
         with self._lock:
-            remove_if_there(self.files, draft)
-            fd = self.files.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
+            remove_if_there(self.files, temp_file)
+            fd = self.files.open(temp_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
             try:
                 self.files.write(fd, listing.encode())
                 self.files.fsync(fd)
             finally:
                 self.files.close(fd)
-            self.files.rename(draft, path)
+            self.files.rename(temp_file, path)
 
     def is_rest_of(self, digest: Digest, tree: Tree) -> bool:
         """Whether a folder has nothing but files of a version that lay here, and not all of them."""
         try:
             listing = Listing.decode((self.folder / f"{digest.hex()}.json").read_bytes())
-        except (OSError, ListingRefused):
+        except (OSError, InvalidListingError):
             return False
         now, whole = ({each for each in without_modes(of) if each[2] != "folder"} for of in (tree.listing, listing))
         return now < whole
@@ -242,18 +243,18 @@ class Trees:
                 _require_ours(place, folder)
             except (FileNotFoundError, NotADirectoryError):
                 return
-            draft = self.draft()
+            temp_file = self.temp_file()
             self.places.taking_away(place.path)
-            self.files.rename(folder, draft)
+            self.files.rename(folder, temp_file)
             try:
-                _require_ours(place, draft)
+                _require_ours(place, temp_file)
             except (StoreError, OSError):  # somebody wrote to it in the same moment, or it cannot be read
-                self.files.rename(draft, folder)  # over an empty folder at worst
+                self.files.rename(temp_file, folder)  # over an empty folder at worst
                 raise
             self.files.fsync_dir(folder.parent)
         if keep is not None:
-            keep(draft, self.folder / f"{place.digest.hex()}.json")
-        self.discard(draft)
+            keep(temp_file, self.folder / f"{place.digest.hex()}.json")
+        self.discard(temp_file)
 
     def set_aside(self, place: Place) -> str:
         """Move a damaged folder to `.spore/quarantine/`, whole; what became of it, in a sentence."""
@@ -348,7 +349,7 @@ def _require_ours(place: Place, folder: Path) -> None:
 
 def layout_of(kept: Path, tree: Tree) -> Layout:
     """That of the listing which was kept in a file, if the folder has just these files; else what the folder says."""
-    with suppress(OSError, ListingRefused):
+    with suppress(OSError, InvalidListingError):
         listing = Listing.decode(kept.read_bytes())
         if without_modes(listing) == without_modes(tree.listing):
             return Layout(listing)

@@ -16,7 +16,7 @@ from protocol.clock import modified_ns
 from protocol.values import ChunkRange, Record
 from storage.archive.layout import Layout, Read, find_listing, read_listing
 from storage.archive.tree import TreeMaker
-from storage.blobstore.disk_space import Room
+from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.staged_bytes import StagedBytes
 from storage.blobstore.trees import Trees
 from storage.errors import StoreError
@@ -27,8 +27,8 @@ Lacking = Callable[[ChunkRange], tuple[ChunkRange, ...]]
 class Unpacking:
     """One per partial; `on_chunk` may be called from several threads."""
 
-    def __init__(self, trees: Trees, room: Room, record: Record, staged: StagedBytes, lacking: Lacking) -> None:
-        self._trees, self._room, self._record = trees, room, record
+    def __init__(self, trees: Trees, space: DiskSpace, record: Record, staged: StagedBytes, lacking: Lacking) -> None:
+        self._trees, self._space, self._record = trees, space, record
         self._staged, self._lacking = staged, lacking
         self._changed = threading.Condition()
         self._busy = 0  # threads that make files now
@@ -96,13 +96,13 @@ class Unpacking:
         self._listing = ChunkRange(first, chunk_count(size) - first)
         if lacking := self._lacking(self._listing):
             return lacking
-        self._maker = begin_tree(self._trees, self._room, self._record, read, self._trees.draft())
+        self._maker = begin_tree(self._trees, self._space, self._record, read, self._trees.temp_file())
         self.layout = self._maker.layout
         return ()
 
 
-def begin_tree(trees: Trees, room: Room, record: Record, read: Read, path: Path) -> TreeMaker:
+def begin_tree(trees: Trees, space: DiskSpace, record: Record, read: Read, path: Path) -> TreeMaker:
     """Begin to make the folder of an archive at a fresh path. Raises StoreError, as where there is no room for it."""
     layout = Layout(read_listing(record.size, read))
-    room.require_local(sum(entry.size for entry in layout.listing.entries))
+    space.require_local(sum(entry.size for entry in layout.listing.entries))
     return TreeMaker(trees.files, layout, path, modified_ns(record))

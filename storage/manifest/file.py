@@ -13,7 +13,7 @@ from pathlib import Path
 
 from storage.files import FileLayer
 from storage.manifest.lookups import BUSY_SECONDS, connect_reader
-from storage.manifest.migrations import SchemaTooNew, migrate, steps_taken
+from storage.manifest.migrations import SchemaTooNewError, migrate, steps_taken
 from storage.mounts import network_file_system
 
 MODE = 0o600
@@ -26,23 +26,23 @@ SALVAGED_FACTS = ("boot", "last_hlc")  # what peers remember of us, so that a re
 SET_FACT = "INSERT INTO facts (key, value) VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 
 
-class ManifestRefused(Exception):
+class ManifestRejectedError(Exception):
     """This file cannot be the manifest of this node; one sentence says why and what to do."""
 
 
-class ManifestDamaged(ManifestRefused):
+class ManifestDamagedError(ManifestRejectedError):
     """SQLite finds the file damaged; the sentence names the rebuild."""
 
 
 def prepare(path: Path, cluster: str, node: str) -> int:
     """Make or migrate the manifest and count this opening; returns the boot number, 1 for a new file.
 
-    Raises `ManifestRefused` (network file system, newer schema, another node's file, no way to write there) and
-    `ManifestDamaged`.
+    Raises `ManifestRejectedError` (network file system, newer schema, another node's file, no way to write there) and
+    `ManifestDamagedError`.
     """
     kind = network_file_system(path.parent)
     if kind is not None:
-        raise ManifestRefused(
+        raise ManifestRejectedError(
             f"the manifest {path} would lie on a network file system ({kind}), where SQLite loses data: "
             "give the agent a folder on a local disk"
         )
@@ -50,14 +50,14 @@ def prepare(path: Path, cluster: str, node: str) -> int:
         _keep_private(path)
         with closing(sqlite3.connect(path, isolation_level=None, timeout=BUSY_SECONDS)) as connection:
             return _prepare(connection, path, cluster, node)
-    except SchemaTooNew as problem:
-        raise ManifestRefused(str(problem)) from problem
+    except SchemaTooNewError as problem:
+        raise ManifestRejectedError(str(problem)) from problem
     except sqlite3.OperationalError as problem:
-        raise ManifestRefused(
+        raise ManifestRejectedError(
             f"the manifest {path} cannot be opened ({problem}): check the disk's room and the folder's permissions"
         ) from problem
     except sqlite3.DatabaseError as problem:
-        raise ManifestDamaged(f"the manifest {path} is damaged ({problem}): {REBUILD}") from problem
+        raise ManifestDamagedError(f"the manifest {path} is damaged ({problem}): {REBUILD}") from problem
 
 
 def _keep_private(path: Path) -> None:
@@ -73,7 +73,7 @@ def _keep_private(path: Path) -> None:
 def _prepare(connection: sqlite3.Connection, path: Path, cluster: str, node: str) -> int:
     known = steps_taken(connection) > 0  # first of all: a file of a newer release is not touched
     if connection.execute("PRAGMA journal_mode=WAL").fetchone()[0] != "wal":
-        raise ManifestRefused(f"the manifest {path} cannot use a write-ahead log: give the agent a local disk")
+        raise ManifestRejectedError(f"the manifest {path} cannot use a write-ahead log: give the agent a local disk")
     connection.execute("PRAGMA synchronous=FULL")
     if known and _fact(connection, "clean") != "1":
         _check(connection, path)
@@ -87,7 +87,7 @@ def _check(connection: sqlite3.Connection, path: Path) -> None:
     """Read every page. Only after an unclean end: a clean one leaves no doubt, and large files take seconds."""
     finding = str(connection.execute("PRAGMA quick_check(1)").fetchone()[0])
     if finding != "ok":
-        raise ManifestDamaged(f"the manifest {path} is damaged ({' '.join(finding.split())}): {REBUILD}")
+        raise ManifestDamagedError(f"the manifest {path} is damaged ({' '.join(finding.split())}): {REBUILD}")
 
 
 def _claim(connection: sqlite3.Connection, path: Path, cluster: str, node: str) -> None:
@@ -97,7 +97,7 @@ def _claim(connection: sqlite3.Connection, path: Path, cluster: str, node: str) 
         if theirs is None:
             connection.execute(SET_FACT, (key, ours))
         elif theirs != ours:
-            raise ManifestRefused(
+            raise ManifestRejectedError(
                 f"the manifest {path} belongs to {key} {theirs!r}, not {ours!r}: use that name, or another folder"
             )
 

@@ -1,4 +1,4 @@
-"""Bounded look-ups by key over one SQLite connection: the manifest's side of `protocol.catalog.Catalogue`.
+"""Bounded look-ups by key over one SQLite connection: the manifest's side of `protocol.catalog.Catalog`.
 
 Each look-up is one statement that an index answers, fetched whole, so that no read transaction outlives it and the
 next look-up sees everything committed since.
@@ -100,7 +100,7 @@ def _holders(listed: str | None) -> Holders:
 
 
 class ManifestReader:
-    """A `Catalogue` over one connection, for one thread. `sqlite3.Error` passes through: the disk failed."""
+    """A `Catalog` over one connection, for one thread. `sqlite3.Error` passes through: the disk failed."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection

@@ -24,7 +24,7 @@ from protocol.sketch.fingerprints import cluster_key
 from protocol.sketch.sketch import Sketch
 from protocol.values import Batch, Digest, Hlc, Holding, NodeId, Place, Record, Rows
 from storage.manifest.counters import Ledger
-from storage.manifest.file import ManifestDamaged, ManifestRefused, prepare, rebuild
+from storage.manifest.file import ManifestDamagedError, ManifestRejectedError, prepare, rebuild
 from storage.manifest.lookups import BUSY_SECONDS, ManifestReader, connect_reader
 from storage.manifest.queries import Queries
 from storage.manifest.row_writer import RowWriter
@@ -39,16 +39,16 @@ from storage.manifest.rows import (
     record_of,
 )
 from storage.manifest.set_diff import Differences
-from storage.manifest.sketch_store import Sketchbook
+from storage.manifest.sketch_store import SketchStore
 from storage.manifest.thread_lookups import ThreadLookups
-from storage.manifest.writer import Applied, ManifestFailed, Quarantined, Writer
+from storage.manifest.writer import Applied, ManifestFailedError, Quarantined, Writer
 
 __all__ = [
     "Applied",
     "Manifest",
-    "ManifestDamaged",
-    "ManifestFailed",
-    "ManifestRefused",
+    "ManifestDamagedError",
+    "ManifestFailedError",
+    "ManifestRejectedError",
     "Page",
     "Quarantined",
     "rebuild",
@@ -84,47 +84,47 @@ class Manifest(ManifestReader):
         path: Path,
         boot: int,
         reader: sqlite3.Connection,
-        shelf: ThreadLookups,
+        thread_catalog: ThreadLookups,
         writer: Writer,
         scanner: aiosqlite.Connection,
-        sketchbook: Sketchbook,
+        sketch_store: SketchStore,
         cluster: str,
     ) -> None:
         super().__init__(reader)
         self.path = path
         self.boot = boot  # counts the openings of this file, from 1
-        self.shelf = shelf
+        self.thread_catalog = thread_catalog
         self.queries = Queries(scanner)
         self._writer = writer
         self._scanner = scanner
-        self._sketchbook = sketchbook
-        self.differences = Differences(self._all, cluster_key(cluster), lambda: sketchbook.sketch.fold()[0])
+        self._sketch_store = sketch_store
+        self.differences = Differences(self._all, cluster_key(cluster), lambda: sketch_store.sketch.fold()[0])
         self._closers = AsyncExitStack()
 
     @classmethod
     async def open(cls, path: Path, *, cluster: str, node: NodeId) -> Manifest:
-        """Open, make or migrate the manifest of `node`. Raises `ManifestRefused` and `ManifestDamaged`."""
+        """Open, make or migrate the manifest of `node`. Raises `ManifestRejectedError` and `ManifestDamagedError`."""
         boot = await asyncio.to_thread(prepare, path, cluster, node)
         async with AsyncExitStack() as closers:
             writing = RowWriter(path, BUSY_SECONDS)
             closers.push_async_callback(writing.close)
-            shelf = ThreadLookups(closers.enter_context(closing(connect_reader(path, any_thread=True))))
+            thread_catalog = ThreadLookups(closers.enter_context(closing(connect_reader(path, any_thread=True))))
             reader = closers.enter_context(closing(connect_reader(path)))
             # A connection of aiosqlite's is made and closed in a thread of its own.
             scanner = await closers.enter_async_context(
                 aiosqlite.Connection(lambda: connect_reader(path), iter_chunk_size=64)
             )
-            sketchbook = await asyncio.to_thread(Sketchbook.load, path, cluster)
-            writer = Writer(path, writing, Ledger(cluster, node), shelf, sketchbook)
+            sketch_store = await asyncio.to_thread(SketchStore.load, path, cluster)
+            writer = Writer(path, writing, Ledger(cluster, node), thread_catalog, sketch_store)
             await writer.equip()
-            manifest = cls(path, boot, reader, shelf, writer, scanner, sketchbook, cluster)
+            manifest = cls(path, boot, reader, thread_catalog, writer, scanner, sketch_store, cluster)
             manifest._closers = closers.pop_all()
         return manifest
 
     async def close(self) -> None:
         """Commit waiting chunk lists, mark the file clean, close every connection. Safe to call twice.
 
-        Raises `ManifestFailed` when the disk does not take that; the connections are closed all the same.
+        Raises `ManifestFailedError` when the disk does not take that; the connections are closed all the same.
         """
         try:
             await self._writer.leave()
@@ -135,7 +135,7 @@ class Manifest(ManifestReader):
         """Commit a group in one transaction, durable on return; reports rows that could not be taken.
 
         Batches count in order; within one, what is dropped is dropped first (the rules are in `writes`).
-        Raises `ManifestFailed` when the disk does not take the group: then nothing of it is applied.
+        Raises `ManifestFailedError` when the disk does not take the group: then nothing of it is applied.
         """
         return await self._writer.apply(batches)
 
@@ -143,7 +143,8 @@ class Manifest(ManifestReader):
         """Commit what is new of a peer's checked rows, none of them our own, in one transaction, durable on return.
 
         For each page (what was new, what is left since its name or key is known); all is left where SQLite refuses a
-        row. With `more` another call follows at once, and the cache is kept for it. Raises `ManifestFailed` as `apply`.
+        row. With `more` another call follows at once, and the cache is kept for it. Raises `ManifestFailedError` as
+        `apply`.
         """
         return await self._writer.take(pages, more)
 
@@ -161,7 +162,7 @@ class Manifest(ManifestReader):
 
     def sketch(self) -> Sketch:
         """Of all committed rows. Only to be read, on the loop's thread."""
-        return self._sketchbook.sketch
+        return self._sketch_store.sketch
 
     # Facts
 
@@ -177,29 +178,29 @@ class Manifest(ManifestReader):
         await self.set_fact("scanned", "1")
 
     async def set_fact(self, key: str, value: str | None) -> None:
-        """Set a local fact, or clear it with None. Raises `ManifestFailed` as `apply` does."""
+        """Set a local fact, or clear it with None. Raises `ManifestFailedError` as `apply` does."""
         await self._writer.set_fact(key, value)
 
     # Chunk lists and places, for the depot's threads
 
     def save_leaves(self, digest: Digest, leaves: Sequence[Digest]) -> None:
         """From any thread: see `ThreadLookups.save_leaves`."""
-        self.shelf.save_leaves(digest, leaves)
+        self.thread_catalog.save_leaves(digest, leaves)
 
     def load_leaves(self, digest: Digest) -> tuple[Digest, ...] | None:
         """From any thread."""
-        return self.shelf.load_leaves(digest)
+        return self.thread_catalog.load_leaves(digest)
 
     def places_of(self, digest: Digest) -> tuple[Place, ...]:
         """From any thread: committed places, as `places` tells the event loop."""
-        return self.shelf.places(digest)
+        return self.thread_catalog.places(digest)
 
     # Pages
 
     async def scan(self, after: tuple[str, int, str], limit: int) -> tuple[Page, bool]:
         """At most `limit` records after a key, in key order, with their present holdings; True when none follow.
 
-        Begin with `START`. Raises `ManifestFailed` when the file cannot be read.
+        Begin with `START`. Raises `ManifestFailedError` when the file cannot be read.
         """
         rows = await self._all(_SCAN, (*after, limit + 1))
         page: list[tuple[Record, list[Holding]]] = []
@@ -242,4 +243,6 @@ class Manifest(ManifestReader):
             return [tuple(row) for row in await self._scanner.execute_fetchall(statement, parameters)]
         except (sqlite3.Error, ValueError) as problem:  # aiosqlite says ValueError of a closed connection
             self._writer.doubted = True
-            raise ManifestFailed(f"the manifest {self.path} cannot be read ({problem}): check the disk") from problem
+            raise ManifestFailedError(
+                f"the manifest {self.path} cannot be read ({problem}): check the disk"
+            ) from problem

@@ -128,15 +128,15 @@ CREATE INDEX records_gone ON records (state) WHERE state <> 0;
 MIGRATIONS: tuple[str, ...] = (_FIRST, _SKETCH, _POLICY, _SIZES, _WITHDRAWN, _SHORT_DIGESTS)
 
 
-class SchemaTooNew(Exception):
+class SchemaTooNewError(Exception):
     """The file was written by a later release; one sentence says what to do."""
 
 
 def steps_taken(connection: sqlite3.Connection) -> int:
-    """How many steps the file has taken, 0 for a new one. Raises `SchemaTooNew`; changes nothing."""
+    """How many steps the file has taken, 0 for a new one. Raises `SchemaTooNewError`; changes nothing."""
     taken = int(connection.execute("PRAGMA user_version").fetchone()[0])
     if taken > len(MIGRATIONS):
-        raise SchemaTooNew(
+        raise SchemaTooNewError(
             f"the manifest was written by a newer spore (schema {taken}, this one knows {len(MIGRATIONS)}): "
             "upgrade spore on this node"
         )
@@ -146,7 +146,7 @@ def steps_taken(connection: sqlite3.Connection) -> int:
 def migrate(connection: sqlite3.Connection) -> None:
     """Take every step that the file has not taken yet, each in a transaction of its own.
 
-    Raises `SchemaTooNew`, and `sqlite3.Error` as SQLite reports it (that step then is not taken).
+    Raises `SchemaTooNewError`, and `sqlite3.Error` as SQLite reports it (that step then is not taken).
     """
     for number in range(steps_taken(connection), len(MIGRATIONS)):
         try:

@@ -20,7 +20,7 @@ import aiosqlite
 
 from protocol.catalog import HOLDERS_MAX
 from protocol.names import PEERS_FOLDER, folder_name, is_folder
-from protocol.values import COPIES_ASKED, DIGEST_BYTES, SIBLING_OF, Digest, Holding, Member, NodeId, Place, Record
+from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, Digest, Holding, Member, NodeId, Place, Record
 from protocol.wire.codec import pack_value
 from storage.manifest.rows import (
     HOLDING_WIDTH,
@@ -73,7 +73,7 @@ _HELD_FOR_OTHERS = (
 )
 _SIBLINGS = (  # the field is there, whatever it says; MessagePack writes it so
     "SELECT count(*), coalesce(sum(size), 0) FROM records "
-    f"WHERE state = 0 AND instr(name, '~') AND instr(meta, X'{pack_value(SIBLING_OF).hex()}')"
+    f"WHERE state = 0 AND instr(name, '~') AND instr(meta, X'{pack_value(CONFLICT_OF).hex()}')"
 )
 # The sign keeps SQLite from looking for each node by itself. Whoever put a version may have asked for more copies.
 _HELD_BY_FEW = (
@@ -118,7 +118,7 @@ _WILD = re.compile(r"[*?\[]")
 PREFIXES_MAX = 1_000  # kinds times nodes, or times first folders
 
 
-class QueryRefused(ValueError):
+class InvalidQueryError(ValueError):
     """A question that cannot be asked this way; one sentence says why and what to do."""
 
 
@@ -180,7 +180,7 @@ class Queries:
         """The newest version of every name that matches, by name; names whose newest version is deleted are left out.
 
         `glob` knows `*` (any characters, "/" too), `?` and `[abc]`. `after` is the last name of the page before. Raises
-        `QueryRefused`.
+        `InvalidQueryError`.
         """
         pattern = check_glob(glob)
         beginning = _WILD.split(pattern, maxsplit=1)[0]
@@ -190,7 +190,7 @@ class Queries:
 
     async def all_artifacts(self, glob: str | None = None, page: int = 1_000) -> AsyncIterator[tuple[Listed, ...]]:
         """The same, page by page, each as things stand when it is read; files that match, then folders that users call
-        so. Raises `QueryRefused` at the first."""
+        so. Raises `InvalidQueryError` at the first."""
         told: set[str] = set()  # a glob that begins with a star matches both
         for pattern in (glob, folder_name(glob)) if glob else (glob,):
             after = ""
@@ -318,7 +318,7 @@ class Queries:
         except UnicodeEncodeError:
             return []  # a text that is not valid UTF-8 stands in no row
         except sqlite3.ProgrammingError as problem:
-            raise QueryRefused(f"this cannot be looked up ({problem}): ask again once the agent runs") from problem
+            raise InvalidQueryError(f"this cannot be looked up ({problem}): ask again once the agent runs") from problem
 
 
 def _slices(count: int) -> Iterable[tuple[bytes, bytes]]:
@@ -333,9 +333,9 @@ def check_glob(glob: str | None) -> str:
     try:
         length = len(glob.encode())
     except UnicodeEncodeError:
-        raise QueryRefused(f"pattern {ascii(glob)[:80]} is not valid UTF-8: type it anew") from None
+        raise InvalidQueryError(f"pattern {ascii(glob)[:80]} is not valid UTF-8: type it anew") from None
     if length > GLOB_BYTES_MAX or glob.count("*") > GLOB_STARS_MAX:
-        raise QueryRefused(
+        raise InvalidQueryError(
             f"pattern {glob[:40]!r} is too long: use at most {GLOB_BYTES_MAX} bytes and {GLOB_STARS_MAX} stars"
         )
     return glob

@@ -30,7 +30,7 @@ def forget_cluster(path: Path, node: str) -> int:
     """Drop the rows of a manifest that no agent uses, and let it be this node's.
 
     Returns how many records it had, 0 when there is no file.
-    All or nothing. Raises `SchemaTooNew`, and `sqlite3.Error` as SQLite reports it.
+    All or nothing. Raises `SchemaTooNewError`, and `sqlite3.Error` as SQLite reports it.
     """
     if not path.exists():
         return 0

@@ -20,7 +20,7 @@ from protocol.sketch.fingerprints import (
     fingerprint_of_member,
     fingerprint_of_record,
 )
-from protocol.sketch.sketch import Sketch, SketchDamaged
+from protocol.sketch.sketch import Sketch, SketchDamagedError
 from storage.manifest.counters import Counts
 from storage.manifest.lookups import connect_reader
 
@@ -35,7 +35,7 @@ CLEAR_TAIL = "DELETE FROM unsketched"
 NOTE = "INSERT INTO unsketched (id, added, removed) VALUES (?, ?, ?)"
 
 
-class Sketchbook:
+class SketchStore:
     """The sketch in memory, and what of it is in the file. The writer tells it of each transaction."""
 
     def __init__(self, sketch: Sketch, tail: int, noted: int) -> None:
@@ -44,14 +44,14 @@ class Sketchbook:
         self._noted = noted  # the number of its last row; never used twice in one life
 
     @classmethod
-    def load(cls, path: Path, cluster: str, cells: int = CELLS_MAX) -> Sketchbook:
+    def load(cls, path: Path, cluster: str, cells: int = CELLS_MAX) -> SketchStore:
         """The sketch of what is committed in a manifest. `sqlite3.Error` passes through."""
         key = cluster_key(cluster)
         with closing(connect_reader(path)) as reader:
             saved = reader.execute(READ_SAVED).fetchone()
             try:
                 sketch = Sketch.from_bytes(key, bytes(saved[0]) if saved else b"", cells)
-            except SketchDamaged:
+            except SketchDamagedError:
                 sketch = Sketch(key, cells)
                 for fingerprints in _every_row(reader, key):
                     sketch.apply(fingerprints)

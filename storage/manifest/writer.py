@@ -1,7 +1,7 @@
 """The one writer of the manifest: transactions that follow one another, all or nothing, durable when they return.
 
 A row that SQLite will not take is set aside in the table `quarantine` and reported, and the others go on; a failing
-disk raises `ManifestFailed`, and nothing of the group is applied.
+disk raises `ManifestFailedError`, and nothing of the group is applied.
 """
 
 # ruff: noqa: S608 - statements are put together from this package's own constants; values are always bound
@@ -22,7 +22,7 @@ from storage.manifest.counters import CLEAR_NOTES, READ_NOTES, SCHEMA, Ledger
 from storage.manifest.file import REBUILD, SET_FACT
 from storage.manifest.row_writer import RowWriter
 from storage.manifest.rows import same_digest
-from storage.manifest.sketch_store import CLEAR_TAIL, LAST_NOTE, NOTE, SAVE, Sketchbook
+from storage.manifest.sketch_store import CLEAR_TAIL, LAST_NOTE, NOTE, SAVE, SketchStore
 from storage.manifest.snapshot_pages import sift
 from storage.manifest.thread_lookups import ThreadLookups
 from storage.manifest.writes import ADD_HOLDING, ADD_RECORD, PUT_HOLDING, PUT_RECORD, single_rows, statements
@@ -74,7 +74,7 @@ _TRIM_ASIDE = (
 )
 
 
-class ManifestFailed(Exception):
+class ManifestFailedError(Exception):
     """The disk did not take a transaction: nothing of it is applied. One sentence says why and what to do."""
 
 
@@ -105,13 +105,18 @@ class Writer:
     """Owns the writing connection. Tasks that shared it would mix their transactions, so each waits for the lock."""
 
     def __init__(
-        self, path: Path, connection: RowWriter, ledger: Ledger, shelf: ThreadLookups, sketchbook: Sketchbook
+        self,
+        path: Path,
+        connection: RowWriter,
+        ledger: Ledger,
+        thread_catalog: ThreadLookups,
+        sketch_store: SketchStore,
     ) -> None:
         self._path = path
         self._connection = connection
         self._ledger = ledger
-        self._shelf = shelf
-        self._sketchbook = sketchbook
+        self._shelf = thread_catalog
+        self._sketch_store = sketch_store
         self._writing = asyncio.Lock()
         self._open = True
         self.doubted = False  # a disk error was seen: the file is then checked at the next start
@@ -169,7 +174,7 @@ class Writer:
     async def leave(self) -> bool:
         """The last transaction: waiting chunk lists, and the mark that the file needs no check. False the second time.
 
-        Raises `ManifestFailed` as the others do; unmarked, the file is checked at the next start.
+        Raises `ManifestFailedError` as the others do; unmarked, the file is checked at the next start.
         """
         async with self._writing:
             was_open, self._open = self._open, False
@@ -179,19 +184,19 @@ class Writer:
 
     def _check_open(self) -> None:
         if not self._open:
-            raise ManifestFailed(f"the manifest {self._path} is closed: nothing can be committed any more")
+            raise ManifestFailedError(f"the manifest {self._path} is closed: nothing can be committed any more")
 
     async def _transaction(self, work: Callable[[], Awaitable[T]], leaving: bool = False) -> T:
         """Run `work` between BEGIN and COMMIT; on any exception, cancellation included, nothing remains."""
         leaves = self._shelf.waiting_leaves()
-        saving = self._sketchbook.due(leaving)
+        saving = self._sketch_store.due(leaving)
         self._ledger.begin(0)  # so that what is broken off before it begins has counted nothing
         try:
             await self._connection.execute("BEGIN IMMEDIATE")
             stamps = await self._connection.execute_fetchall(_LAST_HLC)
             self._ledger.begin(int(stamps[0][0]) if stamps else 0)
             if saving:
-                await self._connection.execute(SAVE, (self._sketchbook.sketch.to_bytes(),))
+                await self._connection.execute(SAVE, (self._sketch_store.sketch.to_bytes(),))
                 await self._connection.execute(CLEAR_TAIL)
             result = await work()
             await self._settle()
@@ -203,12 +208,12 @@ class Writer:
             await self._look_what_stands(saving)
             if isinstance(problem, sqlite3.Error) and not isinstance(problem, _POISON):
                 self.doubted = True
-                raise ManifestFailed(self._sentence(problem)) from problem
+                raise ManifestFailedError(self._sentence(problem)) from problem
             raise
         self._shelf.leaves_committed(leaves)
         if saving:
-            self._sketchbook.saved()
-        self._sketchbook.committed(self._ledger.counts)
+            self._sketch_store.saved()
+        self._sketch_store.committed(self._ledger.counts)
         return result
 
     async def _look_what_stands(self, saving: bool) -> None:
@@ -221,8 +226,8 @@ class Writer:
             return
         if counts.note and counts.note == last_note:
             if saving:
-                self._sketchbook.saved()
-            self._sketchbook.committed(counts)
+                self._sketch_store.saved()
+            self._sketch_store.committed(counts)
 
     async def _roll_back(self) -> None:
         """Leave no transaction open, not even one whose cancelled BEGIN still stands in the writer's queue."""
@@ -301,7 +306,7 @@ class Writer:
         if counts.kinds:
             await self._connection.executemany(_ADD_TOTAL, [(kind, *change) for kind, change in counts.kinds.items()])
         if counts.added or counts.removed:
-            await self._connection.execute(NOTE, self._sketchbook.note(counts))
+            await self._connection.execute(NOTE, self._sketch_store.note(counts))
         await self._connection.execute(SET_FACT, ("last_hlc", str(counts.last_hlc)))
 
     async def _forget_withdrawn(self, before: Hlc) -> int:

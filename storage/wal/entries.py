@@ -18,7 +18,7 @@ ENTRY_VERSION = 1
 ENTRY_BYTES_MAX = 1 << 18  # 64 KiB of bytes, a name of 1 KiB, 2 KiB of meta, and room for later fields
 
 
-class EntryUnreadable(ValueError):
+class EntryUnreadableError(ValueError):
     """A WAL entry that this version cannot read; it is kept where it is and reported."""
 
 
@@ -48,10 +48,10 @@ def decode_entry(payload: bytes) -> Entry:
         fields = cast(list[object], unpack_value(payload, ENTRY_BYTES_MAX))
         version, row, kind, path, device, inode, size, mtime_ns, private, content = fields[:10]
         if version != ENTRY_VERSION:
-            raise EntryUnreadable(f"a WAL entry of version {version} is newer than this agent; upgrade the agent")
+            raise EntryUnreadableError(f"a WAL entry of version {version} is newer than this agent; upgrade the agent")
         record = unpack_record(row)
     except (WireError, TypeError, ValueError) as problem:
-        raise EntryUnreadable(f"a WAL entry cannot be read: {problem}") from problem
+        raise EntryUnreadableError(f"a WAL entry cannot be read: {problem}") from problem
     if kind == 0:
         return Entry(record, Inline(cast(bytes, content)))
     place = Place(

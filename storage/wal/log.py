@@ -39,12 +39,12 @@ __all__ = [
     "ENTRY_BYTES_MAX",
     "Recovery",
     "Wal",
-    "WalDamaged",
-    "WalEntryNotLive",
-    "WalEntryTooLarge",
-    "WalFull",
+    "WalDamagedError",
+    "WalEntryNotLiveError",
+    "WalEntryTooLargeError",
+    "WalFullError",
     "WalUsage",
-    "WalWriteFailed",
+    "WalWriteFailedError",
 ]
 
 ENTRY_BYTES_MAX = fmt.PAYLOAD_BYTES_MAX  # an inline artifact is 64 KiB at most, its record far less
@@ -57,23 +57,23 @@ MOVE_BYTES_MAX = 4 << 20  # one `compact` call copies this much, about 20 ms, so
 _ID_SHIFT = 32  # an id is sequence << 32 | count: no segment holds 2**32 frames, and 2**31 segments fit SQLite
 
 
-class WalFull(Exception):
+class WalFullError(Exception):
     """The log has reached its bound; nothing of this append was written. Release entries, then `compact`."""
 
 
-class WalEntryTooLarge(ValueError):
+class WalEntryTooLargeError(ValueError):
     """An entry is larger than `ENTRY_BYTES_MAX`; nothing of this append was written."""
 
 
-class WalEntryNotLive(LookupError):
+class WalEntryNotLiveError(LookupError):
     """The id was released, was lost with a failed group, or never existed."""
 
 
-class WalDamaged(Exception):
+class WalDamagedError(Exception):
     """A live entry's bytes are not what was written."""
 
 
-class WalWriteFailed(OSError):
+class WalWriteFailedError(OSError):
     """A write or sync failed. `lost_ids` are the entries since the last `sync`, which are not live any more.
 
     They include entries of a failing `append` whose ids nobody has seen, and not those that `compact` synced before
@@ -108,7 +108,7 @@ class Wal:
         self._next_sequence = state.next_sequence
         self._next_id = 0
         self._group: list[int] = []  # appended since the last `sync`; bounded by entries_max
-        self._owed: list[int] = []  # released here, release frame not written yet; bounded as _group
+        self._unwritten: list[int] = []  # released here, release frame not written yet; bounded as _group
         self._unsynced_releases: list[int] = []  # written, not synced: owed again if the group fails
         self._closed = False
 
@@ -143,13 +143,14 @@ class Wal:
     def append(self, entries: Sequence[bytes]) -> list[int]:
         """Write a group in one stream and return its ids, ascending. Durable only once `sync` has returned.
 
-        All or nothing: raises `WalEntryTooLarge` or `WalFull` before anything is written, `WalWriteFailed`
+        All or nothing: raises `WalEntryTooLargeError` or `WalFullError` before anything is written,
+        `WalWriteFailedError`
         when the disk refuses.
         """
         with self._writing:
             self._require_open()
             self._require_fit(entries)
-            self._write_owed()
+            self._write_releases()
             ids: list[int] = []
             for written in self._write(fmt.ENTRY, entries):
                 self._table.settle(written)
@@ -161,7 +162,7 @@ class Wal:
         """Make everything appended and released so far durable. One call serves any number of appends."""
         with self._writing:
             self._require_open()
-            self._write_owed()
+            self._write_releases()
             self._sync_current()
             self._group.clear()
             self._unsynced_releases.clear()
@@ -169,13 +170,13 @@ class Wal:
     def release(self, ids: Iterable[int]) -> None:
         """Forget entries; ids that are not live are ignored. Needs no sync: a lost release only delivers again.
 
-        The entries are not live after this even if `WalWriteFailed` is raised; the frame that says so is then
+        The entries are not live after this even if `WalWriteFailedError` is raised; the frame that says so is then
         written by the next call that writes, or by `sync`.
         """
         with self._writing:
             self._require_open()
-            self._owed += self._table.forget(ids)
-            self._write_owed()
+            self._unwritten += self._table.forget(ids)
+            self._write_releases()
 
     def compact(self) -> bool:
         """Do one bounded step of making room, if there is something worth doing; True when another may follow.
@@ -207,7 +208,7 @@ class Wal:
     # Reading
 
     def read(self, entry_id: int) -> bytes:
-        """The bytes of a live entry, verified. Raises `WalEntryNotLive`, `WalDamaged` or `OSError`."""
+        """The bytes of a live entry, verified. Raises `WalEntryNotLiveError`, `WalDamagedError` or `OSError`."""
         with self._reading(entry_id) as place:
             return self._payload(entry_id, place)
 
@@ -230,7 +231,7 @@ class Wal:
     def _reading(self, entry_id: int) -> Iterator[EntryPlace]:
         with self._table.reading(entry_id) as place:
             if place is None:
-                raise WalEntryNotLive(f"WAL entry {entry_id} is not live: it was released or never accepted.")
+                raise WalEntryNotLiveError(f"WAL entry {entry_id} is not live: it was released or never accepted.")
             yield place
 
     def live(self) -> Iterator[tuple[int, bytes]]:
@@ -240,10 +241,10 @@ class Wal:
         and stands in `damaged()`.
         """
         for entry_id in self._table.live_ids():
-            with suppress(WalEntryNotLive, WalDamaged):
+            with suppress(WalEntryNotLiveError, WalDamagedError):
                 yield entry_id, self.read(entry_id)
 
-    def room(self, entry_bytes: int, others: int = 0, others_bytes: int = 0) -> bool:
+    def space(self, entry_bytes: int, others: int = 0, others_bytes: int = 0) -> bool:
         """Whether an append of one entry of this size would be taken now, beside others that are on their way."""
         return self._table.fits(1 + others, fmt.frame_bytes(entry_bytes) + others * fmt.frame_bytes(0) + others_bytes)
 
@@ -263,7 +264,7 @@ class Wal:
     def _require_fit(self, entries: Sequence[bytes]) -> None:
         largest_bytes = max(map(len, entries), default=0)
         if largest_bytes > ENTRY_BYTES_MAX:
-            raise WalEntryTooLarge(
+            raise WalEntryTooLargeError(
                 f"A WAL entry of {largest_bytes} bytes is above the bound of {ENTRY_BYTES_MAX}; keep the bytes of "
                 "larger artifacts in a file and log a reference to it."
             )
@@ -271,7 +272,7 @@ class Wal:
         if self._table.fits(len(entries), added_bytes):
             return
         usage = self.usage()
-        raise WalFull(
+        raise WalFullError(
             f"The write-ahead log is full ({usage.live_entries} undelivered entries, {usage.bytes >> 20} MiB of "
             f"{self._bounds.size_bytes_max >> 20} MiB): nothing more is accepted here until "
             "other nodes have received some."
@@ -364,15 +365,15 @@ class Wal:
         oldest, newest = ends
         return fmt.Begin(oldest.sequence, newest.sequence, newest.size_bytes)
 
-    def _write_owed(self) -> None:
+    def _write_releases(self) -> None:
         """Write the release frames that are due. They stay owed until they are written."""
-        if not self._owed:
+        if not self._unwritten:
             return
-        payloads = fmt.release_payloads(self._owed)
+        payloads = fmt.release_payloads(self._unwritten)
         for _ in self._write(fmt.RELEASE, payloads, ids=range(len(payloads))):
             pass  # a release frame has no place to remember
-        self._unsynced_releases += self._owed
-        self._owed = []
+        self._unsynced_releases += self._unwritten
+        self._unwritten = []
 
     def _sync_current(self) -> None:
         current = self._current
@@ -384,7 +385,7 @@ class Wal:
             raise self._fail(error) from error
         current.durable_bytes = current.size_bytes
 
-    def _fail(self, error: OSError) -> WalWriteFailed:
+    def _fail(self, error: OSError) -> WalWriteFailedError:
         """Give up what is not known to be durable, and never write to this segment again."""
         failed, self._current = self._current, None
         if failed is not None:
@@ -395,10 +396,10 @@ class Wal:
         self._group.clear()
         for entry_id, place in self._table.forget(lost_ids).items():
             if place.segment is not failed:
-                self._owed.append(entry_id)  # synced when its segment was full, and now unwanted
-        self._owed += self._unsynced_releases
+                self._unwritten.append(entry_id)  # synced when its segment was full, and now unwanted
+        self._unwritten += self._unsynced_releases
         self._unsynced_releases.clear()
-        return WalWriteFailed(error, self._directory, lost_ids)
+        return WalWriteFailedError(error, self._directory, lost_ids)
 
     # Making room
 
@@ -453,13 +454,13 @@ class Wal:
             "and put the artifact again if it is still there."
         )
         self._table.note_damage(entry_id, sentence)
-        raise WalDamaged(sentence)
+        raise WalDamagedError(sentence)
 
     def _payload_or_give_up(self, entry_id: int, place: EntryPlace) -> bytes | None:
         """One bad entry must not hold up the others: its bytes go to quarantine, and `damaged()` tells of it."""
         try:
             return self._payload(entry_id, place)
-        except WalDamaged as damage:
+        except WalDamagedError as damage:
             sentence = str(damage)
         bad = fmt.BadRange(place.offset, place.offset + place.frame_bytes)
         where = quarantine(self._directory, self._files, place.segment, bad)

@@ -202,11 +202,11 @@ class EntryTable:
         size_bytes_max, segment_bytes = self._bounds.size_bytes_max, self._bounds.segment_bytes
         closed_bytes = sum(segment.size_bytes for segment in closed)
         dead_bytes = closed_bytes - sum(segment.live_bytes for segment in closed)
-        room_is_short = closed_bytes + 3 * segment_bytes > size_bytes_max
+        space_is_short = closed_bytes + 3 * segment_bytes > size_bytes_max
         segments_max = 2 * size_bytes_max // segment_bytes + 16  # two neighbours that are full fill one at least
         worth = (
             2 * dead_bytes >= closed_bytes
-            or (room_is_short and 8 * dead_bytes >= size_bytes_max)
+            or (space_is_short and 8 * dead_bytes >= size_bytes_max)
             or len(closed) > segments_max
         )
         return min(closed, key=lambda segment: segment.sequence) if worth else None

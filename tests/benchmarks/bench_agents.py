@@ -121,10 +121,10 @@ def _scheduled(pid: int) -> Counter[str]:
 
 def _one(fleet: LocalFleet, root: Path, number: int) -> float:
     """Seconds from the rename to the answer of a `wait --copies 2` that was asked as soon as the name is known."""
-    draft, name = root / ".part", f"m{number}.pth"
-    draft.write_bytes(os.urandom(1 << 20))
+    temp_file, name = root / ".part", f"m{number}.pth"
+    temp_file.write_bytes(os.urandom(1 << 20))
     began = time.perf_counter()
-    draft.rename(root / name)
+    temp_file.rename(root / name)
     while True:
         try:
             fleet.ask("a", "wait", name=f"model/models/{name}", copies=2, timeout_seconds=30)

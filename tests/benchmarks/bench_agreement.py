@@ -71,7 +71,7 @@ def living(world: World) -> list[SimNode]:
 
 def known(world: World, name: str) -> int:
     """How many living nodes have a record of this name on their disk."""
-    return sum(bool(node.disk.catalogue.tables.names.get(name)) for node in living(world))
+    return sum(bool(node.disk.catalog.tables.names.get(name)) for node in living(world))
 
 
 # --- one record to every node ---
@@ -181,7 +181,7 @@ def idle(large: bool) -> None:
         world.schedule.run_until(world.schedule.now_ms + seconds * 1000)
         sent = (network.messages - messages) / count / seconds
         body = (network.bytes - size) / count / seconds
-        sessions = sum(len(node.replica.members.sessions) for node in world.nodes.values()) / count
+        sessions = sum(len(node.core.members.sessions) for node in world.nodes.values()) / count
         pings = sessions * PING_BYTES
         both = 2 * (body + sent * (FRAME_BYTES + TCP_ACK_BYTES)) + 2 * pings
         print(
@@ -215,7 +215,7 @@ def parted(count: int, seconds: int, records: int) -> None:
         world.around.network.mend(cut)
         healed = world.schedule.now_ms
         last = f"checkpoint/bench/{2 * records}"
-        while len({node.disk.catalogue.sketch().fold() for node in living(world)}) > 1 or known(world, last) < count:
+        while len({node.disk.catalog.sketch().fold() for node in living(world)}) > 1 or known(world, last) < count:
             world.schedule.run_until(world.schedule.now_ms + 500)
             assert world.schedule.now_ms - healed < 300_000, "they do not agree"
         print(

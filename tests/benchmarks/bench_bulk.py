@@ -23,7 +23,7 @@ from node.pki.identity import Identity, begin_join, init_identity, install_ident
 from node.pki.tls import IdentityContexts
 from protocol.effects import Fetch, PrivateCopy, Publication, Upload
 from protocol.events import Arrived
-from protocol.values import Parcel, Record
+from protocol.values import OfferItem, Record
 from tests.support.blobstores import Bench
 from tests.support.bulk_world import MIB, Port, content_of, leaves_of, record_of
 
@@ -42,13 +42,13 @@ def receive(directory: Path, pipe: Connection) -> None:
 
     def arrived(event: Arrived) -> None:
         came = time.monotonic()
-        outcome = bench.depot.publish([Publication(record, record.name) for record in event.complete])
+        outcome = bench.blobstore.publish([Publication(record, record.name) for record in event.complete])
         pipe.send((len(outcome.done), event.failed[:1] + outcome.failed[:1], time.monotonic() - came))
 
-    server = BulkServer(contexts, bench.depot, Throttle(), Hooks(arrived, nothing, nothing, nothing))
+    server = BulkServer(contexts, bench.blobstore, Throttle(), Hooks(arrived, nothing, nothing, nothing))
     transfers = Transfers(
         contexts,
-        bench.depot,
+        bench.blobstore,
         Throttle(),
         lambda peer: pipe_address[0],
         TransferHooks(nothing, arrived, nothing, nothing),
@@ -58,16 +58,16 @@ def receive(directory: Path, pipe: Connection) -> None:
     while (order := pipe.recv()) is not None:
         records, address, streams = order
         transfers._connections.streams_to = lambda peer, count=streams: count  # type: ignore[method-assign, misc]
-        bench.depot.reserve(1, [Parcel(record) for record in records])
+        bench.blobstore.reserve(1, [OfferItem(record) for record in records])
         if address:
             pipe_address[0] = address
             transfers.fetch(Fetch(1, records[0], ("a",)))
         else:
-            server.inbox.expect("a", 1, [Parcel(record) for record in records])
+            server.inbox.expect("a", 1, [OfferItem(record) for record in records])
             pipe.send("expected")
     transfers.stop(5)
     server.stop(5)
-    bench.depot.close()
+    bench.blobstore.close()
 
 
 class Pair:
@@ -83,14 +83,14 @@ class Pair:
         self.process = multiprocessing.get_context("spawn").Process(target=receive, args=(folder / "b", far))
         self.process.start()
         address = self.pipe.recv()
-        self.server = BulkServer(contexts, self.bench.depot, Throttle(), Hooks(nothing, nothing, nothing, nothing))
+        self.server = BulkServer(contexts, self.bench.blobstore, Throttle(), Hooks(nothing, nothing, nothing, nothing))
         self.port = Port(self.server.serve)
         hooks = TransferHooks(nothing, nothing, nothing, nothing)
-        self.transfers = Transfers(contexts, self.bench.depot, Throttle(), lambda peer: address, hooks)
+        self.transfers = Transfers(contexts, self.bench.blobstore, Throttle(), lambda peer: address, hooks)
 
     def hold(self, content: bytes, name: str) -> Record:
         record = record_of(content, name)
-        accepted = self.bench.depot.accept_bytes(content)
+        accepted = self.bench.blobstore.accept_bytes(content)
         if hasattr(accepted.source, "content"):
             self.bench.manifest.inline[record.digest] = content
         self.bench.manifest.leaves[record.digest] = tuple(leaves_of(content))
@@ -98,9 +98,9 @@ class Pair:
 
     def hold_file(self, path: Path, name: str) -> Record:
         """As `hold`, for a file that is used up and never wholly in memory."""
-        draft = self.bench.depot.draft()
-        path.rename(draft)
-        accepted = self.bench.depot.accept_draft(draft)
+        temp_file = self.bench.blobstore.temp_file()
+        path.rename(temp_file)
+        accepted = self.bench.blobstore.accept_temp_file(temp_file)
         assert isinstance(accepted.source, PrivateCopy)
         self.bench.manifest.places[accepted.source.place.path] = accepted.source.place
         return Record(name, 1, "a", accepted.digest, accepted.blake3, accepted.size)
@@ -109,7 +109,7 @@ class Pair:
         """Seconds until all is published at the other end, and how many of them publication took."""
         self.pipe.send((records, "", 1))
         assert self.pipe.recv() == "expected"
-        return self._timed(len(records), lambda: self.transfers.upload(Upload(1, "b", tuple(map(Parcel, records)))))
+        return self._timed(len(records), lambda: self.transfers.upload(Upload(1, "b", tuple(map(OfferItem, records)))))
 
     def fetch(self, record: Record, streams: int = 1) -> tuple[float, float]:
         return self._timed(1, lambda: self.pipe.send(([record], self.port.address, streams)))
@@ -128,7 +128,7 @@ class Pair:
         self.transfers.stop(5)
         self.port.close()
         self.server.stop(5)
-        self.bench.depot.close()
+        self.bench.blobstore.close()
 
 
 @pytest.fixture

@@ -88,15 +88,15 @@ def pins(table: Table, base: Path, rounds: int) -> None:
 def few(table: Table, base: Path, rounds: int, size: int) -> None:
     with agents(base / "agents-few") as fleet:
         for number in range(rounds):
-            draft, one = base / f"few{number}", base / f"one{number}"
-            draft.mkdir()
+            temp_file, one = base / f"few{number}", base / f"one{number}"
+            temp_file.mkdir()
             for part in range(40):
-                fresh(draft / f"model-{part:05}.bin", size // 40, number * 100 + part)
+                fresh(temp_file / f"model-{part:05}.bin", size // 40, number * 100 + part)
             fresh(one, size, number * 100 + 99)
 
-            def place(root: Path, draft: Path = draft) -> None:
+            def place(root: Path, temp_file: Path = temp_file) -> None:
                 (root / "folders").mkdir(parents=True, exist_ok=True)
-                os.rename(draft, root / "folders" / draft.name)
+                os.rename(temp_file, root / "folders" / temp_file.name)
 
             def place_one(root: Path, one: Path = one) -> None:
                 (root / "checkpoints").mkdir(parents=True, exist_ok=True)
@@ -104,7 +104,7 @@ def few(table: Table, base: Path, rounds: int, size: int) -> None:
 
             table.add("checkpoint in 40 files: spore agents", **published(fleet, place))
             table.add("one file of that size: spore agents", **published(fleet, place_one))
-            for name in (f"folder/folders/{draft.name}", f"checkpoint/checkpoints/{one.name}"):
+            for name in (f"folder/folders/{temp_file.name}", f"checkpoint/checkpoints/{one.name}"):
                 fleet.spore("a", "rm", name)
 
 

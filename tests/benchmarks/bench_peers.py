@@ -35,7 +35,7 @@ import psutil
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from tests.benchmarks import peers
 from tests.benchmarks.peers import Link, LinkedFleet, Syncthing, cpu_of, fresh, ran, synced, waited
 
@@ -419,7 +419,7 @@ def control(table: Table, base: Path, rounds: int, size: int) -> None:
 def _probe(fleet: LinkedFleet, spent: list[float], over: threading.Event) -> None:
     while not over.wait(PROBE_SECONDS):
         began = time.perf_counter()
-        with suppress(CommandFailed, OSError), Client(fleet.nodes["b"].folder) as client:
+        with suppress(CommandError, OSError), Client(fleet.nodes["b"].folder) as client:
             client.ask("peers")
             spent.append(time.perf_counter() - began)
 

@@ -26,12 +26,12 @@ def test_one_placement_among_fifty_nodes(benchmark: Any) -> None:
         Member(node, 1, role="abc"[n % 3], domain="xyz"[n % 3], store=store_of(node), accepting=True)
         for n, node in enumerate(NODES)
     ]
-    seats, kind = eligible(members, b""), Kind("npz", roles=("a",))
+    candidates, kind = eligible(members, b""), Kind("npz", roles=("a",))
     numbers = iter(range(1 << 30))
 
     def place() -> None:
-        around = pool(digest(next(numbers)), seats, 2, 0, kind)
-        targets(around.seats, 2, around.domains)
+        around = pool(digest(next(numbers)), candidates, 2, 0, kind)
+        targets(around.candidates, 2, around.domains)
 
     benchmark(place)
 
@@ -42,7 +42,7 @@ def test_a_page_of_the_sweep_after_a_change(benchmark: Any) -> None:
     alpha.connect(*NODES[1:])
     alpha.tick(FIRST_MS)
     page = tuple(_row(number) for number in range(PAGE))
-    sweeping = alpha.replica.sweep
+    sweeping = alpha.core.sweep
 
     def look() -> None:
         sweeping._running = sweeping._op
@@ -53,7 +53,7 @@ def test_a_page_of_the_sweep_after_a_change(benchmark: Any) -> None:
 
 def _row(number: int) -> tuple[Record, tuple[Holding, ...]]:
     made = Record(f"npz/x/{number:06}", (NOW << 16) - 1, NODES[number % 50], digest(number), digest(number), 1_000)
-    held = [NODES[(number + mate) % 50] for mate in range(3)]
+    held = [NODES[(number + root_peer) % 50] for root_peer in range(3)]
     return made, tuple(Holding(node, store_of(node), made.digest, 5) for node in held)
 
 

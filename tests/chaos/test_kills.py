@@ -36,11 +36,11 @@ def test_two_hundred_kills_lose_no_accepted_artifact(tmp_path: Path) -> None:
 def test_the_oracle_tells_what_may_be_current() -> None:
     promises = Promises()
     first, second, third = (promises.attempt("a", "checkpoint/x", digest, 1) for digest in ("1", "2", "3"))
-    assert promises.owed() == []
+    assert promises.unreplicated() == []
     promises.accepted(first, "puts")
     assert promises.current("checkpoint/x") == {"1", "2", "3"}
     promises.accepted(second, "puts")
     assert promises.current("checkpoint/x") == {"2", "3"}  # the third was not answered, and may have been accepted
     promises.accepted(third, "puts")
     assert promises.current("checkpoint/x") == {"3"}
-    assert promises.owed() == ["checkpoint/x"]
+    assert promises.unreplicated() == ["checkpoint/x"]

@@ -34,9 +34,9 @@ class Witnesses:
     def save(self) -> None:
         self.version += 1
         for path in self.random.sample(sorted(SIZES), 4):
-            draft = self.random.choice([path, f"{path}.tmp"])
-            write(self.here, {draft: content(path, self.version)})
-            os.rename(self.here / draft, self.here / path)
+            temp_file = self.random.choice([path, f"{path}.tmp"])
+            write(self.here, {temp_file: content(path, self.version)})
+            os.rename(self.here / temp_file, self.here / path)
 
     def check(self) -> None:
         for path in SIZES:

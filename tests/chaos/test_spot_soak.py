@@ -34,14 +34,14 @@ def test_last_flushes_lose_nothing_that_fits_and_name_exactly_the_rest(
             flushed(fleet, budget_seconds, int(share * budget_seconds * uplink_mbps * 1e6), seed, share, trouble)
 
 
-def flushed(fleet: LocalFleet, budget_seconds: int, debt_bytes: int, seed: int, share: float, trouble: str) -> None:
+def flushed(fleet: LocalFleet, budget_seconds: int, backlog_bytes: int, seed: int, share: float, trouble: str) -> None:
     """One debt and one SIGTERM; the node is started again afterwards, and delivers what it still owes."""
-    artifacts = contents(1_000 * budget_seconds + seed, debt_bytes)
+    artifacts = contents(1_000 * budget_seconds + seed, backlog_bytes)
     with troubled(fleet, trouble):
         put_all(fleet, GOING, artifacts)
         result = end(fleet, artifacts, signal.SIGTERM, budget_seconds)
     print(
-        f"budget {budget_seconds} s, {share:.0%}, {trouble or 'healthy'}: {result.debt_bytes / 1e6:.1f} MB at risk, "
+        f"budget {budget_seconds} s, {share:.0%}, {trouble or 'healthy'}: {result.backlog_bytes / 1e6:.1f} MB at risk, "
         f"{len(result.lost)} of {len(artifacts)} lost, gone after {result.seconds:.2f} s, "
         f"load {os.getloadavg()[0]:.0f}",
         flush=True,

@@ -48,18 +48,22 @@ def test_a_storm_is_judged_by_whether_ephemeral_machines_took_durable_artifacts_
 def test_what_further_deaths_would_lose_is_counted_over_all_ways_to_die() -> None:
     holders = [{0, 1}, {0, 1}, {2, 3}, {1, 2, 4}, {0, 2, 3, 4}]
     copies = Copies(6, ((2, 3), (3, 1), (4, 1)))
-    for peril in copies.perils():
-        lost = [sum(who <= set(dead) for who in holders) for dead in combinations(range(6), peril.deaths)]
-        assert peril.lost_mean == pytest.approx(sum(lost) / len(lost), abs=1e-4)
-        assert peril.lost_most >= max(lost)
-    assert [(peril.deaths, peril.lost_most) for peril in copies.perils()] == [(1, 0), (2, 3), (3, 4)]
+    for further_failure in copies.perils():
+        lost = [sum(who <= set(dead) for who in holders) for dead in combinations(range(6), further_failure.deaths)]
+        assert further_failure.lost_mean == pytest.approx(sum(lost) / len(lost), abs=1e-4)
+        assert further_failure.lost_most >= max(lost)
+    assert [(further_failure.deaths, further_failure.lost_most) for further_failure in copies.perils()] == [
+        (1, 0),
+        (2, 3),
+        (3, 4),
+    ]
 
 
 def test_persistent_machines_that_die_besides_are_reported_with_what_that_may_cost() -> None:
     report = run("spot-storm", seed=15)
     assert dict(report.bites)["died_besides"] > 0
     assert report.passed
-    assert [peril.deaths for peril in report.perils] == [1, 2, 3]
+    assert [further_failure.deaths for further_failure in report.perils] == [1, 2, 3]
 
 
 @pytest.mark.soak

@@ -47,10 +47,12 @@ def test_a_mirror_writes_no_database_beside_the_log_of_a_deleted_one(tmp_path: P
 
 def download(folder: Path, name: str, content: bytes) -> None:
     spot = Spot(str(folder), name, Access("", {}), make=False)
-    descriptor, draft = spot.draft()
+    descriptor, temp_file = spot.temp_file()
     try:
         os.write(descriptor, content)
-        spot.publish(descriptor, spot.folder, draft, Info(name, len(content), "etag", 1_700_000_000), overwrite=False)
+        spot.publish(
+            descriptor, spot.folder, temp_file, Info(name, len(content), "etag", 1_700_000_000), overwrite=False
+        )
     finally:
         os.close(descriptor)
         spot.close()

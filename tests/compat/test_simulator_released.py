@@ -20,10 +20,10 @@ from protocol import effects, events, messages, values
 from protocol.fleet import Fleet, Host, Kind
 from protocol.wire import codec as wire
 from simulations import Case, run
-from simulations.compat.released import PACKAGE, ReleasedDepot, ReleasedReplica, released
+from simulations.compat.released import PACKAGE, ReleasedBlobStore, ReleasedCore, released
 from simulations.compat.value_mapping import Crossing, Unknown
 from simulations.engine.disks import LocalDisk, StoreDisk
-from simulations.fakes.manifest import MemoryCatalogue
+from simulations.fakes.manifest import MemoryCatalog
 from simulations.scenarios import build_case
 from tests.support.paths import ROOT
 
@@ -55,8 +55,8 @@ def test_every_second_node_runs_the_released_core() -> None:
     world = build_case(Case("half-upgraded", nodes=8))
     world.start()
     world.schedule.run_until(1_000)
-    cores = [node.replica for node in world.nodes.values()]
-    old = [core for core in cores if isinstance(core, ReleasedReplica)]
+    cores = [node.core for node in world.nodes.values()]
+    old = [core for core in cores if isinstance(core, ReleasedCore)]
     assert (len(old), len(cores)) == (4, 8)
     assert {type(core.members).__module__ for core in old} == {f"{PACKAGE}.membership"}
 
@@ -145,11 +145,11 @@ def test_a_class_that_the_other_version_lacks_is_named(versions: Any) -> None:
 
 
 def test_what_the_released_agent_does_not_know_its_core_never_hears_of() -> None:
-    catalogue = MemoryCatalogue("cluster", "a")
-    replica = ReleasedReplica("a", bytes(16), Fleet("cluster", hosts={"a": Host("a")}), catalogue, Random(1), 1)
-    replica.handle(events.Boot((), 0), 1_000)
+    catalog = MemoryCatalog("cluster", "a")
+    core = ReleasedCore("a", bytes(16), Fleet("cluster", hosts={"a": Host("a")}), catalog, Random(1), 1)
+    core.handle(events.Boot((), 0), 1_000)
     later = make_dataclass("Later", [])()
-    assert replica.handle(later, 2_000) == []
+    assert core.handle(later, 2_000) == []
 
 
 # --- files ---
@@ -157,12 +157,12 @@ def test_what_the_released_agent_does_not_know_its_core_never_hears_of() -> None
 
 def test_the_released_agent_accepts_a_file_that_it_does_not_know_before_it_replaces_it() -> None:
     fleet = Fleet("cluster", hosts={"a": Host("a")})
-    disk, store = LocalDisk(MemoryCatalogue("cluster", "a")), StoreDisk(bytes(16), False, 1 << 40)
-    depot = ReleasedDepot("a", store, disk, fleet.routing_for("a"), Random(1))
+    disk, store = LocalDisk(MemoryCatalog("cluster", "a")), StoreDisk(bytes(16), False, 1 << 40)
+    blobstore = ReleasedBlobStore("a", store, disk, fleet.routing_for("a"), Random(1))
     store.write("models/a", b"u" * 32, 3, 0).users = True
-    depot.reserve("b", 1, (values.Parcel(RECORD),))
-    assert depot.write(RECORD, values.ChunkRange(0, 1))
-    work = depot.rename((effects.Publication(RECORD, "models/a"),), 0)
+    blobstore.reserve("b", 1, (values.OfferItem(RECORD),))
+    assert blobstore.write(RECORD, values.ChunkRange(0, 1))
+    work = blobstore.rename((effects.Publication(RECORD, "models/a"),), 0)
     assert (work.renamed, work.local) == ([], [("models/a", RECORD)])
     assert store.files["models/a"].digest == b"u" * 32
 

@@ -20,7 +20,7 @@ import pytest
 
 from deploy.bundle import build
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from tests.fleet import base
 from tests.support.agents import tool
 from tests.support.paths import ROOT
@@ -102,7 +102,7 @@ def peers(folder: Path) -> dict[str, str] | None:
     try:
         with Client(folder) as client:
             return {row["node"]: row["state"] for row in client.ask("peers")}
-    except (CommandFailed, OSError):
+    except (CommandError, OSError):
         return None
 
 

@@ -29,14 +29,14 @@ PROTOCOL = (DOCS / "protocol.md").read_text()
 LOCAL_SOCKET = (DOCS / "local-socket.md").read_text()
 NUMBERS = {kind: number for number, (kind, *_) in _TABLE.items()}
 STRUCTURES = (
-    *(values.Record, values.Holding, values.Member, values.Parcel, values.ChunkRange),
+    *(values.Record, values.Holding, values.Member, values.OfferItem, values.ChunkRange),
     *(Claim, Saved, Unsafe),
 )
 FLATTENED = {"rows": values.Rows, "key": values.RecordKey}  # whose own fields stand in their place
 BOUNDS = {
     ("RowsMessage", "records"): codec.ROWS_MAX,
     ("Lacking", "fingerprints"): codec.FINGERPRINTS_MAX,
-    ("Offer", "parcels"): codec.PARCELS_MAX,
+    ("Offer", "parcels"): codec.OFFER_ITEMS_MAX,
     ("Fetchers", "nodes"): codec.FETCHERS_MAX,
     ("Farewell", "saved"): codec.SAVED_MAX,
     ("Ping", "claims"): PROBE_CLAIMS_MAX,

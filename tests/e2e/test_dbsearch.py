@@ -150,11 +150,11 @@ def test_what_only_released_agents_hold_is_named_and_can_be_fetched(released_cod
 def test_a_member_of_the_group_is_told_nothing_of_a_private_database() -> None:
     kinds = {"kinds": {"table": {"paths": ["tables/*.db"], "rows": "games.id"}}}
     with running({"a": {}}, kinds) as fleet:
-        folder, draft = fleet.nodes["a"].folder, fleet.nodes["a"].root / "draft"
-        play(draft / "own.db", "game-1").close()
-        os.chmod(draft / "own.db", 0o600)
-        os.chown(draft / "own.db", OWNER, -1)
-        draft.rename(draft.with_name("tables"))
+        folder, temp_file = fleet.nodes["a"].folder, fleet.nodes["a"].root / "draft"
+        play(temp_file / "own.db", "game-1").close()
+        os.chmod(temp_file / "own.db", 0o600)
+        os.chown(temp_file / "own.db", OWNER, -1)
+        temp_file.rename(temp_file.with_name("tables"))
         fleet.until(lambda: fleet.where("a", "table/tables/own.db"), "it is accepted", GENEROUS_SECONDS)
         os.chmod(folder.parent, 0o755)
 

@@ -56,10 +56,10 @@ for each in ("exchange", "rename", "rename_new", "fsync_dir", "syncfs", "unlink"
 @pytest.mark.parametrize("mounted", [False, True])
 def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_whole(origin: Bench, disk: Path, mounted: bool) -> None:
     write_folder(origin.root / PATH)
-    first = origin.depot.accept_folder(PATH)
+    first = origin.blobstore.accept_folder(PATH)
     shutil.rmtree(origin.root / PATH)
     write_folder(origin.root / PATH, CHECKPOINT | {"model.safetensors": b"new"})
-    second = origin.depot.accept_folder(PATH)
+    second = origin.blobstore.accept_folder(PATH)
     ends = set()
     for left in range(1, 100):
         folder = disk / f"killed-{left}"
@@ -69,13 +69,13 @@ def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_whole(origin: Be
         new = bring(origin, receiver, second, hlc=2)
         if (child := os.fork()) == 0:
             files.left = left
-            receiver.depot.publish([Publication(new, PATH, old.digest)])
+            receiver.blobstore.publish([Publication(new, PATH, old.digest)])
             os._exit(0)
         killed = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 9
         after = Bench(folder, manifest=receiver.manifest)
-        for place in after.depot.unrecorded():
+        for place in after.blobstore.unrecorded():
             after.manifest.places[place.path] = place
-        after.depot.sweep(keep=frozenset())
+        after.blobstore.sweep(keep=frozenset())
         there = read_folder(after.root / PATH)
         assert there in (CHECKPOINT, CHECKPOINT | {"model.safetensors": b"new"}), left
         assert after.read(old.digest) is not None, left
@@ -96,10 +96,10 @@ def test_a_disk_that_fills_up_half_way_keeps_the_older_version_and_what_has_arri
     with loop_disk(tmp_path, 32 * MIB) as small:
         receiver = Bench(small.at)
         write_folder(origin.root / PATH)
-        old = bring(origin, receiver, origin.depot.accept_folder(PATH))
+        old = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
         receiver.publish(old, PATH)
         write_folder(origin.root / PATH, newer)
-        new = bring(origin, receiver, origin.depot.accept_folder(PATH), hlc=2)
+        new = bring(origin, receiver, origin.blobstore.accept_folder(PATH), hlc=2)
         (small.at / "filler").write_bytes(bytes(shutil.disk_usage(small.at).free - 2 * MIB))
         ((_, why),) = receiver.publish(new, PATH, old.digest).failed
         assert "full" in why

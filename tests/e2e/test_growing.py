@@ -12,7 +12,7 @@ from node.ingest import open_logs
 from node.ingest.open_logs import Pace, copied_so_far, stays_open
 from protocol.effects import Inline, PrivateCopy
 from protocol.values import NO_DIGEST, OPEN_MARK
-from storage.errors import FileGone
+from storage.errors import FileGoneError
 from tests.support.agents import durable, holds, lines, running
 from tests.support.blobstores import Bench
 from tests.support.ingestors import Node
@@ -59,13 +59,13 @@ def test_of_a_large_text_the_whole_lines_are_copied(tmp_path: Path, monkeypatch:
     bench = Bench(tmp_path)
     whole = os.urandom(100_000).replace(b"\n", b"-") + b"\n"
     bench.write("a.jsonl", whole + b"x" * 5_000)
-    accepted = copied_so_far(bench.depot, "a.jsonl")
+    accepted = copied_so_far(bench.blobstore, "a.jsonl")
     assert accepted.size == len(whole)
     assert isinstance(accepted.source, PrivateCopy)
     assert (bench.root / accepted.source.place.path).read_bytes() == whole
     bench.write("b.jsonl", b"x" * 5_000)
-    with pytest.raises(FileGone, match="has nothing yet"):
-        copied_so_far(bench.depot, "b.jsonl")
+    with pytest.raises(FileGoneError, match="has nothing yet"):
+        copied_so_far(bench.blobstore, "b.jsonl")
 
 
 def test_the_next_copy_waits_a_second_for_each_megabyte_and_an_interval_at_least(

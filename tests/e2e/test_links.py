@@ -99,14 +99,14 @@ def test_a_link_on_a_shared_root_is_left_to_the_host_that_takes_its_file(
     first.root.joinpath("runs/latest.pt").symlink_to("../unwatched/step-1.pt")
     first.live(LINK)
     second.memory.records = first.memory.records
-    accept = second.bench.depot.accept_file
+    accept = second.bench.blobstore.accept_file
     tries: list[str] = []
 
     def counted(path: str, *asked: Any, **more: Any) -> Accepted:
         tries.append(path)
         return accept(path, *asked, **more)
 
-    monkeypatch.setattr(second.bench.depot, "accept_file", counted)
+    monkeypatch.setattr(second.bench.blobstore, "accept_file", counted)
     began = time.monotonic()
     second.live(until_then=lambda: time.monotonic() > began + 1)
     assert (second.puts, second.reports) == ({}, [])

@@ -17,7 +17,7 @@ import pytest
 from node.demo.local_fleet import LocalFleet
 from node.ipc.address import SOCKET_NAME
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.mirror import tunnels
 from node.mirror.addresses import Address
 from node.mirror.connection import connect
@@ -163,7 +163,7 @@ def test_a_member_of_the_agents_group_is_a_guest(fleet: LocalFleet) -> None:
     write(workspace(fleet, "gpu-2"), {"secret": b"1"}).joinpath("secret").chmod(0o600)
     os.seteuid(54_321)
     try:
-        with Client(fleet.nodes["gpu-1"].folder) as client, pytest.raises(CommandFailed, match="your own rights"):
+        with Client(fleet.nodes["gpu-1"].folder) as client, pytest.raises(CommandError, match="your own rights"):
             client.ask("tunnel", node="gpu-1")
         with (
             connect(Address("gpu-2", ""), fleet.nodes["gpu-1"].folder) as channel,

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from tests.support.agents import GENEROUS_SECONDS, durable, plain, running, started, written
 from tests.support.sshd import Sshd, sshd_in
 
@@ -81,9 +81,9 @@ def sent_bytes(fleet: LocalFleet, node: str) -> int:
 def test_a_group_that_nobody_listed_is_found_and_holds_one_copy_that_all_serve(sshd: Sshd, tmp_path: Path) -> None:
     with group(sshd, tmp_path, listed=False) as (fleet, folder):
         for name in GROUP:
-            mates = sorted(set(GROUP) - {name})
+            root_peers = sorted(set(GROUP) - {name})
             fleet.until(
-                lambda name=name, mates=mates: fleet.ask(name, "status")["store"]["mates"] == mates,  # type: ignore[misc]
+                lambda name=name, root_peers=root_peers: fleet.ask(name, "status")["store"]["mates"] == root_peers,  # type: ignore[misc]
                 f"{name} has seen its mates",
                 GENEROUS_SECONDS,
             )
@@ -126,7 +126,7 @@ def test_when_the_one_that_fetches_dies_in_the_middle_a_mate_goes_on(sshd: Sshd,
 
 def lends(fleet: LocalFleet, name: str, digest: str) -> bool:
     """Whether this node has a place of its own for these bytes: they are read from its own mount."""
-    with suppress(CommandFailed):
+    with suppress(CommandError):
         return bool(fleet.ask(name, "lend", digest=digest, to=name)["path"])
     return False
 

@@ -10,7 +10,7 @@ import pytest
 
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client, request_line
-from node.ipc.errors import AgentRefused
+from node.ipc.errors import AgentResponseError
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -66,7 +66,7 @@ def test_a_bad_name_is_refused_over_the_socket_in_one_sentence(fleet: LocalFleet
     with Client(fleet.nodes["a"].folder) as client:
         terms = {"kind": "checkpoint", "name": name, "size": 3, "mode": 0o644}
         client.sock.sendall(request_line(1, "put", terms) + b"abc")
-        with pytest.raises(AgentRefused) as refused:
+        with pytest.raises(AgentResponseError) as refused:
             client.receive()
     assert "\n" not in refused.value.sentence
     assert "Traceback" not in refused.value.sentence

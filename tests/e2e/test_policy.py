@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from node.demo.local_fleet import LocalFleet
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, holders, one_sentence, running, written
 from tests.support.sshd import sshd_in
 
@@ -35,7 +35,7 @@ def put(fleet: LocalFleet, node: str, kind: str, name: str, copies: int) -> None
 
 def planned(fleet: LocalFleet, name: str, asked: str) -> set[str]:
     """Who should hold it, as one agent sees it; nobody while it has not heard of it."""
-    with suppress(CommandFailed):
+    with suppress(CommandError):
         return {holder["node"] for holder in fleet.ask(asked, "plan", name=name)["holders"]}
     return set()
 
@@ -84,7 +84,7 @@ def test_who_waits_for_more_copies_than_policy_makes_gets_them_or_is_told_at_onc
 
 def test_a_pin_does_not_change_what_a_host_receives(fleet: LocalFleet) -> None:
     put(fleet, "a", "model", "other.pth", 2)
-    with pytest.raises(CommandFailed, match="a pin does not change that"):
+    with pytest.raises(CommandError, match="a pin does not change that"):
         fleet.ask("a", "pin", name="model/other.pth", node="d", pinned=True)
 
 

@@ -16,7 +16,7 @@ import msgpack
 import pytest
 
 from node.bulk.client import Connections
-from node.bulk.stream import Patience, StreamBroken
+from node.bulk.stream import Patience, StreamBrokenError
 from node.bulk.uploader import end_push
 from node.demo.local_fleet import LocalFleet
 from node.network.dialer import ClientSocket, new_client, open_socket
@@ -25,7 +25,7 @@ from node.pki.identity import Identity
 from node.pki.tls import IdentityContexts
 from protocol import messages as m
 from protocol.chunks import CHUNK_BYTES
-from protocol.values import Member, Parcel, Record, Rows
+from protocol.values import Member, OfferItem, Record, Rows
 from protocol.wire import codec as wire
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, lines, logged, plain, running, written
 from tests.support.bulk_world import Node as BulkNode
@@ -89,7 +89,7 @@ class Rogue:
 
     async def offer(self, transfer: int, *records: Record) -> m.Take:
         await self.say(m.RowsMessage(Rows(records=records)))
-        await self.say(m.Offer(transfer, tuple(Parcel(record) for record in records)))
+        await self.say(m.Offer(transfer, tuple(OfferItem(record) for record in records)))
         take = await self.hears(m.Take)
         assert isinstance(take, m.Take)
         return take
@@ -101,7 +101,7 @@ class Rogue:
         pusher = Pusher(cast(BulkNode, near), cast(BulkNode, far), transfer)
         try:
             return pusher.begin()
-        except StreamBroken:
+        except StreamBrokenError:
             pusher.close()
             raise
 
@@ -172,7 +172,7 @@ def test_a_message_of_another_version_is_told_and_of_another_type_ignored(fleet:
 def test_names_that_lead_out_of_the_root_end_the_session(fleet: LocalFleet) -> None:
     async def escape(rogue: Rogue) -> None:
         record = replace(offered(b"escape"), name="checkpoint/../../rogue")
-        await rogue.say(m.Offer(1, (Parcel(record),)))
+        await rogue.say(m.Offer(1, (OfferItem(record),)))
         assert "unreadable" in await rogue.ended()
 
     meet(fleet, escape)
@@ -205,7 +205,7 @@ def test_a_size_that_is_a_lie_is_refused(fleet: LocalFleet) -> None:
         await rogue.offer(21, record)
         try:
             await asyncio.to_thread(_push_small, rogue, 21, record, content)
-        except StreamBroken:
+        except StreamBrokenError:
             return  # the connection is cut: as good as any refusal
         receipt = await rogue.hears(m.Receipt)
         assert receipt.holdings == ()
@@ -256,7 +256,7 @@ def test_a_transfer_that_stops_half_way_leaves_nothing_under_a_final_name(fleet:
 
 def test_an_upload_that_nobody_asked_for_is_not_welcome(fleet: LocalFleet) -> None:
     async def barge_in(rogue: Rogue) -> None:
-        with pytest.raises(StreamBroken):
+        with pytest.raises(StreamBrokenError):
             await asyncio.to_thread(rogue.pusher, 51)
 
     meet(fleet, barge_in)

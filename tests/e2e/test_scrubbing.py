@@ -75,7 +75,7 @@ def test_a_file_is_read_from_the_disk_at_the_pace_that_is_set(tmp_path: Path) ->
     record = bench.arrive(some_bytes(2_500_000), record_of(some_bytes(2_500_000)))
     ((_, place),) = bench.publish(record).done
     read: list[int] = []
-    assert bench.depot.verify(place, read.append) == ""
+    assert bench.blobstore.verify(place, read.append) == ""
     assert sum(read) == 2_500_000
     assert max(read) <= 1 << 20
 

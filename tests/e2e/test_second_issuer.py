@@ -21,8 +21,8 @@ def test_a_hosts_file_with_one_issuer_is_warned_of() -> None:
     (alone,) = inspect_fleet(ALONE).warnings
     assert alone.message == "only a can issue certificates: if it is lost, nobody can join or renew"
     assert "spore issuer HOST" in alone.suggestion
-    draft = parse_fleet(ALONE.replace(", issuer: true", ""))
-    assert few_issuers(draft) == (
+    temp_file = parse_fleet(ALONE.replace(", issuer: true", ""))
+    assert few_issuers(temp_file) == (
         "no host is marked as an issuer: nobody can renew a certificate",
         "Mark two with `issuer: true`.",
     )

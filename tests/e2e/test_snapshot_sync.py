@@ -14,7 +14,7 @@ import pytest
 
 from node.demo.local_fleet import CLUSTER, LocalFleet
 from protocol.clock import COUNTER_BITS
-from storage.manifest.sketch_store import Sketchbook
+from storage.manifest.sketch_store import SketchStore
 from tests.benchmarks.bench_million import FIRST_MS, fill
 from tests.support.agents import GENEROUS_SECONDS
 from tests.support.loop_disks import loop_disk
@@ -57,9 +57,9 @@ def end_equal(fleet: LocalFleet, records: int, node: str = "b") -> None:
     fleet.stop()
     for rows in (f"SELECT * {ARTIFACTS} ORDER BY name", "SELECT * FROM holdings", "SELECT * FROM totals WHERE bytes"):
         assert read(fleet, "a", rows) == read(fleet, "b", rows)
-    kept = Sketchbook.load(manifest(fleet, node), CLUSTER).sketch
+    kept = SketchStore.load(manifest(fleet, node), CLUSTER).sketch
     read(fleet, node, "DELETE FROM sketch")
-    assert kept == Sketchbook.load(manifest(fleet, node), CLUSTER).sketch
+    assert kept == SketchStore.load(manifest(fleet, node), CLUSTER).sketch
     assert " fault: " not in fleet.nodes["a"].log.read_text() + fleet.nodes["b"].log.read_text()
 
 

@@ -106,14 +106,14 @@ def test_at_the_close_only_the_header_and_the_end_travel_to_those_who_got_the_gu
 
 
 def test_the_shards_of_a_checkpoint_travel_before_it_has_its_name(fleet: LocalFleet) -> None:
-    draft = fleet.nodes["a"].root / "checkpoints/run/tmp-checkpoint-5"
+    temp_file = fleet.nodes["a"].root / "checkpoints/run/tmp-checkpoint-5"
     written(fleet, "a", "checkpoints/run/tmp-checkpoint-5/training_args.bin", b"arguments")
     files = [begun(fleet, f"checkpoints/run/tmp-checkpoint-5/{name}") for name in ("a.weights", "z.weights")]
     grow(fleet, lambda: len(receivers(fleet, 2 * SIZE_BYTES_MIN)) == 2, *files)
     ahead, before = receivers(fleet), sent_bytes(fleet)
     contents = [closed(file) for file in files]
-    (draft / "trainer_state.json").write_text('{"global_step": 5}')
-    draft.rename(draft.with_name("checkpoint-5"))
+    (temp_file / "trainer_state.json").write_text('{"global_step": 5}')
+    temp_file.rename(temp_file.with_name("checkpoint-5"))
     for node in ahead:
         holds(fleet, node, "checkpoints/run/checkpoint-5/a.weights", contents[0])
         holds(fleet, node, "checkpoints/run/checkpoint-5/z.weights", contents[1])

@@ -85,7 +85,7 @@ def test_a_second_signal_ends_the_wait_for_a_last_checkpoint(fleet: LocalFleet) 
 
 def test_what_fits_into_the_budget_is_saved(fleet: LocalFleet) -> None:
     result = left_with(fleet, 1, FITS)
-    assert result.debts
+    assert result.backlog
     assert result.lost == [], result.report
 
 

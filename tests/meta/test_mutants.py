@@ -8,11 +8,11 @@ from tests.support.paths import ROOT
 
 sys.path.insert(0, str(ROOT / "tests/mutants"))
 
-from run import ALL, Breakage
+from run import ALL, Mutant
 
 
-@pytest.mark.parametrize("breakage", ALL, ids=lambda breakage: breakage.name)
-def test_a_breakage_is_one_place_of_the_code_and_leaves_it_readable(breakage: Breakage) -> None:
-    text = (ROOT / breakage.file).read_text()
-    assert text.count(breakage.old) == 1
-    compile(text.replace(breakage.old, breakage.new), breakage.file, "exec")
+@pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)
+def test_a_breakage_is_one_place_of_the_code_and_leaves_it_readable(mutant: Mutant) -> None:
+    text = (ROOT / mutant.file).read_text()
+    assert text.count(mutant.old) == 1
+    compile(text.replace(mutant.old, mutant.new), mutant.file, "exec")

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from breakages import GOSSIP, Breakage
+from breakages import GOSSIP, Mutant
 
-AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         GOSSIP,
         "keeps in its sketch what went from its rows",
         "simulations/fakes/manifest.py",
@@ -13,15 +13,15 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "tells what it heard before it is committed",
         "protocol/gossip/rumors.py",
-        "            self.ctx.commit(Batch(news), lambda: self._committed(news, peer, backlog))",
-        "            self.ctx.commit(Batch(news), lambda: None)\n            self._committed(news, peer, backlog)",
+        "            self.ctx.commit(Batch(rumors), lambda: self._committed(rumors, peer, backlog))",
+        "            self.ctx.commit(Batch(rumors), lambda: None)\n            self._committed(rumors, peer, backlog)",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "takes over what others say of its own disk",
         "protocol/gossip/rumors.py",
@@ -29,7 +29,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:\n            self._correct(holding)",
         "-x tests/protocol/core/test_spreading.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lets a peer believe what is outdated",
         "protocol/gossip/rumors.py",
@@ -37,7 +37,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:\n",
         "-x tests/protocol/core/test_spreading.py tests/protocol/core/test_comparing.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lets machines that can vanish delete what others made",
         "protocol/gossip/rumors.py",
@@ -45,7 +45,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "        return True",
         "-x tests/protocol/core/test_spreading.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "tells one neighbour only: every death cuts somebody off",
         "protocol/swim/rings.py",
@@ -53,7 +53,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "        return tuple(first)",
         "-x tests/protocol/test_rings.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "orders both rings alike",
         "protocol/swim/rings.py",
@@ -61,7 +61,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         'b"spore.ring.a", b"spore.ring.a"',
         "-x tests/protocol/test_rings.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lays nodes of one domain side by side",
         "protocol/swim/rings.py",
@@ -69,7 +69,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "    order_b = sorted(domains, key=lambda node: _position(node, PERSON_B))",
         "-x tests/protocol/test_rings.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "counts its own absence as the silence of others",
         "protocol/swim/state.py",
@@ -77,7 +77,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "            self.lived_ms += max(0, now_ms - self.now_ms)",
         "-x tests/protocol/test_swim.py tests/protocol/test_swim_returning.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lets others call it dead without a word",
         "protocol/swim/incarnation.py",
@@ -85,7 +85,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "            pass\n",
         "-x tests/protocol/test_swim.py -k refutes",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "begins each life with the incarnation of the first",
         "protocol/swim/claims.py",
@@ -93,7 +93,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "    return 1 << REFUTATION_BITS",
         "-x tests/protocol/test_swim_returning.py -k life",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "looks for the dead no more",
         "protocol/swim/reconnection.py",
@@ -101,7 +101,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "            pass\n",
         "-x tests/protocol/test_swim_returning.py -k dialled",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "forgets machines that will come back",
         "protocol/swim/reconnection.py",
@@ -109,7 +109,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "for node in view.absent()]",
         "-x tests/protocol/test_swim_returning.py -k reaped",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "takes every sketch for its own",
         "protocol/gossip/anti_entropy.py",
@@ -117,7 +117,7 @@ AGREEMENT_BREAKAGES: tuple[Breakage, ...] = (
         "        if True:\n",
         "-x tests/protocol/core/test_comparing.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "exchanges in vain for ever what a peer does not take",
         "protocol/gossip/anti_entropy.py",

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, GOSSIP, LOSING, Breakage
+from breakages import CORRUPTING, FILLING, GOSSIP, LOSING, Mutant
 
 ASKED = "What users ask for"
 
-ASKED_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+ASKED_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         GOSSIP,
         "starts as a node that the hosts file does not name",
         "node/pki/load_node.py",
@@ -15,7 +15,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "    if False:",
         "-x tests/e2e/test_starting.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "does not see that a work which should never end has ended",
         "node/runtime/context.py",
@@ -23,15 +23,15 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "            pass",
         "-x tests/node/agent/test_unexpected.py",
     ),
-    Breakage(
+    Mutant(
         ASKED,
         "calls copies in one domain durable over two",
         "protocol/placement/ranking.py",
-        "    return len(counting) >= around.copies and len({seat.domain for seat in counting}) >= needed",
+        "    return len(counting) >= around.copies and len({candidate.domain for candidate in counting}) >= needed",
         "    return len(counting) >= around.copies and len(counting) >= needed",
         "tests/protocol/test_placement.py",
     ),
-    Breakage(
+    Mutant(
         ASKED,
         "sends the token's secret to whoever answers",
         "node/enrollment/join.py",
@@ -39,7 +39,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "        context = unverified_join_context()",
         "-x tests/node/pki/test_join.py -k man_in_the_middle",
     ),
-    Breakage(
+    Mutant(
         ASKED,
         "does not say that a transfer stalls",
         "node/workflows/progress.py",
@@ -47,7 +47,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "            pass",
         "tests/node/cli/test_cli_files.py -k stalls",
     ),
-    Breakage(
+    Mutant(
         ASKED,
         "gives every provider the same bandwidth",
         "protocol/fleet.py",
@@ -55,7 +55,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "        provider = None",
         "-x tests/protocol/test_fleet.py",
     ),
-    Breakage(
+    Mutant(
         ASKED,
         "rehearses a fleet of its own making instead of the hosts file's",
         "node/cli/cmd/simulate.py",
@@ -63,15 +63,15 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "        None,",
         "tests/simulations/test_what_if.py -k is_exit_0",
     ),
-    Breakage(
+    Mutant(
         ASKED,
         "takes for durable what has too few receipts while it lists the risk",
         "protocol/replication/pending.py",
-        "(debt for debt in self.open.values() if debt.own)",
-        "(debt for debt in self.open.values() if debt.own and not debt.receipts)",
+        "(pending for pending in self.open.values() if pending.own)",
+        "(pending for pending in self.open.values() if pending.own and not pending.receipts)",
         "-x tests/protocol/core/test_waiting.py",
     ),
-    Breakage(
+    Mutant(
         ASKED,
         "publishes a snapshot that is not whole",
         "storage/blobstore/publication.py",
@@ -80,7 +80,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
         " tests/storage/test_published_files.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "never reads the root again once the kernel tells of changes",
         "node/ingest/watcher.py",
@@ -89,7 +89,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "-x tests/node/ingest/test_watcher.py tests/node/ingest/test_watcher_scans.py"
         " tests/node/ingest/test_watcher_paths.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "waits for room in a log that is full of what is dead",
         "node/runtime/group_commit.py",
@@ -97,7 +97,7 @@ ASKED_BREAKAGES: tuple[Breakage, ...] = (
         "            if logs or released:",
         "-x tests/node/agent/test_commits.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "removes what a mate of its store published and it has not heard of",
         "protocol/transfers/publication.py",

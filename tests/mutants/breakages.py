@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Breakage:
+class Mutant:
     """One breakage. `name` says in a sentence what the broken code would do."""
 
     heading: str

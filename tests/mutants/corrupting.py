@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, Breakage
+from breakages import CORRUPTING, Mutant
 
-CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+CORRUPTING_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         CORRUPTING,
         "takes a chunk without comparing its digest",
         "storage/blobstore/partials.py",
@@ -13,7 +13,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/storage/test_staging.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "serves a file that was changed since it was accepted",
         "storage/blobstore/blobs.py",
@@ -21,7 +21,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/storage/test_published_files.py tests/storage/test_acceptance.py tests/node/bulk/test_bulk.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "does not sync the folder of a published file",
         "storage/blobstore/publication.py",
@@ -29,7 +29,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/storage/test_power_loss_store.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "lets an older version that arrives late take the file's name",
         "protocol/replication/policy.py",
@@ -37,15 +37,15 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "if kind is None:",
         "-x tests/protocol/core/test_paths.py seeds partition",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "takes a superseded file for a new version at the next scan",
         "protocol/replication/deletion.py",
-        "        forget = (*(place.path for place in removable if place.private), *news)",
+        "        forget = (*(place.path for place in removable if place.private), *rumors)",
         "        forget = tuple(place.path for place in gone)",
         "tests/protocol/core/test_kills.py seeds crash",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "accepts a file that changed while it was read",
         "storage/blobstore/ingest.py",
@@ -53,7 +53,7 @@ CORRUPTING_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/storage/test_acceptance.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "replaces a live database beside its sidecars",
         "storage/blobstore/destinations.py",

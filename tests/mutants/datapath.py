@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, GOSSIP, Breakage
+from breakages import CORRUPTING, FILLING, GOSSIP, Mutant
 
-DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+DATAPATH_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         CORRUPTING,
         "reads a file through the cache while chunks are written past it",
         "storage/blobstore/direct_writes.py",
@@ -13,7 +13,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/storage/test_direct_writes.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "writes chunks into the file that a guess has taken the place of",
         "storage/blobstore/staged_bytes.py",
@@ -21,7 +21,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/storage/test_direct_writes.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "hashes chunks in the order in which their threads are ready",
         "storage/blobstore/hashing.py",
@@ -29,7 +29,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/storage/test_hashing.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "writes a chunk that is not what its digest says",
         "storage/blobstore/partials.py",
@@ -37,7 +37,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/storage/test_staging.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "blames a peer for a chunk that a damaged older version of our own made wrong",
         "node/bulk/range_reader.py",
@@ -45,7 +45,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "            raise",
         "-x tests/node/bulk/test_block_delta.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "compares blocks with an older version that was changed since",
         "node/bulk/store.py",
@@ -53,7 +53,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "    if at < len(view):",
         "-x tests/node/bulk/test_block_delta.py tests/node/bulk/test_bulk.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "sends whole chunks although an older version has nearly all of their blocks",
         "node/bulk/range_reader.py",
@@ -61,7 +61,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "        return False",
         "-x tests/node/bulk/test_block_delta.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "fetches chunks that lie here under another name",
         "storage/blobstore/reuse.py",
@@ -69,7 +69,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "            if False:",
         "-x tests/node/bulk/test_block_delta.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "never tries a way again whose probing transfer was lost",
         "protocol/links/breakers.py",
@@ -77,7 +77,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "            breaker.failures, breaker.waits, 1 << 62, trying=True, why=breaker.why",
         "-x tests/node/bulk/test_breakers.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "goes on dialling a peer that failed three times in a row",
         "protocol/links/breakers.py",
@@ -85,7 +85,7 @@ DATAPATH_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:\n            return False",
         "-x tests/node/bulk/test_breakers.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "begins each round of the scrubber anew after a restart and never comes to its end",
         "protocol/maintenance/scrub_round.py",

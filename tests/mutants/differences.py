@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, Breakage
+from breakages import CORRUPTING, FILLING, Mutant
 
 _WIRE, _SAVES = "-x tests/node/bulk/test_xor_delta.py", "-x tests/storage/test_delta_base.py"
 
-DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+DIFFERENCE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         CORRUPTING,
         "blames a peer for a difference that a damaged older version made wrong",
         "node/bulk/range_reader.py",
@@ -15,7 +15,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
         "        self._writer.write(index, buffer, len(view), blocks)",
         f"{_WIRE} -k damaged",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "makes differences of chunks that have not come yet",
         "node/bulk/server.py",
@@ -23,7 +23,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
         "            pass",
         f"{_WIRE} -k passes",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "stops serving weights because the version before them was changed",
         "node/bulk/xor_delta.py",
@@ -31,7 +31,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
         "            with suppress():\n                packed =",
         f"{_WIRE} -k cut_off",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "unpacks with as large a window as a peer's frame asks for",
         "node/bulk/xor_delta.py",
@@ -39,7 +39,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
         "ZstdDecompressor()",
         f"{_WIRE} -k no_more",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "packs weights that have nothing in common with those before",
         "node/bulk/xor_delta.py",
@@ -47,7 +47,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
         "        return True",
         f"{_WIRE} -k anew",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "keeps replaced weights open on a disk that is at its cap",
         "storage/blobstore/disk_space.py",
@@ -55,7 +55,7 @@ DIFFERENCE_BREAKAGES: tuple[Breakage, ...] = (
         "kept = self._guessed_bytes()",
         f"{_SAVES} -k room",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "keeps a copy of weights whose kind keeps one version",
         "storage/blobstore/delta_base_cache.py",

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, LOSING, Breakage
+from breakages import CORRUPTING, LOSING, Mutant
 
-EDGE_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+EDGE_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         LOSING,
         "takes every file at a path for a copy, and replaces what a user wrote",
         "protocol/replication/policy.py",
@@ -13,7 +13,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "        if place.digest == NO_DIGEST:",
         "seeds swarm",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "replaces a file that came to lie there after the core had looked",
         "storage/blobstore/destinations.py",
@@ -22,7 +22,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
         " tests/storage/test_published_files.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "reads a file that is nobody's artifact",
         "storage/blobstore/destinations.py",
@@ -31,7 +31,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
         " tests/storage/test_published_files.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "lets the last version of another writer go with the count",
         "protocol/replication/retention.py",
@@ -39,7 +39,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "        if version.origin:",
         "-x tests/protocol/core/test_conflicts.py seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "records what another writer saved last only after its own version",
         "protocol/replication/acceptance.py",
@@ -47,7 +47,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "        rows = Rows((record,), held + self._withdrawals(replaced))",
         "-x tests/protocol/core/test_conflicts.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "never names what was outranked in a partition",
         "protocol/replication/conflicts.py",
@@ -55,7 +55,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "        ours = list[Record]()",
         "-x tests/protocol/core/test_conflicts.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "lets a database that was begun anew take the old games along",
         "protocol/replication/acceptance.py",
@@ -63,15 +63,15 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "        begun_anew = list[Record]()",
         "-x tests/protocol/core/test_conflicts.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "forgets what it accepted when the name it was saved under is deleted",
         "protocol/replication/retention.py",
-        "here and (owed or not (self.debts.enough(apart, 0, 0) or self._is_aged(apart))):",
+        "here and (unreplicated or not (self.backlog.enough(apart, 0, 0) or self._is_aged(apart))):",
         "apart.digest != record.digest:",
         "-x tests/protocol/core/test_conflicts.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "brings a file that programs read unasked under its own name",
         "protocol/replication/policy.py",
@@ -79,7 +79,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "        others = False",
         "-x tests/protocol/core/test_own_files.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "takes a database that was begun anew for the old one that goes on",
         "node/ingest/sqlite/reset_detection.py",
@@ -87,7 +87,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "return True",
         "-x tests/node/ingest/test_reset_detection.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "does not know a database by its first bytes",
         "node/ingest/stability.py",
@@ -95,7 +95,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "writer_of(descriptor), False",
         "-x tests/node/ingest/test_databases.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "opens a live database that a process on another host has open",
         "node/ingest/sqlite/scheduler.py",
@@ -103,7 +103,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "if named is not None else True",
         "-x tests/node/ingest/test_databases.py -k shared_root",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "lets the newest removed checkpoint go first when the disk runs full",
         "protocol/replication/deletion.py",
@@ -111,7 +111,7 @@ EDGE_BREAKAGES: tuple[Breakage, ...] = (
         "(d.receipts), -d.record.hlc)",
         "-x tests/protocol/core/test_full_disk.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "does not end its first scan while something cannot be taken in",
         "node/ingest/preexisting.py",

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from breakages import FILLING, Breakage
+from breakages import FILLING, Mutant
 
-FILLING_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+FILLING_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         FILLING,
         "takes bytes for others although the disk is at its cap",
         "protocol/transfers/inbound.py",
@@ -13,7 +13,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "seeds disk-full",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "reserves room without looking at the cap",
         "storage/blobstore/disk_space.py",
@@ -21,7 +21,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "        if not self._accepting:",
         "-x tests/storage/test_disk_space.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "never gives back what a transfer reserved",
         "protocol/transfers/inbound.py",
@@ -29,7 +29,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "        pass\n\n    # --- upkeep ---",
         "tests/protocol/core/test_receiving.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "keeps receiving for a sender that is gone",
         "protocol/transfers/inbound.py",
@@ -37,7 +37,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "x.peer == peer and not self.publications.is_under_way(x)]:\n            pass\n",
         "tests/protocol/core/test_receiving.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "takes a disk of unknown size for one with room",
         "storage/blobstore/disk_space.py",
@@ -45,7 +45,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "        if usage is None:\n            return",
         "-x tests/storage/test_disk_space.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "takes any number of transfers at once",
         "protocol/transfers/inbound.py",
@@ -53,7 +53,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "        full = ",
         "tests/protocol/core/test_receiving.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "commits every put for itself",
         "node/runtime/group_commit.py",
@@ -61,7 +61,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "        group, self._queue = self._queue[:2], self._queue[2:]",
         "-x tests/node/agent/test_commits.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "asks for the same bytes twice in one offer",
         "protocol/transfers/inbound.py",
@@ -69,7 +69,7 @@ FILLING_BREAKAGES: tuple[Breakage, ...] = (
         "            verdict = self._verdict(record)",
         "tests/protocol/core/test_receiving.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "begins every interrupted transfer anew",
         "storage/blobstore/partials.py",

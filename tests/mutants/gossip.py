@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from breakages import GOSSIP, Breakage
+from breakages import GOSSIP, Mutant
 
-GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+GOSSIP_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         GOSSIP,
         "remembers as seen what failed to be committed",
         "protocol/context.py",
@@ -13,7 +13,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "seeds disk-full",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "offers artifacts to nodes that are excluded",
         "protocol/placement/ranking.py",
@@ -21,7 +21,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "        if member.accepting and receives",
         "tests/protocol/test_placement.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lets versions below a tombstone live",
         "protocol/replication/retention.py",
@@ -29,7 +29,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "            if False:\n                unnamed",
         "seeds first-light",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "does not say that a file it held is gone",
         "protocol/replication/acceptance.py",
@@ -37,7 +37,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "        rows = Rows()",
         "seeds first-light",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "gives a dead neighbour up after one dial",
         "protocol/swim/reconnection.py",
@@ -45,7 +45,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "        self._retries[node] = (now_ms + (1 << 40), min",
         "tests/protocol/test_swim_returning.py -k dialled_for_ever",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "follows a clock that is years ahead",
         "protocol/clock.py",
@@ -53,15 +53,15 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "        if True:",
         "tests/protocol/test_clock.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "judges durability without its own store instead of the origin's",
         "protocol/replication/pending.py",
-        "        return self.members.seats(self.origin_store(record), record.kind)",
-        "        return self.members.seats(self.ctx.store, record.kind)",
+        "        return self.members.candidates(self.origin_store(record), record.kind)",
+        "        return self.members.candidates(self.ctx.store, record.kind)",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "takes names that lead out of the root",
         "protocol/names.py",
@@ -69,7 +69,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/test_names.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lets one row that cannot be stored stop all others",
         "storage/manifest/writer.py",
@@ -77,7 +77,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "            for row, single in single_rows(batch):\n                reason = str(row)",
         "-x tests/storage/test_manifest_rows.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "believes a node that says it is another",
         "node/network/sessions.py",
@@ -85,7 +85,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/node/network/test_sessions_ending.py tests/e2e/test_rogue.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "queues without end for a peer that does not read",
         "node/network/session.py",
@@ -94,7 +94,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/node/network/test_sessions.py tests/node/network/test_sessions_ending.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "reads messages of any size",
         "protocol/wire/codec.py",
@@ -102,7 +102,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "    if False:",
         "-x tests/protocol/test_wire.py tests/protocol/test_wire_errors.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lets the files of one member of a group stand in the way of the others",
         "storage/blobstore/destinations.py",
@@ -111,7 +111,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "-x tests/storage/test_publication.py tests/storage/test_publication_together.py"
         " tests/storage/test_published_files.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "keeps the rows of a node that joins anew: what was deleted meanwhile rises",
         "storage/manifest/rejoining.py",
@@ -119,7 +119,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         '_FORGET = ("holdings",',
         "-x tests/node/pki/test_rejoining.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "forgets deletes after seconds: who was away meanwhile brings them back to life",
         "protocol/replication/retention.py",
@@ -127,15 +127,15 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "TOMBSTONE_MS = 5_000",
         "seeds deletes",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "joins anew after months with all that it knew",
         "simulations/engine/disks.py",
-        "        self.catalogue.restore(Tables(places=tables.places, paths=tables.paths, last_hlc=tables.last_hlc))\n",
+        "        self.catalog.restore(Tables(places=tables.places, paths=tables.paths, last_hlc=tables.last_hlc))\n",
         "        del tables\n",
         "seeds deletes",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "keeps tombstones for ever",
         "protocol/replication/retention.py",
@@ -143,7 +143,7 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "return False",
         "-x tests/protocol/core/test_retention.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "drops a tombstone before what it deletes",
         "protocol/replication/retention.py",
@@ -151,23 +151,23 @@ GOSSIP_BREAKAGES: tuple[Breakage, ...] = (
         "outlived = self._outlived(version)",
         "-x tests/protocol/core/test_retention.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "forgets who has bytes no more while a record counts their copies",
         "protocol/replication/withdrawals.py",
-        " if not self.ctx.catalogue.sharers(digest) and not self.ctx.coming(digest)]",
+        " if not self.ctx.catalog.sharers(digest) and not self.ctx.coming(digest)]",
         "]",
         "-x tests/protocol/core/test_withdrawals.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lets a copy of a connected node take its place",
         "protocol/swim/machine.py",
-        "        self.circle.out.append(Verdict(peer, challenge.instance, False, why))",
-        "        self.circle.out.append(Verdict(peer, challenge.instance, True, why))",
+        "        self.swim_state.out.append(Verdict(peer, challenge.instance, False, why))",
+        "        self.swim_state.out.append(Verdict(peer, challenge.instance, True, why))",
         "-x tests/protocol/test_swim.py tests/protocol/test_swim_returning.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lets newcomers in without asking the core",
         "node/network/sessions.py",

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, Breakage
+from breakages import CORRUPTING, FILLING, Mutant
 
-DEPOT, ORIGIN = "storage/blobstore/speculative.py", "node/ingest/open_files.py"
+BLOBSTORE, ORIGIN = "storage/blobstore/speculative.py", "node/ingest/open_files.py"
 TESTS = "-x tests/node/bulk/test_speculative.py"
 
-GUESS_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+GUESS_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         CORRUPTING,
         "counts a guessed chunk that its writer has patched since",
         "protocol/replication/speculative.py",
@@ -16,7 +16,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
         "if index in guessed]",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "loses the chunks that had come before a guess took the place of their file",
         "storage/blobstore/partials.py",
@@ -24,7 +24,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
         "",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "publishes the end of a guess at a file that was cut shorter",
         "storage/blobstore/staged_bytes.py",
@@ -32,7 +32,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
         "",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "guesses at a database between two commits",
         ORIGIN,
@@ -40,7 +40,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
         "self.barred |= False",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "guesses on with whatever file has taken the name",
         ORIGIN,
@@ -48,7 +48,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "refuses real work for the room that guesses take",
         "storage/blobstore/disk_space.py",
@@ -56,23 +56,23 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
         "pass",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "lets guesses grow past the cap",
-        DEPOT,
-        "return fits and self._room.can_spare(size_bytes + CHUNK_BYTES)",
+        BLOBSTORE,
+        "return fits and self._space.can_spare(size_bytes + CHUNK_BYTES)",
         "return fits",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "keeps the guesses of an origin that has died",
-        DEPOT,
+        BLOBSTORE,
         "                if self.clock() - guess.heard_seconds > LEASE_SECONDS:",
         "                if False:",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "sends guesses beside real bytes",
         "node/bulk/speculative_sender.py",
@@ -80,7 +80,7 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
         "while False:",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "guesses for ever at a file that is begun anew again and again",
         "node/agent/speculative_upload.py",
@@ -88,15 +88,15 @@ GUESS_BREAKAGES: tuple[Breakage, ...] = (
         ":",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "offers an artifact to others than those who got its guess",
         "protocol/transfers/outbound.py",
-        "pool(debt.record.ranked_by,",
-        "pool(debt.record.digest,",
+        "pool(pending.record.ranked_by,",
+        "pool(pending.record.digest,",
         TESTS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "lets stores that got no guess fetch its artifact as well",
         "protocol/replication/policy.py",

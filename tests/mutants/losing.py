@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from breakages import FILLING, LOSING, Breakage
+from breakages import FILLING, LOSING, Mutant
 
-LOSING_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+LOSING_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         LOSING,
         "says nothing of a file that was saved anew before it left an excluded node",
         "protocol/replication/acceptance.py",
@@ -13,7 +13,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        if replaced is not None and not self.ctx.excluded:",
         "-x tests/protocol/core/test_losing.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "goes on stating a file that went together with its private copy",
         "protocol/transfers/publication.py",
@@ -21,7 +21,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "self.ctx.holding(digest, False) for digest in last[:0])",
         "-x tests/protocol/core/test_losing.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "forgets the version that made room just before a crash",
         "storage/blobstore/private.py",
@@ -29,7 +29,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            if recorded and all(map(self._stands, recorded)):",
         "-x tests/storage/test_published_files.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "takes the files of a disk that was attached elsewhere for others",
         "storage/blobstore/safe_paths.py",
@@ -37,7 +37,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "    return place.device == stamp.device and place.inode == stamp.inode and ",
         "-x tests/storage/test_revalidation.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "believes the size and time of a file",
         "storage/blobstore/revalidation.py",
@@ -45,7 +45,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            likeness = Likeness.SAME",
         "-x tests/storage/test_revalidation.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "lets others give up their copies for a file that was read in part",
         "storage/blobstore/blobstore.py",
@@ -53,15 +53,15 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "                blob = self._open_file(digest)",
         "-x tests/storage/test_revalidation.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "has only the user's name for a file too large to copy",
         "storage/blobstore/ingest.py",
-        "        draft = self._private.second_name(self._store.root / relpath, stamp)",
-        "        draft = None",
+        "        temp_file = self._private.second_name(self._store.root / relpath, stamp)",
+        "        temp_file = None",
         "-x tests/storage/test_hard_links.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "waits for ever for a receipt that a full disk did not take",
         "protocol/core.py",
@@ -69,7 +69,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/protocol/core/test_pushing.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "tells, pushes and answers before anything is on the disk",
         "protocol/context.py",
@@ -77,7 +77,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        then()\n        self._started.append(Started(self._seq, batch, lambda: None, failed or self._shrug))",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "sends the receipt before the file has its name",
         "protocol/transfers/publication.py",
@@ -88,7 +88,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            self.ctx.commit(Batch(rows), lambda: self._committed(rows, records, incoming))\n",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "sends the receipt before the holding is committed",
         "protocol/transfers/publication.py",
@@ -96,39 +96,39 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        done()\n        self.ctx.commit(batch, lambda: None)",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "counts receipts by the node that sent them: an NFS pair counts twice",
         "protocol/replication/pending.py",
-        "            debt.receipts[holding.store] = self._seat(holding)",
-        "            debt.receipts[holding.node.encode()] = self._seat(holding)",
+        "            pending.receipts[holding.store] = self._candidate(holding)",
+        "            pending.receipts[holding.node.encode()] = self._candidate(holding)",
         "tests/protocol/core/test_pushing.py -k two_nodes_of_one_store_are_one_receipt",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "counts the origin's own store as a receipt",
         "protocol/replication/pending.py",
-        "        if holding.store in (debt.origin_store, self.without) or holding.node == debt.record.origin:",
+        "        if holding.store in (pending.origin_store, self.without) or holding.node == pending.record.origin:",
         "        if holding.store == self.without:",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "lets the WAL entry go after the first receipt",
         "protocol/replication/pending.py",
-        "        if not self._is_durable(debt.record, debt.receipts, debt.copies, 0):",
-        "        if not debt.receipts:",
+        "        if not self._is_durable(pending.record, pending.receipts, pending.copies, 0):",
+        "        if not pending.receipts:",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "drops older versions before the newest is durable",
         "protocol/replication/retention.py",
-        "        if len(ranked) <= keep or (kind is not None and not self.debts.enough(newest, 0, 0)):",
+        "        if len(ranked) <= keep or (kind is not None and not self.backlog.enough(newest, 0, 0)):",
         "        if len(ranked) <= keep:",
         "tests/protocol/core/test_retention.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "removes bytes that another name still needs",
         "protocol/replication/deletion.py",
@@ -136,39 +136,39 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "if digest]",
         "tests/protocol/core/test_retention.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "counts whoever has the bytes, if only for a name that may be deleted",
         "protocol/replication/pending.py",
-        "            debt.knowing = (self.ctx.store,)",
-        "            debt.knowing = None",
+        "            pending.knowing = (self.ctx.store,)",
+        "            pending.knowing = None",
         "seeds deletes",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "says that it has the bytes, and does not write down for which name",
         "protocol/transfers/inbound.py",
-        "        return held and self.ctx.catalogue.record(record.key) is None",
+        "        return held and self.ctx.catalog.record(record.key) is None",
         "        return False",
         "tests/protocol/core/test_receiving.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "leaves bytes put again to the node that accepted them first",
         "protocol/replication/acceptance.py",
-        "        return stays or self._protected(put) or self.debts.enough(current, 0, 0)",
+        "        return stays or self._protected(put) or self.backlog.enough(current, 0, 0)",
         "        return True",
         "tests/protocol/core/test_losing.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "leaves without naming what only this node has",
         "protocol/shutdown/sequence.py",
-        "            self.ctx.emit(Exit(tuple(debt.record for debt in self.debts.own_open()), farewell))",
+        "            self.ctx.emit(Exit(tuple(pending.record for pending in self.backlog.own_open()), farewell))",
         "            self.ctx.emit(Exit((), farewell))",
         "tests/protocol/core/test_waiting.py seeds first-light",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "stamps a new version by the wall clock alone",
         "protocol/replication/acceptance.py",
@@ -176,7 +176,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "self._put_version(put, self.ctx.now_ms << 16, versions)",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "forgets at the start what the WAL still promises",
         "protocol/core.py",
@@ -185,7 +185,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            self.ctx.clock.restate(min(entry.record.hlc, event.last_hlc) or entry.record.hlc)\n",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "appends to the WAL without syncing it",
         "storage/wal/log.py",
@@ -193,7 +193,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            pass",
         "-x tests/storage/test_power_loss_wal.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "publishes over an older version without keeping it",
         "storage/blobstore/publication.py",
@@ -201,7 +201,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            pass",
         "-x tests/storage/test_publication.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "takes files for deleted while their disk is away",
         "storage/blobstore/store.py",
@@ -209,7 +209,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            return True",
         "-x tests/storage/test_disk_unavailable.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "publishes two nodes' files of one name at one path",
         "protocol/names.py",
@@ -217,7 +217,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/test_names.py tests/protocol/core/test_paths.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "passes over what is large",
         "protocol/replication/acceptance.py",
@@ -225,7 +225,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        if put.size > 50 << 20:\n            return\n        refusal = self._refusal(put)\n",
         "seeds first-light",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "stays until everything is safe, whatever the deadline",
         "protocol/shutdown/sequence.py",
@@ -233,7 +233,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        if working:",
         "tests/protocol/core/test_waiting.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "answers who waits for copies before they stand",
         "protocol/replication/pending.py",
@@ -241,7 +241,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        if True:\n            self._answer(wait",
         "seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "gives a file its name before its record is written: after a crash old would beat new",
         "protocol/transfers/publication.py",
@@ -249,7 +249,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        self._name(op, records)\n        return\n",
         "tests/protocol/core/test_receiving.py seeds crash",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "drops a version while its bytes take their name",
         "protocol/context.py",
@@ -257,7 +257,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        return record.key in self._records.get(record.name, {})",
         "tests/protocol/core/test_kills.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "drops versions after a start before the root was read",
         "protocol/replication/retention.py",
@@ -265,7 +265,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "tests/protocol/core/test_kills.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "forgets where a referenced file went when a newer version took its path",
         "protocol/core.py",
@@ -273,7 +273,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            Batch(rows, () if known else places),",
         "tests/protocol/core/test_kills.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "gives up a copy by what rows say, without asking its holders",
         "protocol/maintenance/eviction.py",
@@ -281,7 +281,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        for each in chosen:\n            self._drop(Asking(each.record, 0, {}, False, {b'': None}))\n",
         "tests/protocol/core/test_eviction.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "counts a holder that has lost its file as one that confirms",
         "protocol/maintenance/eviction.py",
@@ -289,7 +289,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            if peer in self.members.alive:",
         "tests/protocol/core/test_eviction.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "of two that give up the same content lets both go on",
         "protocol/maintenance/eviction.py",
@@ -297,15 +297,15 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "            if False:\n                return False",
         "tests/protocol/core/test_eviction.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "gives up what it has promised to keep",
         "protocol/replication/deletion.py",
-        "if digest in self.promised or self.debts.of(digest)",
-        "if self.debts.of(digest)",
+        "if digest in self.promised or self.backlog.of(digest)",
+        "if self.backlog.of(digest)",
         "tests/protocol/core/test_eviction.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "gives up a file that a user put there",
         "protocol/replication/deletion.py",
@@ -313,7 +313,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "    return True or",
         "tests/protocol/core/test_eviction.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "gives up copies while a hosts file is rolled out",
         "protocol/maintenance/eviction.py",
@@ -321,7 +321,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "tests/protocol/core/test_eviction.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "gives up older checkpoints while newer ones are not durable",
         "protocol/replication/series.py",
@@ -329,15 +329,15 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "tests/protocol/core/test_series.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "gives up the last copy of an older checkpoint",
         "protocol/maintenance/eviction.py",
-        "            if not durable(receipts, unranked(seats, copies), seats):",
-        "            if not spared and not durable(receipts, unranked(seats, copies), seats):",
+        "            if not durable(receipts, unranked(candidates, copies), candidates):",
+        "            if not spared and not durable(receipts, unranked(candidates, copies), candidates):",
         "tests/protocol/core/test_series.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "gives up a user's own file with the copies of a rotated put",
         "protocol/replication/deletion.py",
@@ -345,7 +345,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "ours == [self.ctx.node]",
         "seeds checkpoints",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "takes a run's newest checkpoints for its oldest",
         "protocol/replication/series.py",
@@ -353,7 +353,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "later = member.order < order and",
         "seeds convergence",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "repairs in the order in which it finds, not by danger",
         "protocol/replication/repair.py",
@@ -361,7 +361,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "Danger(0, 0, 0, record.key)",
         "tests/protocol/core/test_repairing.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "believes a mate by its store's UUID alone: a copied root passes for a shared one",
         "protocol/maintenance/shared_root.py",
@@ -369,7 +369,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        if True:",
         "tests/protocol/core/test_sharing.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "goes on sending to a host that came to be excluded",
         "protocol/transfers/outbound.py",
@@ -377,7 +377,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        return False and not all(",
         "tests/protocol/core/test_barred.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "counts what is held for others without what came since the last count",
         "storage/blobstore/disk_space.py",
@@ -385,7 +385,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        return self._held_bytes() + self._reserved_bytes",
         "tests/storage/test_disk_space.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "takes a folder for a checkpoint before its last file is there",
         "simulations/fakes/watcher.py",
@@ -393,7 +393,7 @@ LOSING_BREAKAGES: tuple[Breakage, ...] = (
         "        if not files:",
         "seeds checkpoints",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "makes folders of checkpoints while an older member refuses them",
         "protocol/gossip/capabilities.py",

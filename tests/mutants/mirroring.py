@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from breakages import Breakage
+from breakages import Mutant
 
 MIRRORS = "Mirrors"
 
-MIRROR_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+MIRROR_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         MIRRORS,
         "overwrites what was edited at the destination",
         "node/mirror/endpoint/destination.py",
@@ -15,7 +15,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "True or",
         "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "trusts size and time at the destination",
         "node/mirror/endpoint/destination.py",
@@ -23,7 +23,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "0",
         "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "forgets what it renamed before it died",
         "node/mirror/endpoint/destination.py",
@@ -31,7 +31,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "renames before it has synced",
         "node/mirror/endpoint/receiver.py",
@@ -39,7 +39,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "pass",
         "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "deletes what is only ignored",
         "node/mirror/endpoint/sender.py",
@@ -47,7 +47,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "deletes everything when the source is empty",
         "node/mirror/endpoint/sender.py",
@@ -55,7 +55,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "sends a mix of two versions",
         "node/mirror/endpoint/sender.py",
@@ -63,7 +63,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "pass",
         "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "gives unverified bytes a name",
         "node/mirror/endpoint/staging.py",
@@ -71,7 +71,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "removes a job's results with an earlier folder",
         "node/mirror/endpoint/generations.py",
@@ -79,7 +79,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "else:",
         "-x tests/node/mirror/test_mirror_endpoints.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "follows links out of a place",
         "node/mirror/endpoint/folder.py",
@@ -87,7 +87,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "os.O_DIRECTORY",
         "-x tests/node/mirror/test_mirror_permissions.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "writes below the root",
         "node/mirror/permissions.py",
@@ -95,7 +95,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "right if",
         "-x tests/node/mirror/test_mirror_permissions.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "lets the first line of an ignore file decide",
         "node/mirror/gitignore.py",
@@ -103,7 +103,7 @@ MIRROR_BREAKAGES: tuple[Breakage, ...] = (
         "self._ignores[0]",
         "-x tests/node/mirror/test_mirror_rules.py",
     ),
-    Breakage(
+    Mutant(
         MIRRORS,
         "is starved by constant edits",
         "node/mirror/mirror.py",

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from breakages import GOSSIP, LOSING, Breakage
+from breakages import GOSSIP, LOSING, Mutant
 
-ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         LOSING,
         "counts its own copies while it is drained",
         "protocol/shutdown/drain.py",
-        '        self.debts.without = b"" if self.members.has_mates() else self.ctx.store',
-        '        self.debts.without = b""',
+        '        self.backlog.without = b"" if self.members.has_root_peers() else self.ctx.store',
+        '        self.backlog.without = b""',
         "tests/protocol/core/test_draining.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "calls a node safe to stop after the first page",
         "protocol/shutdown/drain.py",
@@ -21,7 +21,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "tests/protocol/core/test_draining.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "refuses what is written on a drained node",
         "protocol/shutdown/drain.py",
@@ -29,7 +29,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "        self.hold_nothing_more(True, False)",
         "tests/protocol/core/test_draining.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "counts what a removed node held for a minute more",
         "protocol/gossip/members.py",
@@ -37,7 +37,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "        left = self.standing(node) is Standing.LEFT",
         "tests/protocol/core/test_removing.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "is brought back by what others tell of a removed node",
         "protocol/gossip/members.py",
@@ -45,7 +45,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "self.swim.is_alive(node) and node != self.ctx.node:",
         "tests/protocol/core/test_removing.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "forgets at a restart who was removed",
         "protocol/gossip/removed_nodes.py",
@@ -53,7 +53,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "            if False:",
         "tests/protocol/core/test_removing.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "lets in whom a retired authority admitted",
         "node/pki/tls.py",
@@ -61,7 +61,7 @@ ROLLOUT_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "tests/node/pki/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         GOSSIP,
         "takes a new authority from an issuer that shares none with it",
         "node/pki/identity.py",

@@ -23,43 +23,43 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
-from agreement import AGREEMENT_BREAKAGES
-from asked import ASKED_BREAKAGES
-from breakages import Breakage
-from corrupting import CORRUPTING_BREAKAGES
-from datapath import DATAPATH_BREAKAGES
-from differences import DIFFERENCE_BREAKAGES
-from edge import EDGE_BREAKAGES
-from filling import FILLING_BREAKAGES
-from gossip import GOSSIP_BREAKAGES
-from guesses import GUESS_BREAKAGES
-from losing import LOSING_BREAKAGES
-from mirroring import MIRROR_BREAKAGES
-from rollout import ROLLOUT_BREAKAGES
-from safety import SAFETY_BREAKAGES
-from shortcuts import SHORTCUT_BREAKAGES
-from spot import SPOT_BREAKAGES
-from swarms import SWARM_BREAKAGES
-from transports import TRANSPORT_BREAKAGES
+from agreement import AGREEMENT_MUTANTS
+from asked import ASKED_MUTANTS
+from breakages import Mutant
+from corrupting import CORRUPTING_MUTANTS
+from datapath import DATAPATH_MUTANTS
+from differences import DIFFERENCE_MUTANTS
+from edge import EDGE_MUTANTS
+from filling import FILLING_MUTANTS
+from gossip import GOSSIP_MUTANTS
+from guesses import GUESS_MUTANTS
+from losing import LOSING_MUTANTS
+from mirroring import MIRROR_MUTANTS
+from rollout import ROLLOUT_MUTANTS
+from safety import SAFETY_MUTANTS
+from shortcuts import SHORTCUT_MUTANTS
+from spot import SPOT_MUTANTS
+from swarms import SWARM_MUTANTS
+from transports import TRANSPORT_MUTANTS
 
 ALL = (
-    *LOSING_BREAKAGES,
-    *CORRUPTING_BREAKAGES,
-    *FILLING_BREAKAGES,
-    *GOSSIP_BREAKAGES,
-    *ASKED_BREAKAGES,
-    *AGREEMENT_BREAKAGES,
-    *ROLLOUT_BREAKAGES,
-    *SPOT_BREAKAGES,
-    *SWARM_BREAKAGES,
-    *GUESS_BREAKAGES,
-    *DATAPATH_BREAKAGES,
-    *DIFFERENCE_BREAKAGES,
-    *SHORTCUT_BREAKAGES,
-    *EDGE_BREAKAGES,
-    *MIRROR_BREAKAGES,
-    *TRANSPORT_BREAKAGES,
-    *SAFETY_BREAKAGES,
+    *LOSING_MUTANTS,
+    *CORRUPTING_MUTANTS,
+    *FILLING_MUTANTS,
+    *GOSSIP_MUTANTS,
+    *ASKED_MUTANTS,
+    *AGREEMENT_MUTANTS,
+    *ROLLOUT_MUTANTS,
+    *SPOT_MUTANTS,
+    *SWARM_MUTANTS,
+    *GUESS_MUTANTS,
+    *DATAPATH_MUTANTS,
+    *DIFFERENCE_MUTANTS,
+    *SHORTCUT_MUTANTS,
+    *EDGE_MUTANTS,
+    *MIRROR_MUTANTS,
+    *TRANSPORT_MUTANTS,
+    *SAFETY_MUTANTS,
 )
 ROOT = Path(__file__).resolve().parents[2]
 COPIED = ("protocol", "storage", "node", "simulations", "tests", "pyproject.toml", "distributed_hosts.yaml")
@@ -123,26 +123,26 @@ def summary(output: str, errors: str) -> str:
     return (failed or lines or ["it failed without a word"])[0 if failed else -1][:110]
 
 
-def broken(breakage: Breakage, folder: Path) -> str:
+def broken(mutant: Mutant, folder: Path) -> str:
     """Apply one breakage to a copy and see what notices."""
     tree = folder / "tree"
     copy_tree(tree)
-    target = tree / breakage.file
+    target = tree / mutant.file
     text = target.read_text()
-    count = text.count(breakage.old)
+    count = text.count(mutant.old)
     if count != 1:
-        raise SystemExit(f"{breakage.file} holds the text of {breakage.name!r} {count} times: bring it up to date")
-    mutated = text.replace(breakage.old, breakage.new)
-    compile(mutated, breakage.file, "exec")
+        raise SystemExit(f"{mutant.file} holds the text of {mutant.name!r} {count} times: bring it up to date")
+    mutated = text.replace(mutant.old, mutant.new)
+    compile(mutated, mutant.file, "exec")
     target.write_text(mutated)
-    return caught_by(breakage.command, tree)
+    return caught_by(mutant.command, tree)
 
 
-def in_a_folder(breakage: Breakage) -> tuple[Breakage, str, float]:
+def in_a_folder(mutant: Mutant) -> tuple[Mutant, str, float]:
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="mutant-") as folder:
-        caught = broken(breakage, Path(folder).resolve())
-    return breakage, caught, time.monotonic() - started
+        caught = broken(mutant, Path(folder).resolve())
+    return mutant, caught, time.monotonic() - started
 
 
 def unbroken(line: str) -> str:
@@ -154,19 +154,19 @@ def unbroken(line: str) -> str:
 
 def main(words: list[str], workers: int) -> int:
     chosen = [b for b in ALL if all(word.lower() in f"{b.heading} {b.name} {b.command}".lower() for word in words)]
-    lines = list(dict.fromkeys(breakage.command for breakage in chosen))
+    lines = list(dict.fromkeys(mutant.command for mutant in chosen))
     with ThreadPoolExecutor(workers) as pool:
         failing = {
             line: complaint for line, complaint in zip(lines, pool.map(unbroken, lines), strict=True) if complaint
         }
         for line, complaint in failing.items():
             print(f"proves nothing: the unbroken code fails `{line}`: {complaint}", flush=True)
-        chosen = [breakage for breakage in chosen if breakage.command not in failing]
+        chosen = [mutant for mutant in chosen if mutant.command not in failing]
         survivors = 0
-        for breakage, caught, seconds in pool.map(in_a_folder, chosen):
+        for mutant, caught, seconds in pool.map(in_a_folder, chosen):
             survivors += not caught
             verdict = f"caught in {seconds:3.0f} s" if caught else "SURVIVED      "
-            print(f"{verdict}  {breakage.heading:22} {breakage.name}\n{'':17}{caught}", flush=True)
+            print(f"{verdict}  {mutant.heading:22} {mutant.name}\n{'':17}{caught}", flush=True)
     print(f"{len(chosen) - survivors} of {len(chosen)} breakages caught")
     return 1 if survivors or failing or not chosen else 0
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from breakages import Breakage
+from breakages import Mutant
 
 VERDICT = "The safe verdict"
 DELETION = "Deleting data"
@@ -11,8 +11,8 @@ RESTORE = "Restoring data"
 RUNTIME = "Running the agent"
 OVERLAPS = "Overlapping commands"
 
-SAFETY_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+SAFETY_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         VERDICT,
         "a probe returns a result from before the call",
         "node/agent/store_monitor.py",
@@ -20,7 +20,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "                if False:",
         "-x tests/node/agent/test_store_monitor.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "creates a new store below an unmounted disk",
         "storage/blobstore/store.py",
@@ -28,15 +28,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "            if True:",
         "-x tests/node/agent/test_store_monitor.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "counts a copy that its holder denies",
         "protocol/shutdown/audit.py",
-        "if seat is None or digest not in held:",
-        "if seat is None:",
+        "if candidate is None or digest not in held:",
+        "if candidate is None:",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "ignores the copies that it holds for other nodes",
         "protocol/shutdown/audit.py",
@@ -44,7 +44,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if record.state is not State.LIVE or record.kind == RESERVED_KIND or record.origin != self.ctx.node:",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "counts nodes that end together for each other",
         "protocol/shutdown/audit.py",
@@ -52,15 +52,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False]",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "accepts ephemeral copies although the fleet has a persistent node",
         "protocol/verdict.py",
-        "not (needs_persistent and seat.ephemeral)",
+        "not (needs_persistent and candidate.ephemeral)",
         "True",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "confirms copies under a preemption notice",
         "protocol/shutdown/audits.py",
@@ -68,7 +68,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "not self.members.own.failed",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "thins its copies on account of a node that has just answered yes",
         "protocol/gossip/members.py",
@@ -76,7 +76,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "return False",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "counts a store that was replaced or has failed",
         "protocol/gossip/members.py",
@@ -84,7 +84,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "True",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "never withdraws the holdings of its former store",
         "protocol/maintenance/former_stores.py",
@@ -92,7 +92,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "    if False:",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "counts an answer to an earlier audit",
         "protocol/shutdown/confirmations.py",
@@ -100,7 +100,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "ignores a stated min_copies in a fleet of two",
         "protocol/context.py",
@@ -108,7 +108,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "says yes after an unfinished audit",
         "protocol/verdict.py",
@@ -116,7 +116,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "-x tests/protocol/test_verdict.py",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "says yes although copies are missing",
         "protocol/verdict.py",
@@ -124,7 +124,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "seeds safety",
     ),
-    Breakage(
+    Mutant(
         VERDICT,
         "says yes for a group whose members hold each other's only copies",
         "protocol/shutdown/audit.py",
@@ -132,7 +132,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False]",
         "seeds safety",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "drops the database of a replaced machine for its successor's new one",
         "protocol/replication/conflicts.py",
@@ -140,7 +140,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "    if False:",
         "-x tests/protocol/core/test_replaced_machines.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "drops games that a machine restored from an image never saw",
         "protocol/replication/lineage.py",
@@ -148,15 +148,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "    return True",
         "-x tests/protocol/core/test_replaced_machines.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "lets a delete on a new machine cover a version that it never saw",
         "protocol/replication/conflicts.py",
-        " and descends(grave, version)",
+        " and descends(tombstone, version)",
         "",
         "-x tests/protocol/core/test_replaced_machines.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "expires the newest checkpoint of a series",
         "protocol/replication/series.py",
@@ -164,7 +164,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        return self.ctx.expired(record)",
         "-x tests/protocol/core/test_newest_kept.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "counts an expired version that the peers refuse toward the version limit",
         "protocol/replication/retention.py",
@@ -172,7 +172,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        shared = left",
         "-x tests/protocol/core/test_newest_kept.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "claims at a start a private copy that was lost with a former store",
         "protocol/core.py",
@@ -180,7 +180,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        missed = any(not h.present for h in stated)",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "expires the last usable checkpoint for a newer one without a copy",
         "protocol/replication/series.py",
@@ -188,7 +188,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        return not any(self.successors(record))",
         "-x tests/protocol/core/test_newest_kept.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "lets rm --expire delete the newest checkpoint",
         "protocol/replication/acceptance.py",
@@ -196,7 +196,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/core/test_newest_kept.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "makes room with a checkpoint that the trainer still has",
         "protocol/replication/rotation.py",
@@ -204,7 +204,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "makes room with a checkpoint that lacks newer durable ones",
         "protocol/replication/rotation.py",
@@ -212,7 +212,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        return True",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "deletes more checkpoints before the holders have freed the space",
         "protocol/replication/rotation.py",
@@ -220,15 +220,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "            pass",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "deletes checkpoints although no node is full",
         "protocol/replication/rotation.py",
-        "        return [node for node in allowed if self._is_full(node, debt, checkpoints)]",
+        "        return [node for node in allowed if self._is_full(node, pending, checkpoints)]",
         "        return list(allowed)",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "keeps old checkpoints and refuses the newest when the fleet is full",
         "protocol/core.py",
@@ -236,23 +236,23 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "deletes a user's own file to make room",
         "protocol/replication/deletion.py",
-        "        if ROOM_MARK in grave.meta or not self._was_deleted(place.path):",
+        "        if SPACE_MARK in tombstone.meta or not self._was_deleted(place.path):",
         "        if not self._was_deleted(place.path):",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "deletes the only copy of a removed file before a bucket has it",
         "protocol/replication/deletion.py",
-        "        return all(debt.removed and self.debts.rests_outside(debt.record) for debt in self.debts.of(digest))",
-        "        return True",
+        "pending.removed and self.backlog.rests_outside(pending.record) for pending",
+        "True for pending",
         "-x tests/protocol/core/test_deletion.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "deletes a version without the trash",
         "protocol/replication/deletion.py",
@@ -260,7 +260,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        self.ctx.emit(Unlink(unneeded, (), freed))",
         "-x tests/protocol/core/test_deletion.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "evicts a copy that no other store has confirmed",
         "protocol/replication/deletion.py",
@@ -268,15 +268,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if not self.may_evict(digest):",
         "-x tests/protocol/core/test_deletion.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "thins old checkpoints on account of a node that has just answered yes",
         "protocol/replication/series.py",
-        "        return self.debts.stays_durable(record)",
-        "        return self.debts.enough(record, 0, 0)",
+        "        return self.backlog.stays_durable(record)",
+        "        return self.backlog.enough(record, 0, 0)",
         "-x tests/protocol/core/test_deletion.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "deletes a dropped file instead of moving it to the trash",
         "storage/blobstore/removal.py",
@@ -284,7 +284,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "moved = False",
         "-x tests/storage/test_trash.py -k survives",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "refuses a replica for the space that the trash uses",
         "storage/blobstore/disk_space.py",
@@ -292,7 +292,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "usage = self._usage()",
         "-x tests/storage/test_trash.py -k as_many",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "empties the trash for a request that can never fit",
         "storage/blobstore/disk_space.py",
@@ -300,7 +300,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "sum(coming)",
         "-x tests/storage/test_trash.py -k hopeless",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "ignores the trash of other nodes on a shared root",
         "storage/blobstore/trash.py",
@@ -308,7 +308,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "-x tests/storage/test_trash.py -k shared_root",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "keeps every snapshot of a live database in the trash",
         "storage/blobstore/trash.py",
@@ -316,7 +316,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "-x tests/storage/test_trash.py -k live_database",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "lets a restored version silently replace a newer one",
         "protocol/replication/undeletion.py",
@@ -324,7 +324,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "-x tests/e2e/test_trash.py -k another_path",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "treats a deleted name with brackets as a glob",
         "node/api/handlers/removal.py",
@@ -332,23 +332,23 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         ":",
         "-x tests/e2e/test_trash.py -k globs_and",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "refuses the tombstones with which a spot trainer makes room",
         "protocol/gossip/rumors.py",
-        "if ROOM_MARK in tombstone.meta and kind and",
+        "if SPACE_MARK in tombstone.meta and kind and",
         "if False and kind and",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "counts the versions of one checkpoint as several newer checkpoints",
         "protocol/replication/rotation.py",
-        "if newer.name not in names and self.debts.enough(newer, 0, 0):",
-        "if self.debts.enough(newer, 0, 0):",
+        "if newer.name not in names and self.backlog.enough(newer, 0, 0):",
+        "if self.backlog.enough(newer, 0, 0):",
         "-x tests/protocol/core/test_rotation.py -k count_once",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "takes the checkpoints of a replaced machine for rotated ones",
         "protocol/replication/rotation.py",
@@ -356,7 +356,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         ")",
         "-x tests/protocol/core/test_rotation.py -k earlier_machine",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "lets a spot node delete a persistent node's version in a handover",
         "protocol/replication/rotation.py",
@@ -364,7 +364,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "covered = [record]",
         "-x tests/protocol/core/test_rotation.py -k handover",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "unlinks the newest checkpoint on a full disk while other files are left",
         "protocol/replication/deletion.py",
@@ -372,15 +372,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "]:",
         "-x tests/protocol/core/test_full_disk.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "ignores remote copies on a full disk",
         "protocol/replication/deletion.py",
-        "(not self.debts.counting(d.receipts), d.record.hlc)",
+        "(not self.backlog.counting(d.receipts), d.record.hlc)",
         "d.record.hlc",
         "-x tests/protocol/core/test_full_disk.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "takes checkpoints without lineage for rotated ones",
         "protocol/replication/rotation.py",
@@ -388,7 +388,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "applies a listing to the checkpoints of another directory",
         "protocol/replication/rotation.py",
@@ -396,7 +396,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         ")",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "deletes an undeleted checkpoint again",
         "protocol/replication/rotation.py",
@@ -404,7 +404,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "-x tests/protocol/core/test_rotation.py",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "unlinks bytes that a kept version shares with a dropped one",
         "protocol/replication/deletion.py",
@@ -414,7 +414,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        return False\n\n    def _is_referenced(self, digest: Digest) -> bool:\n        return False\n",
         "seeds safety",
     ),
-    Breakage(
+    Mutant(
         DELETION,
         "expires every checkpoint of a run",
         "protocol/replication/series.py",
@@ -422,7 +422,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "return self.ctx.expired(record)",
         "seeds safety",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "recreates a file that its program deleted or renamed",
         "protocol/transfers/release.py",
@@ -430,7 +430,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/core/test_deleted_files.py",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "fetches a deleted file back to its path on the origin",
         "protocol/transfers/publication.py",
@@ -438,7 +438,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        return paths",
         "-x tests/protocol/core/test_deleted_files.py",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "publishes a replica again that a user deleted",
         "protocol/transfers/publication.py",
@@ -446,7 +446,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/core/test_deleted_files.py",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "drops a rescued replica when its renamed file is replicated",
         "protocol/transfers/release.py",
@@ -454,7 +454,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if place.private)",
         "-x tests/protocol/core/test_deleted_files.py",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "counts a found copy of a dropped version",
         "protocol/transfers/publication.py",
@@ -462,7 +462,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "for record, place in found]",
         "-x tests/protocol/core/test_deleted_files.py",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "lets a rotation destroy a replica",
         "storage/blobstore/replica_links.py",
@@ -470,7 +470,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "            pass",
         "-x tests/storage/test_replica_links.py -k still_held",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "publishes at a path from which a user deleted the replica",
         "storage/blobstore/replica_links.py",
@@ -478,7 +478,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        return False",
         "-x tests/storage/test_replica_links.py -k deleted",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "counts a file of the right size without hashing it",
         "storage/blobstore/replica_links.py",
@@ -486,7 +486,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "            if stamp.size != expected.size:",
         "-x tests/storage/test_replica_links.py -k other_bytes",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "declares a restored directory lost",
         "storage/blobstore/revalidation.py",
@@ -494,7 +494,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        pass\n",
         "-x tests/storage/test_replica_links.py -k restored",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "makes the replica of a private file readable",
         "storage/blobstore/publication.py",
@@ -502,7 +502,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/storage/test_replica_links.py -k as_private",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "makes the replica of a private directory readable",
         "storage/blobstore/folder_publication.py",
@@ -510,7 +510,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if umask := 0:",
         "-x tests/storage/test_replica_links.py -k is_private",
     ),
-    Breakage(
+    Mutant(
         REPLICAS,
         "treats an original as a replica once another node records its bytes",
         "protocol/replication/policy.py",
@@ -518,7 +518,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "in versions):",
         "-x tests/protocol/core/test_own_files.py",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "ranks checkpoints in the order of ingestion",
         "protocol/replication/save_times.py",
@@ -526,7 +526,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "    return record.hlc",
         "-x tests/protocol/test_save_times.py",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "takes a copy of an old checkpoint for a new save",
         "protocol/replication/save_times.py",
@@ -534,7 +534,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "_by_file_time(ctx, record)",
         "-x tests/protocol/test_save_times.py -k copies_with",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "ranks a slow node's checkpoint below the one it resumed from",
         "protocol/clock.py",
@@ -542,7 +542,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "then_ms",
         "-x tests/protocol/test_save_times.py -k slow",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "lets a first scan supersede a higher step",
         "protocol/replication/series.py",
@@ -550,7 +550,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "True",
         "-x tests/protocol/test_save_times.py -k disagree",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "gives the checkpoint that was ingested last as the newest",
         "node/api/handlers/folder.py",
@@ -558,7 +558,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "record.hlc, record.order",
         "-x tests/e2e/test_folders_in_use.py -k survives",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "stores a checkpoint without its linked weights",
         "node/ingest/checkpoints/ingest.py",
@@ -566,15 +566,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "    return tree, ''",
         "-x tests/node/ingest/test_linked_weights.py -k cut_off",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "calls a checkpoint with a dangling link complete",
         "node/ingest/checkpoints/ingest.py",
-        "if draft else broken",
-        'if draft else ""',
+        "if temp_file else broken",
+        'if temp_file else ""',
         "-x tests/node/ingest/test_linked_weights.py -k directory",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "follows a link to a file that its owner cannot read",
         "storage/archive/link_targets.py",
@@ -582,7 +582,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "pass",
         "-x tests/node/ingest/test_linked_weights.py -k no_access",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "writes a database beside a stale write-ahead log",
         "node/workflows/get/download.py",
@@ -590,7 +590,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "            database = None",
         "-x tests/client/test_leftover_logs.py",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "mirrors a database beside the log of a deleted one",
         "node/mirror/endpoint/commit.py",
@@ -598,7 +598,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "False",
         "-x tests/client/test_leftover_logs.py -k mirror",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "hands out damaged chunks of its own copy",
         "node/api/verified_chunks.py",
@@ -606,7 +606,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False:",
         "-x tests/e2e/test_damage.py -k damaged_directory",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "calls a database with a custom collation damaged",
         "node/ingest/sqlite/checks.py",
@@ -614,7 +614,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "for pattern in (_MODULE,)",
         "-x tests/node/ingest/test_custom_sqlite.py",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "skips the check of a database with a custom schema",
         "node/ingest/sqlite/checks.py",
@@ -622,7 +622,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "found[:limit]",
         "-x tests/node/ingest/test_custom_sqlite.py -k damaged_page",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "leaves a finished wandb run until the next interval",
         "node/ingest/checkpoints/ingest.py",
@@ -630,7 +630,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "            if False:  #",
         "-x tests/node/ingest/test_closed_logs.py -k finished",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "ignores the links among a link's parent directories",
         "storage/archive/link_targets.py",
@@ -638,7 +638,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "_walk(str(directory / os.path.basename(link)))",
         "-x tests/node/ingest/test_linked_weights.py -k parent_dir",
     ),
-    Breakage(
+    Mutant(
         RESTORE,
         "lets a script delete a whole kind without --yes",
         "node/cli/cmd/rm.py",
@@ -646,7 +646,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False and not",
         "-x tests/node/cli/test_cli_rm.py",
     ),
-    Breakage(
+    Mutant(
         RUNTIME,
         "the core continues after an exception",
         "node/runtime/context.py",
@@ -654,7 +654,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        self.halted = ''",
         "-x tests/node/agent/test_restart.py -k failed_event",
     ),
-    Breakage(
+    Mutant(
         RUNTIME,
         "loads only the first 10,000 revocations",
         "node/runtime/context.py",
@@ -662,7 +662,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         '        for page in [await self.manifest.queries.list_artifacts(prefix + "*")]:',
         "-x tests/node/agent/test_restart.py -k revocations",
     ),
-    Breakage(
+    Mutant(
         RUNTIME,
         "answers from a halted core",
         "node/api/connection.py",
@@ -670,7 +670,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         '        if why := "":',
         "-x tests/node/api/test_limits.py -k halted",
     ),
-    Breakage(
+    Mutant(
         RUNTIME,
         "restarts in a tight loop",
         "node/host/restart.py",
@@ -678,7 +678,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        return Restarts(1, over_at)",
         "-x tests/node/agent/test_restart.py -k back_off",
     ),
-    Breakage(
+    Mutant(
         RUNTIME,
         "does not expand ~ in the root",
         "node/config/local_host.py",
@@ -686,7 +686,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "    expanded = stated",
         "-x tests/node/config/test_home_paths.py",
     ),
-    Breakage(
+    Mutant(
         RUNTIME,
         "needs os.copy_file_range",
         "storage/files.py",
@@ -694,7 +694,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if True:",
         "-x tests/compat/test_optional_features.py -k kernel",
     ),
-    Breakage(
+    Mutant(
         RUNTIME,
         "a reload ignores a changed root silently",
         "node/config/reloading.py",
@@ -702,7 +702,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         '        "root": "",',
         "-x tests/node/config/test_reloading.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "keeps the debts of a drain that was undone",
         "protocol/shutdown/drain.py",
@@ -710,7 +710,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if False:  # our own copy",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "accepts copies under a preemption notice once a drain is undone",
         "protocol/core.py",
@@ -718,7 +718,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "accepts copies while drained once a notice is withdrawn",
         "protocol/core.py",
@@ -726,7 +726,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "lets a peer wait for an upload that it has abandoned",
         "protocol/transfers/outbound.py",
@@ -734,7 +734,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "fetches the same bytes twice after a get has failed",
         "protocol/transfers/inbound.py",
@@ -742,15 +742,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "if True:",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "goes on repairing bytes that it no longer has",
         "protocol/replication/repair.py",
-        "not self.ctx.places(debt.record.digest):",
+        "not self.ctx.places(pending.record.digest):",
         "False:",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "takes the receipt of a replaced machine for that of its old store",
         "protocol/replication/pending.py",
@@ -758,7 +758,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "member.store",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "claims a private copy that an earlier run found missing",
         "protocol/core.py",
@@ -766,15 +766,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "False",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "never expires a version that its origin is repairing",
         "protocol/replication/pending.py",
-        "if debt.own and debt.knowing is not None)",
-        "if debt.own)",
+        "if pending.own and pending.knowing is not None)",
+        "if pending.own)",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "counts the copies of a former store because its clone is alive",
         "protocol/maintenance/former_stores.py",
@@ -782,7 +782,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "]",
         "-x tests/protocol/core/test_audit.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "lets a get wait for an upload that its own node has refused",
         "protocol/transfers/upload_requests.py",
@@ -790,7 +790,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "                pass",
         "-x tests/protocol/core/test_upload_requests.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "never retries a failed publication of an adopted version",
         "protocol/maintenance/sweep.py",
@@ -798,7 +798,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/core/test_adopting.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "leaves an older replica at the path of an own version that came back",
         "protocol/transfers/publication.py",
@@ -806,7 +806,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "never expires the sibling of a version that was durable",
         "protocol/replication/retention.py",
@@ -814,7 +814,7 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         ".was_durable = False",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "expires the sibling of a version that was never replicated",
         "protocol/replication/retention.py",
@@ -822,15 +822,15 @@ SAFETY_BREAKAGES: tuple[Breakage, ...] = (
         ".was_durable = True",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "requires the domain of an ephemeral store that does not count",
         "protocol/placement/ranking.py",
-        "if not explicit_domains and len(seats.persistent) < around.copies and",
+        "if not explicit_domains and len(candidates.persistent) < around.copies and",
         "if False and",
         "-x tests/protocol/core/test_overlaps.py",
     ),
-    Breakage(
+    Mutant(
         OVERLAPS,
         "replicates the sibling of an expired version anew",
         "protocol/replication/retention.py",

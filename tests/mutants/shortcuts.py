@@ -6,7 +6,7 @@ guesses.py and differences.py.
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, Breakage
+from breakages import CORRUPTING, FILLING, Mutant
 
 _DECIDING, _GUESSING, _SEEDS = (
     "protocol/replication/speculative.py",
@@ -14,8 +14,8 @@ _DECIDING, _GUESSING, _SEEDS = (
     "seeds weights",
 )
 
-SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+SHORTCUT_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         CORRUPTING,
         "sends a receipt for a guess whose header was rewritten",
         _DECIDING,
@@ -23,7 +23,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
         "if index in guessed]",
         _SEEDS,
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "sends a receipt for what a difference made of an older version that has rotted or gone",
         "simulations/fakes/xor_delta.py",
@@ -31,7 +31,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
         " in made.items()}",
         _SEEDS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "keeps for ever what an origin guessed before it died",
         _DECIDING,
@@ -39,7 +39,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
         "LEASE_SECONDS = 6e9",
         _SEEDS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "goes on naming the guess of a file that was removed",
         _GUESSING,
@@ -47,7 +47,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
         "if now_ms",
         _SEEDS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "is short of room for what it only guessed",
         "simulations/fakes/blobstore.py",
@@ -55,7 +55,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
         "",
         _SEEDS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "is short of room for weights that were replaced",
         "simulations/fakes/blobstore.py",
@@ -63,7 +63,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
         "",
         _SEEDS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "lets guesses share the uplink with real bytes",
         _GUESSING,
@@ -71,7 +71,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
         "lane.waits",
         _SEEDS,
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "guesses at agents of a release that knows no guesses",
         "protocol/gossip/capabilities.py",
@@ -79,7 +79,7 @@ SHORTCUT_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "seeds half-upgraded",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "guesses at other stores than those that will be offered the artifact",
         _DECIDING,

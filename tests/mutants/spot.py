@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from breakages import Breakage
+from breakages import Mutant
 
 SPOT = "Spot life"
 
-SPOT_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+SPOT_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         SPOT,
         "makes second copies before first ones when it must go",
         "protocol/shutdown/evacuation.py",
-        "        return 2 * len(debt.receipts) + self._on_the_way(debt)",
-        "        return -2 * len(debt.receipts) - self._on_the_way(debt)",
+        "        return 2 * len(pending.receipts) + self._on_the_way(pending)",
+        "        return -2 * len(pending.receipts) - self._on_the_way(pending)",
         "-x tests/protocol/core/test_shutdown.py",
     ),
-    Breakage(
+    Mutant(
         SPOT,
         "waits for a neighbour that does not answer until the end",
         "protocol/shutdown/evacuation.py",
@@ -23,7 +23,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "            if False:",
         "-x tests/protocol/core/test_shutdown.py",
     ),
-    Breakage(
+    Mutant(
         SPOT,
         "does not give up what cannot end in time",
         "protocol/shutdown/evacuation.py",
@@ -31,7 +31,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "            if offer.taken:",
         "-x tests/protocol/core/test_shutdown.py",
     ),
-    Breakage(
+    Mutant(
         SPOT,
         "brings back from a disk what newer versions have outlived",
         "protocol/transfers/adoption.py",
@@ -39,7 +39,7 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "        if False:",
         "-x tests/protocol/core/test_adopting.py",
     ),
-    Breakage(
+    Mutant(
         SPOT,
         "forgets after a crash that it answers for what it adopted",
         "protocol/core.py",
@@ -47,11 +47,11 @@ SPOT_BREAKAGES: tuple[Breakage, ...] = (
         "            pass",
         "-x tests/protocol/core/test_adopting.py",
     ),
-    Breakage(
+    Mutant(
         SPOT,
         "says in its farewell that what nobody has is safe",
         "protocol/shutdown/evacuation.py",
-        "        lost = [debt for debt in own if not self.debts.counting(debt.receipts)]",
+        "        lost = [pending for pending in own if not self.backlog.counting(pending.receipts)]",
         "        lost = []",
         "-x tests/protocol/core/test_shutdown.py",
     ),

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, LOSING, Breakage
+from breakages import CORRUPTING, FILLING, LOSING, Mutant
 
-SWARM_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+SWARM_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         FILLING,
         "lets every receiver take all from the source: its uplink is halved",
         "protocol/transfers/swarm.py",
@@ -13,7 +13,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "        if near:\n            return (lacking,)",
         "-x tests/protocol/test_swarm.py",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "crosses into a domain for what a node there has already",
         "protocol/transfers/swarm.py",
@@ -21,7 +21,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "        new_here = lacking",
         "-x tests/protocol/test_swarm.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "gives a node with a small uplink as much as any: it holds the others up",
         "protocol/transfers/swarm.py",
@@ -29,7 +29,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "        return False",
         "-x tests/protocol/test_swarm.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "waits for receivers that nobody can dial to pass on what they have",
         "protocol/transfers/swarm.py",
@@ -37,7 +37,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "            if not source.serves:\n                continue\n            if near and not source.seed:\n",
         "-x tests/protocol/test_swarm.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "asks a source that sent wrong bytes again",
         "protocol/transfers/swarms.py",
@@ -45,7 +45,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "swarm.on_failure(event.number, event.error, self.ctx.now_ms, False, event.unreached)",
         "-x tests/protocol/core/test_swarm.py",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "serves chunks of an unfinished artifact before they came",
         "storage/blobstore/blobs.py",
@@ -53,7 +53,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "        return True",
         "-x tests/node/bulk/test_pulling.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "waits for ever for the receipt of a receiver that fetches no more",
         "protocol/transfers/outbound.py",
@@ -61,7 +61,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "            offer.fetching, offer.deadline_ms = True, self.ctx.now_ms + (1 << 40)",
         "-x tests/protocol/core/test_swarm.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "never tells those who fetch the same bytes of each other",
         "protocol/transfers/swarms.py",
@@ -69,7 +69,7 @@ SWARM_BREAKAGES: tuple[Breakage, ...] = (
         "            pass",
         "-x tests/protocol/core/test_swarm.py tests/simulations/test_simulator_broadcast.py",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "ends a fetch that nobody serves without trying other ways",
         "protocol/transfers/inbound.py",

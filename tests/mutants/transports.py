@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, LOSING, Breakage
+from breakages import CORRUPTING, FILLING, LOSING, Mutant
 
-TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
-    Breakage(
+TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
         CORRUPTING,
         "believes whatever an external program wrote",
         "node/transports/scratch.py",
@@ -13,7 +13,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "            wrong = False\n",
         "tests/node/transports/test_transports_rsync.py -k wrong_bytes_over_ssh",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "believes any host that answers over SSH",
         "node/transports/ssh.py",
@@ -21,7 +21,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         '        "StrictHostKeyChecking no",\n',
         "tests/node/transports/test_transports_rsync.py -k changed_host_key",
     ),
-    Breakage(
+    Mutant(
         CORRUPTING,
         "serves what it carries for one node to every other",
         "node/transports/relay_server.py",
@@ -29,7 +29,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "            if errand is None:\n                return None\n",
         "tests/node/transports/test_transports.py -k only_to_whom",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "goes on sending a file that has rotted",
         "protocol/transfers/outbound.py",
@@ -37,7 +37,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "            pass\n",
         "tests/protocol/core/test_push_failures.py -k read_again",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "holds for ever what it only carries",
         "protocol/transfers/upload_requests.py",
@@ -45,7 +45,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "if not self._came(record) or True]",
         "tests/protocol/core/test_upload_requests.py -k excluded_node_carries",
     ),
-    Breakage(
+    Mutant(
         LOSING,
         "waits for ever for a session when a small artifact could come another way",
         "protocol/transfers/inbound.py",
@@ -53,7 +53,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         ":",
         "tests/protocol/core/test_upload_requests.py -k no_holder_has_a_session",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "lets a budget go into debt without end",
         "protocol/links/egress.py",
@@ -61,7 +61,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "            bucket.tokens -= ask.size_bytes / 2\n",
         "tests/protocol/test_egress.py -k no_window_of_five_seconds",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "lets the higher priorities starve the lowest",
         "protocol/links/egress.py",
@@ -69,7 +69,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "key=lambda r: (r.order, r.finish)",
         "tests/protocol/test_egress.py -k never_starves",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "leaves programs running when their transfer is over",
         "node/transports/subprocesses.py",
@@ -77,7 +77,7 @@ TRANSPORT_BREAKAGES: tuple[Breakage, ...] = (
         "",
         "tests/node/transports/test_transports.py -k ended_with_all_it_started",
     ),
-    Breakage(
+    Mutant(
         FILLING,
         "carries for others without a bound",
         "node/transports/relay_server.py",

@@ -4,7 +4,7 @@ from dataclasses import replace
 from random import Random
 
 from protocol.fleet import Host
-from protocol.placement.ranking import Seat, eligible
+from protocol.placement.ranking import PlacementCandidate, eligible
 from protocol.values import StoreId
 from tests.support.cores import NAMES, Bench, fleet, member, store_of
 
@@ -12,13 +12,13 @@ SHARED: StoreId = b"shared".ljust(16, b"-")
 CHANGES = 200
 
 
-def seen(alpha: Bench, store: StoreId, kind: str = "model") -> set[Seat]:
-    return set(alpha.replica.members.seats(store, kind))
+def seen(alpha: Bench, store: StoreId, kind: str = "model") -> set[PlacementCandidate]:
+    return set(alpha.core.members.candidates(store, kind))
 
 
-def from_rows(alpha: Bench, store: StoreId, refusing: str = "") -> set[Seat]:
+def from_rows(alpha: Bench, store: StoreId, refusing: str = "") -> set[PlacementCandidate]:
     """The same, worked out from nothing."""
-    members = alpha.replica.members
+    members = alpha.core.members
     return set(eligible([row for row in (*members.alive.values(), members.own) if row.node != refusing], store))
 
 

@@ -13,7 +13,7 @@ from tests.support.cores import NOW, Bench, member, record
 
 
 def without_folders(alpha: Bench) -> list[str]:
-    return alpha.replica.abilities.without_folders()
+    return alpha.core.capabilities.without_folders()
 
 
 def long_there(node: str) -> Member:
@@ -81,7 +81,7 @@ def test_a_node_that_died_before_it_heard_the_others_gives_them_time_again() -> 
 
 def restarted(alpha: Bench) -> Bench:
     """With all the rows of its last life, in which it has said that it knows folders."""
-    tables = alpha.catalogue.tables
+    tables = alpha.catalog.tables
     return Bench(boot=2).has(*tables.records.values(), member("beta"), record(folders_name("alpha"), 0, "alpha")).boot()
 
 
@@ -96,7 +96,7 @@ def test_that_a_member_is_older_is_said_once() -> None:
     alpha = Bench().boot().connect("beta", folders=False)
     alpha.loses("beta")
     alpha.connect("beta", folders=False).connect("gamma")
-    assert [key.name for key in alpha.catalogue.tables.records] == [older_name("beta")]
+    assert [key.name for key in alpha.catalog.tables.records] == [older_name("beta")]
 
 
 @pytest.mark.parametrize(("node", "waited_for"), [("beta", ["beta"]), ("spot-7", [])])
@@ -112,8 +112,8 @@ def test_an_older_member_that_is_away_counts_while_the_hosts_file_lists_it(node:
 
 def test_a_node_says_once_for_all_that_it_knows_folders() -> None:
     said = record(folders_name("alpha"), 0, "alpha")
-    assert Bench().boot().replica.abilities.declaration() == folders_name("alpha")
-    assert Bench().has(said).boot().replica.abilities.declaration() == ""
+    assert Bench().boot().core.capabilities.declaration() == folders_name("alpha")
+    assert Bench().has(said).boot().core.capabilities.declaration() == ""
 
 
 def test_a_silent_newcomer_counts_as_older_only_in_a_fleet_that_has_an_older_member() -> None:

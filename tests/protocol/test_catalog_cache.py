@@ -13,23 +13,23 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from protocol.catalog import HOLDERS_MAX, VERSIONS_MAX
-from protocol.catalog_cache import ANSWER_ROWS_MAX, KEPT_MAX, Recent
+from protocol.catalog_cache import ANSWER_ROWS_MAX, KEPT_MAX, CatalogCache
 from protocol.context import Context
 from protocol.fleet import Fleet
 from protocol.values import NO_DIGEST, Batch, HoldingKey, RecordKey, Rows
-from simulations.fakes.manifest import MemoryCatalogue
+from simulations.fakes.manifest import MemoryCatalog
 from tests.support.catalogs import CLUSTER, D1, D2, NODE, S1, S2, answers, groups, holding, keys, place, put, record
 
 NAMES = ["model/a", "model/a/b", "game/alpha/x", "game/beta/\u00fc", "npz/\U0001f600"]
 PATHS = ["a", "a/b", "b"]
 
 
-def pair() -> tuple[MemoryCatalogue, Recent]:
-    manifest = MemoryCatalogue(CLUSTER, NODE)
-    return manifest, Recent(manifest)
+def pair() -> tuple[MemoryCatalog, CatalogCache]:
+    manifest = MemoryCatalog(CLUSTER, NODE)
+    return manifest, CatalogCache(manifest)
 
 
-def commit(recent: Recent, *batches: Batch) -> None:
+def commit(recent: CatalogCache, *batches: Batch) -> None:
     for batch in batches:
         recent.begin(batch)
     for batch in batches:
@@ -46,7 +46,7 @@ class Deaf:
         return ask
 
 
-def questions(recent: Recent) -> list[Callable[[], object]]:
+def questions(recent: CatalogCache) -> list[Callable[[], object]]:
     """Each look-up by itself, so that what is kept of one kind meets what is not kept of another."""
     asked: list[Callable[[], object]] = [lambda: None, lambda: recent.expect(NAMES, [D1, D2], PATHS)]
     asked += [partial(recent.versions, name) for name in NAMES]
@@ -103,7 +103,7 @@ def test_what_was_asked_or_committed_is_not_asked_again() -> None:
     recent.expect(["model/a.pth", "model/b"], [D1, D2], ["a", "b"])
     assert recent.sharers(D1) == ()
     assert recent.places(D1) == ()
-    recent._catalogue = Deaf()  # type: ignore[assignment]
+    recent._catalog = Deaf()  # type: ignore[assignment]
     commit(recent, put(record(), holding(), place("a")))
     assert recent.versions("model/a.pth") == recent.sharers(D1) == (record(),)
     assert recent.record(record().key) == record()
@@ -136,7 +136,7 @@ def test_after_a_refused_row_or_a_failure_the_manifest_is_asked_again() -> None:
 @pytest.mark.parametrize("refused", [False, True])
 def test_a_row_that_the_manifest_refused_is_not_remembered(refused: bool) -> None:
     """The manifest of this test takes no row at all, and says so or not."""
-    ctx = Context(NODE, S1, Fleet("c"), Recent(MemoryCatalogue(CLUSTER, NODE)))
+    ctx = Context(NODE, S1, Fleet("c"), CatalogCache(MemoryCatalog(CLUSTER, NODE)))
     assert ctx.versions("model/a.pth") == []
     ctx.commit(put(record()), lambda: None)
     assert ctx.versions("model/a.pth") == [record()]
@@ -150,7 +150,7 @@ def test_a_failed_commit_is_not_remembered_even_where_it_was_seen() -> None:
     ctx.commit(put(record()), lambda: None)
     manifest.apply([put(record())])
     assert recent.sharers(D1) == recent.versions("model/a.pth") == (record(),)
-    manifest.restore(MemoryCatalogue(CLUSTER, NODE).snapshot())
+    manifest.restore(MemoryCatalog(CLUSTER, NODE).snapshot())
     ctx.failed(1, 1, "no space left on device")
     assert ctx.versions("model/a.pth") == []
     assert recent.sharers(D1) == ()

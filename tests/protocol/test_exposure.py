@@ -10,9 +10,9 @@ from node.api.handlers.risk import SpotAnswers
 from protocol import effects as f
 from protocol.fleet import Bandwidth, Fleet, Host
 from protocol.gossip.members import FOR_EVER_MS
-from protocol.placement.ranking import Seat
+from protocol.placement.ranking import PlacementCandidate
 from protocol.replication.exposure import CARRIED_BYTES_MIN, is_too_much, is_urgent, measure
-from protocol.replication.pending import Debt
+from protocol.replication.pending import PendingReplication
 from protocol.shutdown.evacuation import Evacuation
 from protocol.transfers.uplink import Uplink
 from tests.support.cores import Bench, fleet, only, record, store_of
@@ -20,27 +20,27 @@ from tests.support.cores import Bench, fleet, only, record, store_of
 MB = 1_000_000
 
 
-def debt(size: int, *holders: str, kind: str = "npz") -> Debt:
+def pending(size: int, *holders: str, kind: str = "npz") -> PendingReplication:
     made = record(f"{kind}/{size}", 5)
-    receipts = {store_of(node): Seat(node, store_of(node), "one", False) for node in holders}
-    return Debt(
+    receipts = {store_of(node): PlacementCandidate(node, store_of(node), "one", False) for node in holders}
+    return PendingReplication(
         type(made)(made.name, made.hlc, made.origin, made.digest, made.blake3, size), True, b"", receipts=receipts
     )
 
 
 def test_what_somebody_else_has_is_not_lost_though_it_is_not_durable() -> None:
-    meter = measure([debt(5 * MB), debt(7 * MB, "beta"), debt(MB, kind="game")], 10, MB)
+    meter = measure([pending(5 * MB), pending(7 * MB, "beta"), pending(MB, kind="game")], 10, MB)
     assert (meter.lost_artifacts, meter.lost_bytes, meter.lost_kinds) == (2, 6 * MB, ("game", "npz"))
 
 
 def test_a_notice_saves_as_many_as_its_time_carries_the_smallest_first() -> None:
-    meter = measure([debt(5 * MB), debt(2 * MB), debt(MB)], 5, MB)
+    meter = measure([pending(5 * MB), pending(2 * MB), pending(MB)], 5, MB)
     assert (meter.savable_artifacts, meter.savable_bytes) == (2, 3 * MB)  # four fifths of five seconds
 
 
 def test_without_a_notice_nothing_is_saved_and_without_a_limit_everything() -> None:
-    assert measure([debt(MB)], 0, 100 * MB).savable_artifacts == 0
-    assert measure([debt(900 * MB)], 5, None).savable_artifacts == 1
+    assert measure([pending(MB)], 0, 100 * MB).savable_artifacts == 0
+    assert measure([pending(900 * MB)], 5, None).savable_artifacts == 1
     assert Fleet("x", hosts={"v": Host("v", provider="vast")}).notice_seconds("v") == 0
     assert Fleet("x", hosts={"v": Host("v", provider="gcp")}).notice_seconds("v") == 25
 
@@ -48,9 +48,9 @@ def test_without_a_notice_nothing_is_saved_and_without_a_limit_everything() -> N
 def test_a_notice_saves_nothing_while_nobody_can_take_it() -> None:
     alpha = Bench(of=fleet(Host("alpha", address="alpha:7946", provider="gcp"))).boot().connect("beta")
     alpha.accepted("npz/a", 6)
-    assert alpha.replica.outbound.survival().savable_artifacts == 1
+    assert alpha.core.outbound.survival().savable_artifacts == 1
     alpha.loses("beta")
-    alone = alpha.replica.outbound.survival()
+    alone = alpha.core.outbound.survival()
     assert (alone.lost_artifacts, alone.savable_artifacts) == (1, 0)
 
 
@@ -68,21 +68,21 @@ def test_a_notice_saves_no_more_than_the_limits_towards_peers_let_through(
     limits: dict[str, object], together: int, savable: int
 ) -> None:
     alpha = limited(limits)
-    meter = alpha.replica.outbound.survival()
+    meter = alpha.core.outbound.survival()
     assert (meter.uplink_bytes_per_second, meter.savable_artifacts) == (together, savable)
 
 
 def test_the_limit_of_a_slow_peer_decides_once_the_fast_one_is_gone() -> None:
     alpha = limited({"peer_limits": (("beta", Bandwidth(MB)),)})
-    assert alpha.replica.outbound.uplink_rate() == 50 * MB
+    assert alpha.core.outbound.uplink_rate() == 50 * MB
     alpha.loses("gamma")
-    assert alpha.replica.outbound.survival().savable_artifacts == 0
+    assert alpha.core.outbound.survival().savable_artifacts == 0
 
 
 def test_the_last_flush_sends_a_first_copy_where_the_limit_is_widest() -> None:
     alpha = limited({"peer_limits": (("beta", Bandwidth(MB)),)})
-    plan = Evacuation(alpha.replica.ctx, alpha.replica.members, alpha.replica.debts, alpha.replica.outbound)
-    plan.begin(alpha.replica.ctx.now_ms + 10_000)
+    plan = Evacuation(alpha.core.ctx, alpha.core.members, alpha.core.backlog, alpha.core.outbound)
+    plan.begin(alpha.core.ctx.now_ms + 10_000)
     plan.step()
     assert next(iter(plan.flights.of.values())).peer == "gamma"
 
@@ -92,7 +92,7 @@ def limited(limits: dict[str, object]) -> Bench:
     overrides = {"flush_seconds": 10.0, **limits}
     host = Host("alpha", address="alpha:7946", bandwidth_limit=Bandwidth(50 * MB), overrides=overrides)
     alpha = Bench(of=fleet(host)).boot().connect("beta", "gamma", provider="far")
-    alpha.replica.debts.add(replace(record("npz/large", 5, origin="alpha"), size=12 * MB), own=True)
+    alpha.core.backlog.add(replace(record("npz/large", 5, origin="alpha"), size=12 * MB), own=True)
     return alpha
 
 
@@ -110,11 +110,11 @@ def urgent_upload(seconds: float, ephemeral: bool) -> str:
     host = Host("alpha", address="alpha:7946", ephemeral=ephemeral, bandwidth_limit=Bandwidth(MB),
                 overrides={"flush_seconds": seconds})  # fmt: skip
     alpha = Bench(of=fleet(host)).boot().connect("beta", "gamma")
-    debt = alpha.replica.debts
+    pending = alpha.core.backlog
     made = record("npz/large", 5, origin="alpha")
-    debt.add(replace(made, size=20 * MB), own=True)
+    pending.add(replace(made, size=20 * MB), own=True)
     alpha.accepted("npz/small", 6)
-    offers = [o for lane in alpha.replica.outbound.lanes.values() for o in lane.offers.values()]
+    offers = [o for lane in alpha.core.outbound.lanes.values() for o in lane.offers.values()]
     return offers[-1].priority
 
 
@@ -135,9 +135,9 @@ class Pressed:
         own = SimpleNamespace(ephemeral=ephemeral)
         members = SimpleNamespace(own=own, sessions=dict.fromkeys(range(sessions)))
         sending = SimpleNamespace(uplink_rate=lambda: MB)
-        debts = SimpleNamespace(own_bytes=self.own_bytes)
+        backlog = SimpleNamespace(own_bytes=self.own_bytes)
         ctx = SimpleNamespace(notice_seconds=100)
-        self.replica = SimpleNamespace(members=members, outbound=sending, debts=debts, ctx=ctx)
+        self.core = SimpleNamespace(members=members, outbound=sending, backlog=backlog, ctx=ctx)
 
     def own_bytes(self) -> int:
         self.looks -= 1
@@ -171,13 +171,13 @@ def test_an_ephemeral_node_that_died_is_gone_at_once_and_a_persistent_one_has_it
     for ephemeral in (True, False):
         alpha = Bench().boot().connect("beta", "gamma").connect("delta", ephemeral=ephemeral)
         alpha.loses("delta")
-        assert (alpha.replica.members.gone_ms("delta") == FOR_EVER_MS) == ephemeral
+        assert (alpha.core.members.gone_ms("delta") == FOR_EVER_MS) == ephemeral
 
 
 def test_an_ephemeral_node_that_was_not_seen_yet_in_this_life_is_not_called_gone() -> None:
     """At a start nobody is connected: their copies still count, or every restart would begin a repair of everything."""
     of = fleet(Host("delta", address="delta:7946", ephemeral=True))
-    assert Bench(of=of).boot().replica.members.gone_ms("delta") < FOR_EVER_MS
+    assert Bench(of=of).boot().core.members.gone_ms("delta") < FOR_EVER_MS
 
 
 def test_a_death_with_a_debt_is_reported_at_once() -> None:

@@ -12,7 +12,7 @@ from protocol.names import (
     OWN_FOLDER,
     PART_BYTES_MAX,
     PEERS_FOLDER,
-    NameRefused,
+    InvalidNameError,
     check_name,
     check_node,
     check_path,
@@ -67,7 +67,7 @@ BAD_PATHS = {
 
 @pytest.mark.parametrize("path", BAD_PATHS, ids=lambda path: repr(path[:20]))
 def test_a_bad_path_is_refused_and_the_sentence_says_why(path: str) -> None:
-    with pytest.raises(NameRefused) as caught:
+    with pytest.raises(InvalidNameError) as caught:
         check_path(path)
     said = str(caught.value)
     assert BAD_PATHS[path] in said
@@ -87,11 +87,11 @@ def test_a_plain_path_passes_unchanged(path: str) -> None:
 
 def test_the_bounds_are_counted_in_bytes_and_are_inclusive() -> None:
     assert check_path("é" * 127 + "x") == "é" * 127 + "x"
-    with pytest.raises(NameRefused):
+    with pytest.raises(InvalidNameError):
         check_path("é" * 128)
     longest = "/".join(["x" * 203] * 5) + "12345"
     assert len(longest) == NAME_BYTES_MAX
-    with pytest.raises(NameRefused):
+    with pytest.raises(InvalidNameError):
         check_path(longest[:100] + "/" + longest[100:])
 
 
@@ -100,7 +100,7 @@ def test_the_bounds_are_counted_in_bytes_and_are_inclusive() -> None:
 def test_a_path_that_passes_stays_below_its_root(path: str) -> None:
     try:
         check_path(path)
-    except NameRefused:
+    except InvalidNameError:
         return
     assert is_below(path)
     assert os.path.normpath(path) == path
@@ -122,7 +122,7 @@ def test_a_whole_name_passes_unchanged(name: str) -> None:
      f"model/{OWN_FOLDER}", f"model/{OWN_FOLDER}/store", f"{OWN_FOLDER}/x"],
 )  # fmt: skip
 def test_a_name_without_a_kind_or_into_our_folder_is_refused(name: str) -> None:
-    with pytest.raises(NameRefused, match="is not usable"):
+    with pytest.raises(InvalidNameError, match="is not usable"):
         check_name(name)
 
 
@@ -133,7 +133,7 @@ def test_a_node_name_passes_unchanged(node: str) -> None:
 
 @pytest.mark.parametrize("node", ["", "A", ".", "..", "a.", ".a", "-a", "a/b", "a b", "a\n", "x" * 64, "é"])
 def test_a_bad_node_name_is_refused(node: str) -> None:
-    with pytest.raises(NameRefused, match="a-z"):
+    with pytest.raises(InvalidNameError, match="a-z"):
         check_node(node)
 
 
@@ -165,7 +165,7 @@ def test_equal_paths_of_two_nodes_never_meet() -> None:
 @pytest.mark.parametrize("path", [f"{OWN_FOLDER}/store", OWN_FOLDER, f"{PEERS_FOLDER}/beta/x.db"])
 @pytest.mark.parametrize("per_node", [True, False])
 def test_a_file_in_a_folder_of_ours_gets_no_name(path: str, per_node: bool) -> None:
-    with pytest.raises(NameRefused, match="own folder"):
+    with pytest.raises(InvalidNameError, match="own folder"):
         name_of("game", path, "alpha", per_node)
 
 
@@ -182,7 +182,7 @@ def test_a_file_in_a_folder_of_ours_gets_no_name(path: str, per_node: bool) -> N
 def test_a_per_node_name_that_is_not_its_origins_own_is_not_publishable(name: str) -> None:
     """From the network: beta may not write into alpha's name space, nor anybody into the folders that are ours."""
     assert not publishable(name, "alpha", per_node=True)
-    with pytest.raises(NameRefused):
+    with pytest.raises(InvalidNameError):
         publication_path(name, "alpha", "gamma", per_node=True)
 
 
@@ -194,11 +194,11 @@ def test_a_cluster_wide_name_in_a_folder_of_ours_is_not_publishable(name: str) -
 @pytest.mark.parametrize("path", ["live.db-wal", "games/live.db-shm", "games/live.db-journal", "a/LIVE.DB-WAL", "-wal"])
 @pytest.mark.parametrize("per_node", [True, False])
 def test_a_name_that_sqlite_would_play_into_a_database_is_refused(path: str, per_node: bool) -> None:
-    with pytest.raises(NameRefused, match="rename it"):
+    with pytest.raises(InvalidNameError, match="rename it"):
         name_of("game", path, "alpha", per_node)
     name = f"game/alpha/{path}" if per_node else f"game/{path}"
     assert not publishable(name, "alpha", per_node)
-    with pytest.raises(NameRefused):
+    with pytest.raises(InvalidNameError):
         publication_path(name, "alpha", "beta", per_node)
 
 
@@ -211,7 +211,7 @@ def test_a_per_node_name_leaves_room_for_the_folder_of_its_origin() -> None:
     """`peers` is longer than `game`: a name that just passes would be too long a path on every other node."""
     longest = "/".join(["x" * 200] * 5) + "y" * 9
     assert check_name(f"game/alpha/{longest}")
-    with pytest.raises(NameRefused, match="shorten"):
+    with pytest.raises(InvalidNameError, match="shorten"):
         name_of("game", longest, "alpha", per_node=True)
     assert not publishable(f"game/alpha/{longest}", "alpha", per_node=True)
     assert publication_path(name_of("game", longest[:-1], "alpha", True), "alpha", "beta", True)
@@ -224,7 +224,7 @@ def test_whatever_gets_a_name_is_published_below_the_root_and_outside_our_own_fo
 ) -> None:
     try:
         name = name_of(kind, path, origin, per_node)
-    except NameRefused:
+    except InvalidNameError:
         return
     published = publication_path(name, origin, own_node, per_node)
     assert is_below(published)
@@ -240,7 +240,7 @@ def test_whatever_name_comes_from_the_network_is_published_below_the_root_or_ref
 ) -> None:
     try:
         name = check_name(f"game/{rest}")
-    except NameRefused:
+    except InvalidNameError:
         return
     if publishable(name, origin, per_node):
         published = publication_path(name, origin, own_node, per_node)
@@ -248,7 +248,7 @@ def test_whatever_name_comes_from_the_network_is_published_below_the_root_or_ref
         assert published.split("/")[0] != OWN_FOLDER
         assert (published.split("/")[0] == PEERS_FOLDER) is (per_node and origin != own_node)
     else:
-        with pytest.raises(NameRefused):
+        with pytest.raises(InvalidNameError):
             publication_path(name, origin, own_node, per_node)
 
 

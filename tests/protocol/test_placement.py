@@ -8,15 +8,15 @@ from hypothesis import strategies as st
 
 from protocol.fleet import Kind
 from protocol.placement.ranking import (
+    CandidateTable,
+    PlacementCandidate,
+    PlacementCandidates,
     Pool,
-    Seat,
-    Seats,
-    SeatTable,
+    candidate_of,
     durable,
     eligible,
     is_target,
     pool,
-    seat_of,
     targets,
 )
 from protocol.values import Member
@@ -37,12 +37,12 @@ def member(name: str, number: int, domain: str = "x", **facts: object) -> Member
     return Member(name, 1, domain=domain, store=store(number), **{"accepting": True, **facts})  # type: ignore[arg-type]
 
 
-def seat(number: int, domain: str = "x", ephemeral: bool = False) -> Seat:
-    return Seat(f"node-{number:02}", store(number), domain, ephemeral)
+def candidate(number: int, domain: str = "x", ephemeral: bool = False) -> PlacementCandidate:
+    return PlacementCandidate(f"node-{number:02}", store(number), domain, ephemeral)
 
 
-def seats_of(some: Iterable[Seat]) -> Seats:
-    return Seats(SeatTable(some))
+def candidates_of(some: Iterable[PlacementCandidate]) -> PlacementCandidates:
+    return PlacementCandidates(CandidateTable(some))
 
 
 members = st.lists(
@@ -59,11 +59,11 @@ members = st.lists(
     max_size=12,
     unique_by=lambda member: member.node,
 )
-seats = st.lists(
-    st.builds(seat, st.integers(0, 11), st.sampled_from(["x", "y", "z"]), st.booleans()),
+candidates = st.lists(
+    st.builds(candidate, st.integers(0, 11), st.sampled_from(["x", "y", "z"]), st.booleans()),
     max_size=12,
-    unique_by=lambda seat: seat.store,
-).map(seats_of)
+    unique_by=lambda candidate: candidate.store,
+).map(candidates_of)
 digests = st.integers(0, 999).map(digest)
 copies = st.integers(1, 4)
 
@@ -78,7 +78,7 @@ def test_only_who_accepts_is_not_excluded_and_has_another_store_is_eligible(grou
     for chosen in eligible(group, own):
         its = stated[chosen.node, chosen.store]
         assert (its.accepting, its.excluded, its.store != own) == (True, False, True)
-        assert chosen == seat_of(its)
+        assert chosen == candidate_of(its)
 
 
 @UNHURRIED
@@ -92,7 +92,7 @@ def test_every_store_that_can_take_has_one_seat(group: list[Member], own: bytes)
 def test_of_a_shared_store_the_member_first_in_name_order_that_may_receives() -> None:
     group = [member("c", 1), member("b", 1), member("a", 1, excluded=True), member("d", 2)]
     assert [chosen.node for chosen in eligible(group, NOBODY)] == ["b", "d"]
-    assert [*eligible(group, store(1))] == [seat_of(member("d", 2))]
+    assert [*eligible(group, store(1))] == [candidate_of(member("d", 2))]
 
 
 # --- the pool ---
@@ -105,24 +105,26 @@ def test_equal_facts_in_any_order_give_equal_answers(group: list[Member], chance
     chance.shuffle(shuffled)  # type: ignore[attr-defined]
     one, other = (pool(what, eligible(order, NOBODY), k) for order in (group, shuffled))
     assert one == other
-    assert targets(one.seats, k, one.domains) == targets(other.seats, k, other.domains)
+    assert targets(one.candidates, k, one.domains) == targets(other.candidates, k, other.domains)
 
 
 @UNHURRIED
-@given(seats, st.randoms(), digests, copies)
-def test_a_pool_does_not_depend_on_the_order_of_its_seats(group: Seats, chance: object, what: bytes, k: int) -> None:
+@given(candidates, st.randoms(), digests, copies)
+def test_a_pool_does_not_depend_on_the_order_of_its_seats(
+    group: PlacementCandidates, chance: object, what: bytes, k: int
+) -> None:
     shuffled = list(group)
     chance.shuffle(shuffled)  # type: ignore[attr-defined]
-    assert pool(what, group, k) == pool(what, seats_of(shuffled), k)
+    assert pool(what, group, k) == pool(what, candidates_of(shuffled), k)
 
 
 @UNHURRIED
-@given(seats, digests, copies)
+@given(candidates, digests, copies)
 def test_ephemeral_stores_are_in_the_pool_only_when_persistent_ones_are_too_few(
-    group: Seats, what: bytes, k: int
+    group: PlacementCandidates, what: bytes, k: int
 ) -> None:
     persistent = [s for s in group if not s.ephemeral]
-    chosen = pool(what, group, k).seats
+    chosen = pool(what, group, k).candidates
     assert {s.store for s in chosen} == {s.store for s in (persistent if len(persistent) >= k else group)}
     assert sorted(chosen, key=lambda s: s.ephemeral) == list(chosen)  # persistent ones come first
 
@@ -131,24 +133,29 @@ def test_ephemeral_stores_are_in_the_pool_only_when_persistent_ones_are_too_few(
     ("domains", "k", "spread"), [("xyz", 2, 2), ("xyz", 4, 3), ("xxx", 2, 1), ("", 2, 0), ("x", 3, 1)]
 )
 def test_copies_are_to_lie_in_as_many_domains_as_there_are(domains: str, k: int, spread: int) -> None:
-    around = pool(digest(1), seats_of(seat(number, domain) for number, domain in enumerate(domains)), k)
+    around = pool(digest(1), candidates_of(candidate(number, domain) for number, domain in enumerate(domains)), k)
     assert around.domains == spread
     assert around.enough == (len(domains) >= k)
 
 
 def test_a_wish_for_domains_is_kept_as_it_was_stated() -> None:
-    assert pool(digest(1), seats_of([seat(1), seat(2)]), 2, domains=2).domains == 2
+    assert pool(digest(1), candidates_of([candidate(1), candidate(2)]), 2, domains=2).domains == 2
 
 
 @UNHURRIED
-@given(seats, st.integers(0, 11).map(store))
-def test_seats_without_a_store_are_what_they_would_be_had_it_never_been_there(group: Seats, left: bytes) -> None:
-    without, anew = SeatTable(group).without(left), seats_of(seat for seat in group if seat.store != left)
+@given(candidates, st.integers(0, 11).map(store))
+def test_seats_without_a_store_are_what_they_would_be_had_it_never_been_there(
+    group: PlacementCandidates, left: bytes
+) -> None:
+    without, anew = (
+        CandidateTable(group).without(left),
+        candidates_of(candidate for candidate in group if candidate.store != left),
+    )
     assert ([*without], [*without.persistent]) == ([*anew], [*anew.persistent])
     assert (len(without), len(without.persistent)) == (len(anew), len(anew.persistent))
     assert (without.domains, without.persistent.domains) == (anew.domains, anew.persistent.domains)
     assert without.at(left) is None
-    assert all(without.at(seat.store) is seat for seat in anew)
+    assert all(without.at(candidate.store) is candidate for candidate in anew)
     assert {*without.roles} >= {*anew.roles}
 
 
@@ -156,40 +163,44 @@ def test_seats_without_a_store_are_what_they_would_be_had_it_never_been_there(gr
 
 
 @UNHURRIED
-@given(seats, digests, copies)
-def test_there_are_as_many_targets_as_copies_or_as_stores(group: Seats, what: bytes, k: int) -> None:
+@given(candidates, digests, copies)
+def test_there_are_as_many_targets_as_copies_or_as_stores(group: PlacementCandidates, what: bytes, k: int) -> None:
     around = pool(what, group, k)
-    chosen = targets(around.seats, k, around.domains)
-    assert len(chosen) == min(k, len(around.seats))
+    chosen = targets(around.candidates, k, around.domains)
+    assert len(chosen) == min(k, len(around.candidates))
     assert len({s.store for s in chosen}) == len(chosen)
-    assert {s.store for s in chosen} <= {s.store for s in around.seats}
+    assert {s.store for s in chosen} <= {s.store for s in around.candidates}
 
 
 @UNHURRIED
-@given(seats, digests, copies)
-def test_targets_lie_in_two_domains_when_there_are_two(group: Seats, what: bytes, k: int) -> None:
+@given(candidates, digests, copies)
+def test_targets_lie_in_two_domains_when_there_are_two(group: PlacementCandidates, what: bytes, k: int) -> None:
     around = pool(what, group, k)
-    chosen = targets(around.seats, k, around.domains)
-    there = {s.domain for s in around.seats}
+    chosen = targets(around.candidates, k, around.domains)
+    there = {s.domain for s in around.candidates}
     assert len({s.domain for s in chosen}) == min(k, len(there))
 
 
 @UNHURRIED
-@given(seats, digests, copies)
-def test_no_ephemeral_store_is_chosen_before_a_persistent_one(group: Seats, what: bytes, k: int) -> None:
+@given(candidates, digests, copies)
+def test_no_ephemeral_store_is_chosen_before_a_persistent_one(group: PlacementCandidates, what: bytes, k: int) -> None:
     around = pool(what, group, k)
-    chosen = targets(around.seats, k, around.domains)
+    chosen = targets(around.candidates, k, around.domains)
     if any(s.ephemeral for s in chosen) and around.domains <= 1:
-        left = {s.store for s in around.seats} - {s.store for s in chosen}
-        assert not [s for s in around.seats if s.store in left and not s.ephemeral]
+        left = {s.store for s in around.candidates} - {s.store for s in chosen}
+        assert not [s for s in around.candidates if s.store in left and not s.ephemeral]
 
 
 @UNHURRIED
-@given(seats, digests, copies, st.data())
-def test_what_is_held_already_is_not_asked_for_again(group: Seats, what: bytes, k: int, choice: st.DataObject) -> None:
+@given(candidates, digests, copies, st.data())
+def test_what_is_held_already_is_not_asked_for_again(
+    group: PlacementCandidates, what: bytes, k: int, choice: st.DataObject
+) -> None:
     around = pool(what, group, k)
-    have = choice.draw(st.lists(st.sampled_from(around.seats), unique=True, max_size=4)) if around.seats else []
-    chosen = targets(around.seats, k, around.domains, have)
+    have = (
+        choice.draw(st.lists(st.sampled_from(around.candidates), unique=True, max_size=4)) if around.candidates else []
+    )
+    chosen = targets(around.candidates, k, around.domains, have)
     assert not {s.store for s in chosen} & {s.store for s in have}
     together = [*have, *chosen]
     if around.enough:
@@ -198,40 +209,42 @@ def test_what_is_held_already_is_not_asked_for_again(group: Seats, what: bytes, 
 
 
 @UNHURRIED
-@given(seats, digests, copies)
-def test_once_the_targets_hold_it_an_artifact_is_durable_and_nothing_is_owed(group: Seats, what: bytes, k: int) -> None:
+@given(candidates, digests, copies)
+def test_once_the_targets_hold_it_an_artifact_is_durable_and_nothing_is_owed(
+    group: PlacementCandidates, what: bytes, k: int
+) -> None:
     """Else a debt could wait for ever for what nobody is asked for."""
     around = pool(what, group, k)
-    chosen = targets(around.seats, k, around.domains)
+    chosen = targets(around.candidates, k, around.domains)
     receipts = {s.store: s for s in chosen}
     assert durable(receipts, around, group) is around.enough
-    assert targets(around.seats, k, around.domains, chosen) == []
+    assert targets(around.candidates, k, around.domains, chosen) == []
 
 
 def test_a_copy_is_added_when_all_lie_in_one_domain() -> None:
     """Two copies were made while only one domain was there; another has come."""
-    here, there = [seat(1, "x"), seat(2, "x")], seat(3, "y")
-    around = pool(digest(1), seats_of([*here, there]), 2)
-    assert targets(around.seats, 2, around.domains, here) == [there]
+    here, there = [candidate(1, "x"), candidate(2, "x")], candidate(3, "y")
+    around = pool(digest(1), candidates_of([*here, there]), 2)
+    assert targets(around.candidates, 2, around.domains, here) == [there]
 
 
 # --- little moves ---
 
-MANY = seats_of(seat(number, "xyz"[number % 3]) for number in range(12))
+MANY = candidates_of(candidate(number, "xyz"[number % 3]) for number in range(12))
 FIRST, *_ = MANY
-OTHERS = seats_of([*MANY][1:])
+OTHERS = candidates_of([*MANY][1:])
 SAMPLES = [digest(number) for number in range(300)]
 
 
-def holders(group: Seats, what: bytes, k: int = 2) -> set[bytes]:
+def holders(group: PlacementCandidates, what: bytes, k: int = 2) -> set[bytes]:
     around = pool(what, group, k)
-    return {s.store for s in targets(around.seats, k, around.domains)}
+    return {s.store for s in targets(around.candidates, k, around.domains)}
 
 
 def test_ranks_of_the_others_stay_when_a_store_joins_or_leaves() -> None:
     for what in SAMPLES[:50]:
-        all_of_them = pool(what, MANY, 2).seats
-        without = pool(what, OTHERS, 2).seats
+        all_of_them = pool(what, MANY, 2).candidates
+        without = pool(what, OTHERS, 2).candidates
         assert [s for s in all_of_them if s != FIRST] == list(without)
 
 
@@ -259,17 +272,19 @@ def test_the_load_is_spread_over_all_stores() -> None:
 # --- durable ---
 
 
-def receipts(*held: Seat) -> dict[bytes, Seat]:
+def receipts(*held: PlacementCandidate) -> dict[bytes, PlacementCandidate]:
     return {s.store: s for s in held}
 
 
-A, B, C = seat(1, "x"), seat(2, "x"), seat(3, "y")
-E1, E2 = seat(8, "z", ephemeral=True), seat(9, "z", ephemeral=True)
+A, B, C = candidate(1, "x"), candidate(2, "x"), candidate(3, "y")
+E1, E2 = candidate(8, "z", ephemeral=True), candidate(9, "z", ephemeral=True)
 
 
-def is_durable(held: dict[bytes, Seat], around: Sequence[Seat], k: int = 2, domains: int = 0) -> bool:
-    seats = seats_of(around)
-    return durable(held, pool(digest(1), seats, k, domains), seats, domains)
+def is_durable(
+    held: dict[bytes, PlacementCandidate], around: Sequence[PlacementCandidate], k: int = 2, domains: int = 0
+) -> bool:
+    candidates = candidates_of(around)
+    return durable(held, pool(digest(1), candidates, k, domains), candidates, domains)
 
 
 def test_k_receipts_over_the_domains_there_are_make_an_artifact_durable() -> None:
@@ -286,8 +301,8 @@ def test_two_copies_in_one_domain_do_not_do_when_there_is_another() -> None:
 
 def test_two_receipts_from_one_store_are_one_copy() -> None:
     """An NFS group: two nodes state the same store."""
-    mate = A._replace(node="mate")
-    assert not is_durable(receipts(A, mate), [A, B])
+    root_peer = A._replace(node="mate")
+    assert not is_durable(receipts(A, root_peer), [A, B])
 
 
 def test_too_few_eligible_stores_leave_it_at_risk() -> None:
@@ -319,15 +334,17 @@ def test_asked_for_domains_must_be_there() -> None:
 
 def test_more_domains_than_copies_need_as_many_copies_as_domains() -> None:
     """`--wait 2 --domains 3` is not answered by two copies."""
-    D = seat(4, "z")
+    D = candidate(4, "z")
     assert not is_durable(receipts(A, C), [A, C, D], k=2, domains=3)
     assert is_durable(receipts(A, C, D), [A, C, D], k=2, domains=3)
 
 
 @UNHURRIED
-@given(seats, seats, copies)
-def test_one_more_receipt_never_makes_less_durable_among_persistent_stores(group: Seats, held: Seats, k: int) -> None:
-    group, held = (seats_of(s._replace(ephemeral=False) for s in some) for some in (group, held))
+@given(candidates, candidates, copies)
+def test_one_more_receipt_never_makes_less_durable_among_persistent_stores(
+    group: PlacementCandidates, held: PlacementCandidates, k: int
+) -> None:
+    group, held = (candidates_of(s._replace(ephemeral=False) for s in some) for some in (group, held))
     around = pool(digest(1), group, k)
     for count in range(len(held)):
         if durable(receipts(*[*held][:count]), around, group):
@@ -343,12 +360,12 @@ def test_a_pool_says_itself_whether_it_is_enough() -> None:
 
 
 @UNHURRIED
-@given(digests, seats, copies, st.sampled_from([None, Kind("npz", strategy="hybrid", roles=("a",))]))
+@given(digests, candidates, copies, st.sampled_from([None, Kind("npz", strategy="hybrid", roles=("a",))]))
 def test_whether_a_store_is_a_target_is_what_the_ranking_of_all_says(
-    content: bytes, of: Seats, wanted: int, kind: Kind | None
+    content: bytes, of: PlacementCandidates, wanted: int, kind: Kind | None
 ) -> None:
-    of = seats_of(seat._replace(role="ab"[index % 2]) for index, seat in enumerate(of))
+    of = candidates_of(candidate._replace(role="ab"[index % 2]) for index, candidate in enumerate(of))
     around = pool(content, of, wanted, 0, kind)
-    first = {seat.store for seat in targets(around.seats, wanted, around.domains)}
+    first = {candidate.store for candidate in targets(around.candidates, wanted, around.domains)}
     assert {s.store for s in of if is_target(s.store, content, of, wanted, kind)} == first
     assert not is_target(NOBODY, content, of, wanted, kind)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from node.config import load_fleet
 from protocol.fleet import Kind
-from protocol.placement.explanation import Candidate, Plan, candidates_of, hypothetical, plan
+from protocol.placement.explanation import NodeView, Plan, candidates_of, hypothetical, plan
 from protocol.placement.ranking import eligible, pool, targets
 from protocol.values import Member
 from tests.support.paths import ROOT
@@ -28,10 +28,10 @@ def digest(number: int) -> bytes:
     return number.to_bytes(2, "big") * 16
 
 
-def candidate(number: int, domain: str = "x", role: str = "a", **facts: object) -> Candidate:
+def candidate(number: int, domain: str = "x", role: str = "a", **facts: object) -> NodeView:
     about = {key: facts.pop(key) for key in ("ephemeral", "excluded", "accepting") if key in facts}
     member = Member(f"n{number:02}", 1, role=role, domain=domain, store=store(number), **{"accepting": True, **about})  # type: ignore[arg-type]
-    return Candidate(member, **facts)  # type: ignore[arg-type]
+    return NodeView(member, **facts)  # type: ignore[arg-type]
 
 
 members = st.builds(
@@ -47,7 +47,7 @@ members = st.builds(
 )
 fleets = st.lists(
     st.builds(
-        Candidate,
+        NodeView,
         members,
         alive=st.booleans(),
         receives=st.booleans(),
@@ -67,15 +67,13 @@ digests = st.integers(0, 999).map(digest)
 copies = st.integers(1, 4)
 
 
-def made(what: bytes, kind: Kind, k: int, group: Sequence[Candidate]) -> Plan:
+def made(what: bytes, kind: Kind, k: int, group: Sequence[NodeView]) -> Plan:
     return plan(what, kind, k, group, "n00", store(0))
 
 
 @UNHURRIED
 @given(digests, kinds, copies, fleets)
-def test_every_node_is_a_holder_or_has_a_reason_why_not(
-    what: bytes, kind: Kind, k: int, group: list[Candidate]
-) -> None:
+def test_every_node_is_a_holder_or_has_a_reason_why_not(what: bytes, kind: Kind, k: int, group: list[NodeView]) -> None:
     found = made(what, kind, k, group)
     named = [holder.node for holder in found.holders] + [other.node for other in found.others]
     assert sorted(named) == sorted(candidate.member.node for candidate in group)
@@ -85,7 +83,7 @@ def test_every_node_is_a_holder_or_has_a_reason_why_not(
 
 @UNHURRIED
 @given(digests, kinds, copies, fleets)
-def test_nobody_holds_who_may_not_and_no_store_twice(what: bytes, kind: Kind, k: int, group: list[Candidate]) -> None:
+def test_nobody_holds_who_may_not_and_no_store_twice(what: bytes, kind: Kind, k: int, group: list[NodeView]) -> None:
     known = {candidate.member.node: candidate for candidate in group}
     found = made(what, kind, k, group)
     for holder in found.holders:
@@ -100,7 +98,7 @@ def test_nobody_holds_who_may_not_and_no_store_twice(what: bytes, kind: Kind, k:
 @UNHURRIED
 @given(digests, kinds, copies, fleets, st.randoms())
 def test_equal_facts_in_any_order_give_equal_plans(
-    what: bytes, kind: Kind, k: int, group: list[Candidate], chance: object
+    what: bytes, kind: Kind, k: int, group: list[NodeView], chance: object
 ) -> None:
     shuffled = list(group)
     chance.shuffle(shuffled)  # type: ignore[attr-defined]
@@ -109,19 +107,19 @@ def test_equal_facts_in_any_order_give_equal_plans(
 
 @UNHURRIED
 @given(digests, kinds, copies, fleets)
-def test_who_counts_is_whom_the_core_pushes_to(what: bytes, kind: Kind, k: int, group: list[Candidate]) -> None:
-    seats = eligible([c.member for c in group if c.eligible and c.member.node != "n00"], store(0))
-    around = pool(what, seats, k, 0, kind)
-    pushed = {seat.store for seat in targets(around.seats, k, around.domains)}
+def test_who_counts_is_whom_the_core_pushes_to(what: bytes, kind: Kind, k: int, group: list[NodeView]) -> None:
+    candidates = eligible([c.member for c in group if c.eligible and c.member.node != "n00"], store(0))
+    around = pool(what, candidates, k, 0, kind)
+    pushed = {candidate.store for candidate in targets(around.candidates, k, around.domains)}
     assert {holder.store for holder in made(what, kind, k, group).holders if holder.counts} == pushed
 
 
 @UNHURRIED
 @given(digests, copies, fleets)
 def test_a_change_of_priority_changes_the_order_and_nobody_who_holds(
-    what: bytes, k: int, group: list[Candidate]
+    what: bytes, k: int, group: list[NodeView]
 ) -> None:
-    plain = [Candidate(c.member, c.alive, c.left, c.receives, "normal", c.pinned) for c in group]
+    plain = [NodeView(c.member, c.alive, c.left, c.receives, "normal", c.pinned) for c in group]
     one, other = made(what, HYBRID, k, group), made(what, HYBRID, k, plain)
     assert {holder.store for holder in one.holders} == {holder.store for holder in other.holders}
 
@@ -129,7 +127,7 @@ def test_a_change_of_priority_changes_the_order_and_nobody_who_holds(
 # --- reasons ---
 
 
-def why_not(node: str, kind: Kind, *group: Candidate) -> str:
+def why_not(node: str, kind: Kind, *group: NodeView) -> str:
     return next(other.why for other in made(digest(1), kind, 2, group).others if other.node == node)
 
 
@@ -149,9 +147,10 @@ def test_the_reason_says_what_keeps_a_node_from_holding(facts: dict[str, object]
 
 
 def test_a_mate_of_the_same_store_is_no_second_copy() -> None:
-    mate = Candidate(Member("n09", 1, store=store(1), accepting=True))
+    root_peer = NodeView(Member("n09", 1, store=store(1), accepting=True))
     assert (
-        why_not("n09", HYBRID, candidate(1), candidate(2), mate) == "it shares the store of n01, which holds for both"
+        why_not("n09", HYBRID, candidate(1), candidate(2), root_peer)
+        == "it shares the store of n01, which holds for both"
     )
 
 
@@ -179,7 +178,7 @@ def test_a_store_that_the_kind_wants_anyhow_is_one_of_the_copies() -> None:
 # --- little moves ---
 
 
-def assigned(group: Sequence[Candidate], kind: Kind) -> set[tuple[int, bytes]]:
+def assigned(group: Sequence[NodeView], kind: Kind) -> set[tuple[int, bytes]]:
     plans = ((number, made(digest(number), kind, 2, group)) for number in range(400))
     return {(number, holder.store) for number, found in plans for holder in found.holders}
 
@@ -211,12 +210,12 @@ def test_the_example_fleet_keeps_its_promises_for_every_kind() -> None:
 
 def test_one_placement_among_fifty_nodes_takes_at_most_200_microseconds() -> None:
     group = [candidate(number, "xyz"[number % 3]).member for number in range(50)]
-    seats = eligible(group, store(200))
+    candidates = eligible(group, store(200))
     took = []
     for number in range(200):
         start = time.perf_counter()
-        around = pool(digest(number), seats, 2, 0, HYBRID)
-        targets(around.seats, 2, around.domains)
+        around = pool(digest(number), candidates, 2, 0, HYBRID)
+        targets(around.candidates, 2, around.domains)
         took.append(time.perf_counter() - start)
     assert min(took) <= 200e-6
 

@@ -7,7 +7,7 @@ import pytest
 
 from protocol.fleet import Kind
 from protocol.maintenance.recommendations import Advice, Newest, members_summary, recommend
-from protocol.placement.explanation import Candidate, plan
+from protocol.placement.explanation import NodeView, plan
 from protocol.replication.repair import Danger
 from protocol.values import Member
 from tests.support.cores import digest, record, store_of
@@ -17,22 +17,22 @@ MADE = record("npz/training/a", 5, "alpha")
 HASH = "the-file"
 
 
-def candidate(node: str, domain: str = "x", **facts: Any) -> Candidate:
+def candidate(node: str, domain: str = "x", **facts: Any) -> NodeView:
     about = {key: facts.pop(key) for key in list(facts) if key not in ("alive", "left", "receives", "holds")}
     row = {"capacity_bytes": 100, "used_bytes": 20, "accepting": True, "policy_hash": HASH, **about}
-    return Candidate(Member(node, 1, domain=domain, store=store_of(node), **row), **facts)
+    return NodeView(Member(node, 1, domain=domain, store=store_of(node), **row), **facts)
 
 
-def fleet(*more: Candidate, holds: bool = True) -> list[Candidate]:
+def fleet(*more: NodeView, holds: bool = True) -> list[NodeView]:
     usual = [candidate("alpha", holds=holds), candidate("beta", "y", holds=holds), candidate("gamma", holds=holds)]
     return [*usual, *more]
 
 
-def newest(group: list[Candidate]) -> Newest:
+def newest(group: list[NodeView]) -> Newest:
     return Newest("npz/training", MADE, plan(digest(5), KIND, 2, group, "alpha", store_of("alpha")))
 
 
-def advised(group: list[Candidate], **endangered: Any) -> list[Advice]:
+def advised(group: list[NodeView], **endangered: Any) -> list[Advice]:
     return recommend(group, {}, HASH, [newest(group)], endangered.get("endangered", ()))
 
 
@@ -79,7 +79,7 @@ def test_what_waits_for_repair_stands_first_by_danger() -> None:
 
 
 def test_the_sums_count_a_shared_disk_once() -> None:
-    mate = Candidate(Member("mate", 1, store=store_of("beta"), capacity_bytes=100, used_bytes=20, accepting=True))
-    totals = members_summary(fleet(mate, candidate("away", alive=False)))
+    root_peer = NodeView(Member("mate", 1, store=store_of("beta"), capacity_bytes=100, used_bytes=20, accepting=True))
+    totals = members_summary(fleet(root_peer, candidate("away", alive=False)))
     assert (totals["alive"], totals["known"], totals["stores"]) == (4, 5, 3)
     assert (totals["capacity_bytes"], totals["used_bytes"]) == (300, 60)

@@ -11,7 +11,7 @@ from protocol.effects import Answer
 from protocol.events import Remove
 from protocol.values import Digest, Record, State
 from simulations.checks.oracle import Request
-from simulations.compat.released import ReleasedReplica
+from simulations.compat.released import ReleasedCore
 from simulations.fakes.node import SimNode
 from simulations.options import Options
 from simulations.scenarios import Case, build_case
@@ -38,7 +38,7 @@ def after(world: World, seconds: int) -> None:
 
 
 def today(world: World) -> list[SimNode]:
-    return [node for node in world.nodes.values() if not isinstance(node.replica, ReleasedReplica)]
+    return [node for node in world.nodes.values() if not isinstance(node.core, ReleasedCore)]
 
 
 def saved(world: World, node: SimNode, *contents: Digest) -> None:
@@ -59,7 +59,7 @@ def digests(node: SimNode) -> list[Digest]:
 
 
 def versions(node: SimNode) -> tuple[Record, ...]:
-    return node.disk.catalogue.versions(NAME)
+    return node.disk.catalog.versions(NAME)
 
 
 def lying(node: SimNode, content: Digest) -> list[str]:
@@ -106,7 +106,7 @@ def test_the_only_version_and_one_that_is_not_there_are_refused() -> None:
     for number, why in ((5, "has no other version"), (6, "has no such version any more")):
         (answer,) = only(alpha.done(Remove(9, NAME, version=digest(number))), Answer)
         assert why in answer.error
-    assert [version.digest for version in alpha.catalogue.versions(NAME)] == [digest(5)]
+    assert [version.digest for version in alpha.catalog.versions(NAME)] == [digest(5)]
 
 
 def test_a_removed_version_does_not_come_back_with_a_node_that_was_away() -> None:
@@ -148,7 +148,7 @@ def test_of_two_writers_neither_gets_a_name_for_what_was_removed() -> None:
     remove(world, nodes[2], TORN)
     assert [digests(node) for node in nodes] == [[GOOD]] * 4
     assert [lying(node, TORN) for node in nodes] == [[]] * 4
-    names = {version.name for node in nodes for version in node.disk.catalogue.sharers(TORN)}
+    names = {version.name for node in nodes for version in node.disk.catalog.sharers(TORN)}
     assert names == set()
 
 
@@ -170,8 +170,8 @@ def test_agents_of_the_released_version_go_on_with_the_right_one_and_bring_nothi
 
 def remove_some_version(users: Clients) -> None:
     """In the place of whole names, where a name has two versions and its node knows how."""
-    nodes = [node for node in users.nodes.values() if node.up and not isinstance(node.replica, ReleasedReplica)]
-    known = [(node, node.replica.ctx.versions(name)) for node in nodes for name in sorted(users.around.oracle.by_name)]
+    nodes = [node for node in users.nodes.values() if node.up and not isinstance(node.core, ReleasedCore)]
+    known = [(node, node.core.ctx.versions(name)) for node in nodes for name in sorted(users.around.oracle.by_name)]
     several = [(node, versions) for node, versions in known if len(versions) > 1 and versions[0].state is State.LIVE]
     if several:
         node, versions = users.random.choice(several)

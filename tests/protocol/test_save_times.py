@@ -40,7 +40,7 @@ def newest(records: list[Record]) -> str:
 
 def outgrown(alpha: Bench, records: list[Record]) -> set[str]:
     swept(alpha, 120_000)
-    return {each.name.removeprefix("run/") for each in records if alpha.replica.policy.series.is_outgrown(each)}
+    return {each.name.removeprefix("run/") for each in records if alpha.core.policy.series.is_outgrown(each)}
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["watched", "first scan"])

@@ -17,7 +17,7 @@ from protocol.sketch.cells import (
     PREFIX_CELLS,
     TAG_MASK,
     Cells,
-    CellsRefused,
+    InvalidCellsError,
     continued,
     pack,
     parse,
@@ -28,7 +28,7 @@ from protocol.sketch.cells import (
 )
 from protocol.sketch.differences import DIFFERENCES_MAX, Decoded, cells_for, decode, estimate
 from protocol.sketch.fingerprints import cluster_key
-from protocol.sketch.sketch import BATCH_ITEMS_MIN, Sketch, SketchDamaged
+from protocol.sketch.sketch import BATCH_ITEMS_MIN, Sketch, SketchDamagedError
 
 KEY = cluster_key("fleet")
 CELLS = 512  # what most tests keep: enough for a hundred differences
@@ -276,21 +276,21 @@ def test_cells_of_a_set_that_changed_meanwhile_do_not_continue_those_before() ->
     other = sketch_of(drawn(100, 1))
     first = other.cells(0, 64)
     other.add(7)
-    with pytest.raises(CellsRefused, match="ask from 0 on"):
+    with pytest.raises(InvalidCellsError, match="ask from 0 on"):
         continued(first, other.cells(64, 128))
 
 
 @pytest.mark.parametrize("start", [0, 63, 65])
 def test_cells_with_a_gap_or_an_overlap_do_not_continue(start: int) -> None:
     other = sketch_of(drawn(100, 1))
-    with pytest.raises(CellsRefused):
+    with pytest.raises(InvalidCellsError):
         continued(other.cells(0, 64), other.cells(start, 128))
 
 
 def test_no_difference_is_read_from_the_middle() -> None:
-    with pytest.raises(CellsRefused):
+    with pytest.raises(InvalidCellsError):
         decode(sketch_of({1}), sketch_of({1}).cells(64, 128))
-    with pytest.raises(CellsRefused):
+    with pytest.raises(InvalidCellsError):
         estimate(sketch_of({1}), sketch_of({1}).cells(64, 128))
 
 
@@ -354,7 +354,7 @@ def test_cells_asked_for_are_more_than_before_and_never_more_than_there_are(esti
 @settings(deadline=None)
 @given(st.binary(max_size=2_000))
 def test_bytes_that_are_no_cells_are_refused_and_nothing_else_happens(frame: bytes) -> None:
-    with suppress(CellsRefused):
+    with suppress(InvalidCellsError):
         assert pack(parse(frame)) == frame
 
 
@@ -365,7 +365,7 @@ def test_cells_come_back_from_the_wire_as_they_were() -> None:
 
 
 def refused(frame: bytes, sentence: str) -> None:
-    with pytest.raises(CellsRefused, match=sentence):
+    with pytest.raises(InvalidCellsError, match=sentence):
         parse(frame)
 
 
@@ -473,17 +473,17 @@ def test_a_saved_sketch_that_was_changed_or_cut_is_damaged(data: st.DataObject) 
         saved[at] ^= data.draw(st.integers(1, 255))
     else:
         del saved[at:]
-    with pytest.raises(SketchDamaged, match="made anew"):
+    with pytest.raises(SketchDamagedError, match="made anew"):
         Sketch.from_bytes(KEY, bytes(saved), 16)
 
 
 def test_a_sketch_of_another_cluster_size_or_release_is_made_anew() -> None:
     saved = sketch_of({1, 2}).to_bytes()
-    with pytest.raises(SketchDamaged, match="another cluster"):
+    with pytest.raises(SketchDamagedError, match="another cluster"):
         Sketch.from_bytes(cluster_key("fleet2"), saved, CELLS)
-    with pytest.raises(SketchDamaged, match="another cluster or size"):
+    with pytest.raises(SketchDamagedError, match="another cluster or size"):
         Sketch.from_bytes(KEY, saved)
-    with pytest.raises(SketchDamaged, match="another release"):
+    with pytest.raises(SketchDamagedError, match="another release"):
         Sketch.from_bytes(KEY, b"SPS2" + saved[4:], CELLS)
 
 

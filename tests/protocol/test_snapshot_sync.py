@@ -80,19 +80,19 @@ def some_rows(chance: Random, count: int) -> list[Any]:
         holding(chance.choice(nodes), chance.randrange(1, 80), NOW - chance.randrange(3), chance.random() < 0.8)
         for _ in range(2 * count)
     ]
-    mates = [holding("gamma", chance.randrange(1, 80), store=store_of("alpha")) for _ in range(count // 20)]
+    root_peers = [holding("gamma", chance.randrange(1, 80), store=store_of("alpha")) for _ in range(count // 20)]
     own = [holding("alpha", chance.randrange(80, 90), NOW - chance.randrange(3)) for _ in range(count // 20)]
-    return [*(some_record(chance) for _ in range(count)), *holdings, *mates, *own]
+    return [*(some_record(chance) for _ in range(count)), *holdings, *root_peers, *own]
 
 
 def ending(alpha: Bench, manifest: AtOnce) -> dict[str, Any]:
     """What it has, what it means to do and what it has said, once retention has had its turn."""
-    replica = alpha.replica
+    core = alpha.core
     ended = {
-        "wanted": {wanted.record for wanted in replica.inbound.wanted.values()},
-        "withdrawn": set(replica.retention.withdrawals._due_ms),
-        "clock": replica.ctx.clock.last,
-        "looked at by retention": set(replica.retention._names),
+        "wanted": {wanted.record for wanted in core.inbound.wanted.values()},
+        "withdrawn": set(core.retention.withdrawals._due_ms),
+        "clock": core.ctx.clock.last,
+        "looked at by retention": set(core.retention._names),
         "said": sorted(
             {
                 (report.event, report.message)
@@ -160,9 +160,9 @@ def test_plain_rows_come_past_the_commits_of_news_and_are_seen_at_once(tmp_path:
     with manifest_of(tmp_path / "beta", "beta") as theirs, manifest_of(tmp_path / "alpha", "alpha") as ours:
         theirs.apply([Batch(rows_of(*records, *(holding("beta", number) for number in range(1, 40))))])
         alpha = bench_on(ours, mixed_fleet()).boot()
-        assert alpha.replica.ctx.current("npz/1") is None
+        assert alpha.core.ctx.current("npz/1") is None
         by_table(alpha, ours, theirs, meets(alpha))
-        assert [alpha.replica.ctx.current(each.name) for each in records] == records
+        assert [alpha.core.ctx.current(each.name) for each in records] == records
         assert ours.table("holdings") == theirs.table("holdings")
         assert not any(c.batch.rows.records or c.batch.rows.holdings for c in only(alpha.effects, f.Commit))
 
@@ -176,10 +176,10 @@ def test_of_much_that_is_to_lie_here_some_is_fetched_at_once_and_a_sweep_follows
         theirs.apply([Batch(rows_of(*(record(f"model/{number}", number) for number in range(1, 21))))])
         alpha = bench_on(ours, mixed_fleet()).boot()
         by_table(alpha, ours, theirs, meets(alpha))
-        assert len(alpha.replica.inbound.wanted) == PAGE_ROWS
+        assert len(alpha.core.inbound.wanted) == PAGE_ROWS
         (scan,) = only(alpha.tick() + alpha.tick(FED_MS), f.Scan)
         alpha.done(e.Scanned(scan.op, *ours.run(ours.scan(scan.after, scan.limit))))
-        assert len(alpha.replica.inbound.wanted) == 20
+        assert len(alpha.core.inbound.wanted) == 20
 
 
 def test_the_versions_of_a_name_are_heard_in_their_order_across_pages() -> None:
@@ -209,7 +209,7 @@ class Counted:
     """A sketch of so many rows, from the one on that has this number."""
 
     def __init__(self, first: int, count: int) -> None:
-        self.sketch = Bench().catalogue.sketch().copy()
+        self.sketch = Bench().catalog.sketch().copy()
         self.sketch.apply([number * 0x9E3779B97F4A7C15 % (1 << 64) for number in range(first, first + count)])
 
     def cells(self) -> m.CellsMessage:
@@ -219,7 +219,7 @@ class Counted:
 def having(count: int, away_ms: int = 0) -> Bench:
     alpha = Bench()
     sketch: Sketch = Counted(1, count).sketch
-    alpha.catalogue.sketch = lambda: sketch  # type: ignore[method-assign]
+    alpha.catalog.sketch = lambda: sketch  # type: ignore[method-assign]
     return alpha.boot(last_hlc=NOW - away_ms << COUNTER_BITS)
 
 
@@ -260,7 +260,7 @@ def test_one_peer_is_read_and_nobody_is_shown_the_sketch_meanwhile() -> None:
     out = meets(alpha) + meets(alpha, "gamma") + alpha.tick(2 * FED_MS)
     assert sent(out, m.TableWanted) == [("beta", FIRST)]
     assert sent(out, m.CellsMessage) == sent(out, m.Lacking) == []
-    assert alpha.replica.anti_entropy.is_catching_up()
+    assert alpha.core.anti_entropy.is_catching_up()
 
 
 def test_of_two_that_differ_by_much_the_one_that_was_away_reads_and_else_they_compare() -> None:

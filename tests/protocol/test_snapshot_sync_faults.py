@@ -36,7 +36,7 @@ def test_a_holding_that_was_withdrawn_while_its_page_waited_to_be_heard_is_no_re
         if withdrawn:
             alpha.told("gamma", holding("gamma", 1, holding("gamma", 1).seq + 1, present=False))
         alpha.done(e.RowsTaken(new, known))
-        assert (made.key in alpha.replica.debts.open) == withdrawn
+        assert (made.key in alpha.core.backlog.open) == withdrawn
 
 
 def test_after_a_full_disk_the_same_peer_is_asked_again_and_nobody_is_shown_the_sketch() -> None:
@@ -47,7 +47,7 @@ def test_after_a_full_disk_the_same_peer_is_asked_again_and_nobody_is_shown_the_
     alpha.handle(e.RowsTaken(m.TableRows(), m.TableRows(), "the disk is full"))
     paused = [effect for _ in range(PAUSE_MS // 1_000 - 1) for effect in alpha.tick()]
     assert sent(paused, m.CellsMessage) == sent(paused, m.TableWanted) == []
-    assert not alpha.replica.anti_entropy.is_fed()  # sweeps go on: they find what may make room
+    assert not alpha.core.anti_entropy.is_fed()  # sweeps go on: they find what may make room
     assert sent(alpha.tick(), m.TableWanted) == [("beta", m.TableWanted(m.BEFORE_HOLDINGS, 0))]
 
 

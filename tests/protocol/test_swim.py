@@ -120,7 +120,7 @@ def test_nobody_but_its_owner_ever_raises_an_incarnation() -> None:
 def test_a_link_that_loses_one_way_is_bridged_by_others() -> None:
     w = world(40)
     prober = "n0000"
-    target = w.lives[prober].swim.circle.targets()[0]
+    target = w.lives[prober].swim.swim_state.targets()[0]
     w.lost = lambda sender, receiver: (sender, receiver) == (target, prober)
     w.run(120)
     assert w.deaths() == []
@@ -177,8 +177,8 @@ def test_goodbye_is_known_to_all_at_once_and_suspected_by_nobody() -> None:
     w.run_until(lambda: w.all_see("n0042", LEFT), 3)
     w.run(30)
     assert w.all_see("n0042", LEFT)
-    news = [change.new for life in w.up() for _, change in life.changes if change.node == "n0042"]
-    assert set(news) == {LEFT}
+    rumors = [change.new for life in w.up() for _, change in life.changes if change.node == "n0042"]
+    assert set(rumors) == {LEFT}
 
 
 def test_who_left_comes_back_with_its_next_boot() -> None:
@@ -221,14 +221,14 @@ def test_time_that_a_node_did_not_live_through_is_no_time_for_others_to_answer()
 def test_each_of_the_three_next_on_ring_a_is_probed_in_turn() -> None:
     swim = alone_with(8)
     pinged = [o.peer for o in answering(swim, range(9)) if isinstance(o, Say) and isinstance(o.message, Ping)]
-    assert sorted(pinged) == sorted(swim.circle.targets() * 3)
+    assert sorted(pinged) == sorted(swim.swim_state.targets() * 3)
 
 
 def test_the_less_healthy_a_node_the_more_seldom_it_probes() -> None:
     swim = alone_with(8)
     swim.tick(0)
     for _ in range(4):
-        swim.circle.worsen(2)
+        swim.swim_state.worsen(2)
     probes = [o for at in range(1, 19) for o in swim.tick(at * TICK_MS) if isinstance(o, Say)]
     assert sum(isinstance(o.message, Ping) for o in probes) <= 4
 

@@ -312,7 +312,7 @@ def test_who_speaks_while_it_counts_as_suspect_or_dead_is_told_so_once_a_second(
 def test_a_death_of_somebody_who_just_spoke_is_not_believed_and_goes_to_whom_it_concerns() -> None:
     swim = alone_with(30)
     answering(swim, range(5))
-    one, other = swim.circle.targets()[:2]
+    one, other = swim.swim_state.targets()[:2]
     death = Claim(one, DEAD, 1 << 20, 7)
     assert swim.on_message(other, Claims((death,)), 5_000) == [Say(one, Claims((death,)))]
     assert swim.is_alive(one)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 
 from protocol import messages as m
-from protocol.values import Holding, Member, Parcel, Record, Rows
+from protocol.values import Holding, Member, OfferItem, Record, Rows
 from protocol.wire import codec as wire
 from protocol.wire import rows as wire_rows
 from protocol.wire.codec import decode, encode
@@ -154,7 +154,7 @@ def test_a_fixed_message_of_every_type_has_the_bytes_it_always_had() -> None:
 
 
 def test_an_offer_to_pull_says_so_in_a_field_that_older_nodes_ignore() -> None:
-    offer = m.Offer(11, (Parcel(RECORD),))
+    offer = m.Offer(11, (OfferItem(RECORD),))
     assert packed(replace(offer, pull=True)) == [*packed(offer), True]
     assert decode(encode(replace(offer, pull=True))) == replace(offer, pull=True)
     assert decode(msgpack.packb([*packed(offer), "what a later release says there"])) == offer

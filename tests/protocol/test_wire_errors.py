@@ -12,7 +12,7 @@ from protocol import messages as m
 from protocol.sketch.cells import pack
 from protocol.sketch.fingerprints import PREFIXES
 from protocol.swim import claims as c
-from protocol.values import ChunkRange, Parcel, Record, Rows
+from protocol.values import ChunkRange, OfferItem, Record, Rows
 from protocol.wire import codec as wire
 from protocol.wire.claims import INCARNATION_MAX
 from protocol.wire.codec import decode, encode
@@ -291,13 +291,13 @@ TOO_MANY = [
     m.RowsMessage(Rows(holdings=(HOLDING,) * (wire.ROWS_MAX + 1))),
     m.RowsMessage(Rows(records=(Record("a/b", 1, "a", D1, D1, 1),) * (wire.ROWS_MAX + 1))),
     m.RowsMessage(Rows(members=(MEMBER,) * (wire.ROWS_MAX + 1))),
-    m.Offer(1, (Parcel(Record("a/b", 1, "a", D1, D1, 1)),) * (wire.PARCELS_MAX + 1)),
-    m.Offer(1, (Parcel(RECORD, (ChunkRange(0, 1),) * (wire.STRIPES_MAX + 1)),)),
-    m.Take(1, ("",) * (wire.PARCELS_MAX + 1), ((),) * (wire.PARCELS_MAX + 1)),
+    m.Offer(1, (OfferItem(Record("a/b", 1, "a", D1, D1, 1)),) * (wire.OFFER_ITEMS_MAX + 1)),
+    m.Offer(1, (OfferItem(RECORD, (ChunkRange(0, 1),) * (wire.STRIPES_MAX + 1)),)),
+    m.Take(1, ("",) * (wire.OFFER_ITEMS_MAX + 1), ((),) * (wire.OFFER_ITEMS_MAX + 1)),
     m.Take(1, ("",), ((ChunkRange(0, 1),) * (wire.STRIPES_MAX + 1),)),
-    m.Receipt(1, (HOLDING,) * (wire.PARCELS_MAX + 1)),
-    m.Receipt(1, (), ((D1, "why"),) * (wire.PARCELS_MAX + 1)),
-    m.UploadRequest(1, (D1,) * (wire.PARCELS_MAX + 1)),
+    m.Receipt(1, (HOLDING,) * (wire.OFFER_ITEMS_MAX + 1)),
+    m.Receipt(1, (), ((D1, "why"),) * (wire.OFFER_ITEMS_MAX + 1)),
+    m.UploadRequest(1, (D1,) * (wire.OFFER_ITEMS_MAX + 1)),
 ]
 
 
@@ -336,7 +336,7 @@ def test_the_fullest_messages_of_the_core_fit_the_bound() -> None:
         size=wire.SIZE_MAX,
         meta=tuple((f"key{index:03}", "v" * 57) for index in range(32)),
     )
-    offer = m.Offer(wire.SEQ_MAX, (Parcel(largest),) * wire.PARCELS_MAX)
+    offer = m.Offer(wire.SEQ_MAX, (OfferItem(largest),) * wire.OFFER_ITEMS_MAX)
     assert len(encode(offer)) <= wire.MESSAGE_BYTES_MAX
     assert decode(encode(offer)) == offer
     rows = m.RowsMessage(Rows(records=(largest,) * 1_000))

@@ -40,31 +40,31 @@ def found(world: World, node: SimNode | None = None) -> list[str]:
 
 
 def test_a_sketch_that_is_not_the_fold_of_the_rows_is_noticed(world: World) -> None:
-    world.nodes["node-00"].disk.catalogue.sketch().add(12_345)
+    world.nodes["node-00"].disk.catalog.sketch().add(12_345)
     assert found(world) == ["the sketch of node-00 is not that of its 5 committed rows"]
 
 
 def test_a_map_beyond_its_bound_is_noticed(world: World) -> None:
-    incoming = world.nodes["node-00"].replica.inbound.incoming
+    incoming = world.nodes["node-00"].core.inbound.incoming
     incoming.update({("node-01", number): None for number in range(INCOMING_MAX + 1)})  # type: ignore[misc]
     assert found(world) == ["node-00 has 65 transfers coming in, and 64 is the bound"]
 
 
 def test_an_incarnation_that_falls_is_noticed(world: World) -> None:
     assert found(world) == []
-    world.nodes["node-00"].replica.members.swim.circle.incarnation -= 1
+    world.nodes["node-00"].core.members.swim.swim_state.incarnation -= 1
     assert "the incarnation of node-00 fell from" in found(world)[0]
 
 
 def test_an_incarnation_that_its_owner_never_had_is_noticed(world: World) -> None:
-    view = world.nodes["node-00"].replica.members.swim.view
+    view = world.nodes["node-00"].core.members.swim.view
     view.merge(Claim("node-01", Standing.ALIVE, 1 << 40), 0)
     assert found(world) == ["node-00 believes an incarnation of node-01 that node-01 never raised itself to"]
 
 
 def test_a_stamp_that_stands_for_two_things_is_noticed(world: World) -> None:
     holding = Holding("node-00", b"s" * 16, b"d" * 32, STAMP)
-    world.nodes["node-00"].replica.ctx.clock.restate(STAMP)
+    world.nodes["node-00"].core.ctx.clock.restate(STAMP)
     world.inspection.committed("node-00", Batch(Rows((RECORD,))))
     world.inspection.committed("node-01", Batch(Rows((RECORD,), (holding,))))
     assert found(world) == []
@@ -73,7 +73,7 @@ def test_a_stamp_that_stands_for_two_things_is_noticed(world: World) -> None:
 
 
 def test_a_difference_that_is_none_is_noticed(world: World) -> None:
-    has = next(iter(world.nodes["node-00"].disk.catalogue.tables.prints))
+    has = next(iter(world.nodes["node-00"].disk.catalog.tables.prints))
     world.inspection.sending("node-00", "node-01", Lacking((has, 77)))
     assert found(world) == [
         "node-00 asks node-01 for a row that it has",
@@ -84,7 +84,7 @@ def test_a_difference_that_is_none_is_noticed(world: World) -> None:
 def test_whoever_is_wrong_about_who_is_alive_is_named(world: World) -> None:
     living = list(world.nodes.values())
     assert world.inspection.membership(living) == []
-    del world.nodes["node-02"].replica.members.alive["node-04"]
+    del world.nodes["node-02"].core.members.alive["node-04"]
     assert world.inspection.membership(living) == ["node-02 is wrong about who is alive: node-04"]
 
 

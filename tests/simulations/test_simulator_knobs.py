@@ -111,7 +111,7 @@ def test_an_upgrade_restarts_every_node_and_the_others_bear_what_it_says() -> No
     later = [key for key, record in world.oracle.records.items() if record.meta]
     assert later
     for node in world.verdict.living():  # what a later version adds to a record survives nodes that do not know it
-        assert all(node.disk.catalogue.record(key) in (None, world.oracle.records[key]) for key in later)
+        assert all(node.disk.catalog.record(key) in (None, world.oracle.records[key]) for key in later)
 
 
 # --- processes and clocks ---
@@ -153,12 +153,12 @@ def test_a_frozen_clock_stands_still_and_a_stalled_one_goes_on() -> None:
 def test_a_process_that_stands_still_for_long_loses_its_sessions_and_finds_them_again() -> None:
     world = started()
     node, peer = world.nodes["node-00"], world.nodes["node-01"]
-    assert node.name in peer.replica.members.alive
+    assert node.name in peer.core.members.alive
     node.stall(30_000, clock_too=False)
     world.schedule.run_until(world.schedule.now_ms + 15_000)
-    assert node.name not in peer.replica.members.alive
+    assert node.name not in peer.core.members.alive
     world.schedule.run_until(world.schedule.now_ms + 45_000)
-    assert node.name in peer.replica.members.alive
+    assert node.name in peer.core.members.alive
 
 
 def test_a_crash_ends_a_stall() -> None:
@@ -179,12 +179,12 @@ def test_a_machine_that_is_set_back_has_the_files_and_rows_of_its_image() -> Non
     node.take_image()
     node.watching.user_writes("models/b.pth", b"b" * 32, 100)
     world.schedule.run_until(world.schedule.now_ms + 5_000)
-    assert node.disk.catalogue.versions("model/models/b.pth") or node.disk.catalogue.versions("model/b.pth")
+    assert node.disk.catalog.versions("model/models/b.pth") or node.disk.catalog.versions("model/b.pth")
     assert node.set_back()
     assert not node.up
     assert node.store.holds(b"a" * 32)
     assert not node.store.holds(b"b" * 32)
-    assert {record.digest for record in node.disk.catalogue.tables.records.values()} == {b"a" * 32}
+    assert {record.digest for record in node.disk.catalog.tables.records.values()} == {b"a" * 32}
 
 
 def test_what_a_page_of_fingerprints_shows_to_be_lacking_is_asked_for_before_it_can_come() -> None:

@@ -33,7 +33,7 @@ def test_a_settled_fleet_has_its_sessions_and_nothing_to_tell(monkeypatch: pytes
     assert told
     assert not [message for message in told if isinstance(message, RowsMessage)]
     for node in world.nodes.values():
-        members = node.replica.members
+        members = node.core.members
         assert len(members.alive) == 29
         assert set(members.sessions) >= set(members.swim.kept())
 
@@ -44,7 +44,7 @@ def test_a_node_of_a_settled_fleet_that_dies_is_known_to_be_dead_everywhere() ->
     world.schedule.after(2_000, victim.vanish)
     world.run()
     assert world.oracle.violations == []
-    assert all("node-07" not in node.replica.members.alive for node in world.verdict.living())
+    assert all("node-07" not in node.core.members.alive for node in world.verdict.living())
 
 
 @pytest.mark.timeout(1_800)

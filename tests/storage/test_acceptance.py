@@ -11,10 +11,18 @@ import pytest
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Inline, PrivateCopy, Referenced
-from storage.blobstore.disk_space import DiskUsage, RoomLimits
+from storage.blobstore.disk_space import DiskLimits, DiskUsage
 from storage.blobstore.ingest import INLINE_BYTES_MAX
 from storage.blobstore.safe_paths import stamp_of
-from storage.errors import BlobChanged, ClaimedElsewhere, FileChanging, FileGone, NoRoom, PathRefused, StorageFailed
+from storage.errors import (
+    BlobChangedError,
+    ClaimedElsewhereError,
+    FileChangingError,
+    FileGoneError,
+    InvalidPathError,
+    NoSpaceError,
+    StorageFailedError,
+)
 from storage.files import FileLayer
 from tests.support.blobstores import TIB, Bench, failing_once, hashed, record_of, some_bytes
 from tests.support.recording import FailingFiles
@@ -43,7 +51,7 @@ def test_up_to_64_kib_the_bytes_go_into_the_log(tmp_path: Path, size: int) -> No
     content = some_bytes(size)
     path = bench.write(PATH, content)
     path.chmod(0o4640)
-    accepted = bench.depot.accept_file(PATH)
+    accepted = bench.blobstore.accept_file(PATH)
     digest, plain, leaves = hashed(content)
     assert accepted.source == Inline(content)
     assert (accepted.digest, accepted.blake3, accepted.size, accepted.mode) == (digest, plain, size, 0o640)
@@ -55,7 +63,7 @@ def test_up_to_64_kib_the_bytes_go_into_the_log(tmp_path: Path, size: int) -> No
 def test_above_it_a_private_copy_is_kept_that_nobody_else_writes(tmp_path: Path) -> None:
     bench = Bench(tmp_path, PlainFiles())
     path = bench.write(PATH, BIG)
-    accepted = bench.depot.accept_file(PATH)
+    accepted = bench.blobstore.accept_file(PATH)
     assert isinstance(accepted.source, PrivateCopy)
     assert accepted.source.place.private
     assert bench.manifest.leaves[accepted.digest] == tuple(hashed(BIG)[2])
@@ -68,17 +76,17 @@ def test_beyond_the_limit_of_copies_the_users_file_is_referenced(tmp_path: Path)
     no_links = FailingFiles(PlainFiles(), verbs={"link"}, at=1, code=errno.EPERM, times=9)
     bench = Bench(tmp_path, no_links, copy_max_bytes=CHUNK_BYTES)
     path = bench.write(PATH, BIG)
-    accepted = bench.depot.accept_file(PATH)
+    accepted = bench.blobstore.accept_file(PATH)
     assert accepted.source == Referenced(accepted.place)  # type: ignore[arg-type]
-    assert isinstance(bench.depot.accept_file(PATH, copy_max_bytes=len(BIG)).source, PrivateCopy)
+    assert isinstance(bench.blobstore.accept_file(PATH, copy_max_bytes=len(BIG)).source, PrivateCopy)
     assert accepted.place is not None
     bench.manifest.places = {PATH: accepted.place}
     os.unlink(bench.root / f".spore/versions/{accepted.digest.hex()}")
-    blob = bench.depot.open_blob(accepted.digest)
+    blob = bench.blobstore.open_blob(accepted.digest)
     assert blob is not None
     with open(path, "ab") as user:
         user.write(b"more")
-    with pytest.raises(BlobChanged):
+    with pytest.raises(BlobChangedError):
         blob.check()
     blob.close()
 
@@ -86,18 +94,18 @@ def test_beyond_the_limit_of_copies_the_users_file_is_referenced(tmp_path: Path)
 def test_where_extents_can_be_shared_any_size_is_kept(tmp_path: Path) -> None:
     bench = Bench(tmp_path, CloningFiles(), copy_max_bytes=0)
     bench.write(PATH, BIG)
-    accepted = bench.depot.accept_file(PATH)
+    accepted = bench.blobstore.accept_file(PATH)
     assert isinstance(accepted.source, PrivateCopy)
     assert bench.read(accepted.digest) == BIG
 
 
 def test_a_full_disk_still_accepts_by_reference_so_that_it_can_evacuate(tmp_path: Path) -> None:
-    limits = RoomLimits(min_free_bytes=TIB)
+    limits = DiskLimits(min_free_bytes=TIB)
     bench = Bench(tmp_path, PlainFiles(), usage=lambda: DiskUsage(TIB, 1000), limits=limits)
     bench.write(PATH, BIG)
-    assert isinstance(bench.depot.accept_file(PATH).source, Referenced)
-    with pytest.raises(NoRoom, match="min_free_bytes"):
-        bench.depot.accept_bytes(b"new bytes need new room")
+    assert isinstance(bench.blobstore.accept_file(PATH).source, Referenced)
+    with pytest.raises(NoSpaceError, match="min_free_bytes"):
+        bench.blobstore.accept_bytes(b"new bytes need new room")
     assert bench.staged() == []
 
 
@@ -105,9 +113,9 @@ def test_the_same_bytes_accepted_twice_are_kept_once(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.write("a", BIG)
     bench.write("b", BIG)
-    first, second = bench.depot.accept_file("a"), bench.depot.accept_file("b")
+    first, second = bench.blobstore.accept_file("a"), bench.blobstore.accept_file("b")
     assert first.source == second.source
-    assert Bench(tmp_path).depot.accept_bytes(BIG).source == first.source  # also by the next life
+    assert Bench(tmp_path).blobstore.accept_bytes(BIG).source == first.source  # also by the next life
 
 
 def test_a_removal_on_its_way_leaves_alone_what_a_put_counts_on_again(tmp_path: Path) -> None:
@@ -115,37 +123,37 @@ def test_a_removal_on_its_way_leaves_alone_what_a_put_counts_on_again(tmp_path: 
     old = bench.arrive(BIG)
     [(_, place)] = bench.publish(old, None).done
     del bench.manifest.places[place.path]  # its last version was deleted: an Unlink is on its way
-    accepted = [bench.depot.accept_bytes(BIG), bench.depot.accept_stream([BIG])]
+    accepted = [bench.blobstore.accept_bytes(BIG), bench.blobstore.accept_stream([BIG])]
     assert [a.source for a in accepted] == [PrivateCopy(place)] * 2
 
-    [why] = bench.depot.unlink([place])
+    [why] = bench.blobstore.unlink([place])
     assert "wanted again" in why
-    bench.depot.unpin(place)
-    assert bench.depot.sweep(starting=False) == 0  # one put was refused, the other still counts on it
+    bench.blobstore.unpin(place)
+    assert bench.blobstore.sweep(starting=False) == 0  # one put was refused, the other still counts on it
     assert bench.read(old.digest) == BIG
     bench.manifest.places[place.path] = place
-    bench.depot.unpin(place)
-    bench.depot.sweep(starting=False)
+    bench.blobstore.unpin(place)
+    bench.blobstore.sweep(starting=False)
     assert bench.read(old.digest) == BIG
 
 
 def test_what_only_refused_puts_wanted_is_removed_by_a_later_sweep(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    source = bench.depot.accept_bytes(BIG).source
+    source = bench.blobstore.accept_bytes(BIG).source
     assert isinstance(source, PrivateCopy)
-    assert len(bench.depot.unlink([source.place])) == 1
-    bench.depot.unpin(source.place)
-    assert bench.depot.sweep(starting=False) == len(BIG)
+    assert len(bench.blobstore.unlink([source.place])) == 1
+    bench.blobstore.unpin(source.place)
+    assert bench.blobstore.sweep(starting=False) == len(BIG)
     assert not (bench.root / source.place.path).exists()
-    assert bench.depot.sweep(starting=False) == 0
+    assert bench.blobstore.sweep(starting=False) == 0
 
 
 def test_a_pin_that_nobody_takes_off_ends_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storage.blobstore.private.PIN_SECONDS_MAX", 0.0)
     bench = Bench(tmp_path)
-    source = bench.depot.accept_bytes(BIG).source
+    source = bench.blobstore.accept_bytes(BIG).source
     assert isinstance(source, PrivateCopy)
-    assert bench.depot.unlink([source.place]) == ()
+    assert bench.blobstore.unlink([source.place]) == ()
     assert not (bench.root / source.place.path).exists()
 
 
@@ -154,16 +162,16 @@ def test_an_acceptance_that_failed_pins_nothing(tmp_path: Path) -> None:
     bench = Bench(tmp_path, failing)
     [(_, place)] = bench.publish(bench.arrive(BIG), None).done
     failing.at = failing.calls + 1
-    with pytest.raises(StorageFailed):
-        bench.depot.accept_bytes(BIG)
-    assert bench.depot.unlink([place]) == ()
+    with pytest.raises(StorageFailedError):
+        bench.blobstore.accept_bytes(BIG)
+    assert bench.blobstore.unlink([place]) == ()
 
 
 def test_a_damaged_leftover_under_the_private_name_is_replaced(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     leftover = bench.root / f".spore/versions/{record_of(BIG).digest.hex()}"
     leftover.write_bytes(b"!" + BIG[1:])
-    accepted = bench.depot.accept_bytes(BIG)
+    accepted = bench.blobstore.accept_bytes(BIG)
     assert isinstance(accepted.source, PrivateCopy)
     assert leftover.read_bytes() == BIG
 
@@ -186,11 +194,11 @@ def test_a_file_that_changes_while_it_is_read_is_not_accepted(tmp_path: Path, si
     bench = Bench(tmp_path, writing)
     bench.write(PATH, some_bytes(size))
     writing.armed = True
-    with pytest.raises(FileChanging, match="accepted when it is quiet"):
-        bench.depot.accept_file(PATH)
+    with pytest.raises(FileChangingError, match="accepted when it is quiet"):
+        bench.blobstore.accept_file(PATH)
     assert bench.staged() == []
     assert os.listdir(bench.store.versions) == []
-    assert bench.depot.accept_file(PATH).size == size + 4
+    assert bench.blobstore.accept_file(PATH).size == size + 4
 
 
 def test_a_file_that_is_replaced_while_it_is_read_is_not_accepted(tmp_path: Path) -> None:
@@ -211,8 +219,8 @@ def test_a_file_that_is_replaced_while_it_is_read_is_not_accepted(tmp_path: Path
     bench = Bench(tmp_path, replacing)
     bench.write(PATH, BIG)
     replacing.armed = True
-    with pytest.raises(FileChanging):
-        bench.depot.accept_file(PATH)
+    with pytest.raises(FileChangingError):
+        bench.blobstore.accept_file(PATH)
 
 
 def test_a_file_that_is_not_as_the_scan_saw_it_is_looked_at_again(tmp_path: Path) -> None:
@@ -220,21 +228,21 @@ def test_a_file_that_is_not_as_the_scan_saw_it_is_looked_at_again(tmp_path: Path
     path = bench.write(PATH, b"first")
     seen = stamp_of(path.stat())
     path.write_bytes(b"second")
-    with pytest.raises(FileChanging, match="looked at again"):
-        bench.depot.accept_file(PATH, seen)
+    with pytest.raises(FileChangingError, match="looked at again"):
+        bench.blobstore.accept_file(PATH, seen)
     path.unlink()
-    with pytest.raises(FileGone):
-        bench.depot.accept_file(PATH, seen)
-    with pytest.raises(FileGone):
-        bench.depot.accept_file("no/such/folder", seen)
+    with pytest.raises(FileGoneError):
+        bench.blobstore.accept_file(PATH, seen)
+    with pytest.raises(FileGoneError):
+        bench.blobstore.accept_file("no/such/folder", seen)
 
 
 @pytest.mark.parametrize(
     "path", ["../out", "/etc/hosts", "a\0b", "x" * 300, "a/./b", "", ".spore/store", "\udcff", "a/../b"]
 )
 def test_paths_that_leave_the_root_or_are_ours_are_refused(tmp_path: Path, path: str) -> None:
-    with pytest.raises(PathRefused):
-        Bench(tmp_path).depot.accept_file(path)
+    with pytest.raises(InvalidPathError):
+        Bench(tmp_path).blobstore.accept_file(path)
 
 
 def test_links_folders_and_pipes_are_refused(tmp_path: Path) -> None:
@@ -247,22 +255,22 @@ def test_links_folders_and_pipes_are_refused(tmp_path: Path) -> None:
     (bench.root / "inside").mkdir()
     os.mkfifo(bench.root / "pipe")
     for path in ("link", "folder/file", "folder", "inside", "pipe"):
-        with pytest.raises(PathRefused):
-            bench.depot.accept_file(path)
+        with pytest.raises(InvalidPathError):
+            bench.blobstore.accept_file(path)
 
 
 def test_of_two_members_that_see_a_file_one_accepts_it(tmp_path: Path) -> None:
     a, b = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
     a.write(PATH, BIG)
-    a.depot.accept_file(PATH)
-    with pytest.raises(ClaimedElsewhere, match="node-a"):
-        b.depot.accept_file(PATH)
-    assert b.depot.accept_file(PATH, take_over=True).size == len(BIG)
+    a.blobstore.accept_file(PATH)
+    with pytest.raises(ClaimedElsewhereError, match="node-a"):
+        b.blobstore.accept_file(PATH)
+    assert b.blobstore.accept_file(PATH, take_over=True).size == len(BIG)
 
 
 def test_bytes_from_the_command_line_are_inline_or_kept(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    small, large = bench.depot.accept_bytes(b"small"), bench.depot.accept_bytes(BIG, 0o600)
+    small, large = bench.blobstore.accept_bytes(b"small"), bench.blobstore.accept_bytes(BIG, 0o600)
     assert (small.source, small.place) == (Inline(b"small"), None)
     assert isinstance(large.source, PrivateCopy)
     assert (large.digest, large.blake3) == hashed(BIG)[:2]
@@ -273,7 +281,7 @@ def test_bytes_from_the_command_line_are_inline_or_kept(tmp_path: Path) -> None:
 @pytest.mark.parametrize("block", [1000, INLINE_BYTES_MAX, CHUNK_BYTES + 1])
 def test_a_stream_of_any_blocks_is_accepted_as_its_bytes(tmp_path: Path, block: int) -> None:
     bench = Bench(tmp_path)
-    accepted = bench.depot.accept_stream(BIG[at : at + block] for at in range(0, len(BIG), block))
+    accepted = bench.blobstore.accept_stream(BIG[at : at + block] for at in range(0, len(BIG), block))
     assert accepted.digest == record_of(BIG).digest
     assert bench.read(accepted.digest) == BIG
     assert bench.staged() == []
@@ -287,7 +295,7 @@ def test_a_stream_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
         raise ConnectionError("the client went away")
 
     with pytest.raises(ConnectionError):
-        bench.depot.accept_stream(breaking())
+        bench.blobstore.accept_stream(breaking())
     assert bench.staged() == []
     assert os.listdir(bench.store.versions) == []
 
@@ -295,9 +303,9 @@ def test_a_stream_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
 @pytest.mark.parametrize("content", [b"a small database", BIG])
 def test_a_snapshot_is_accepted_and_its_draft_used_up(tmp_path: Path, content: bytes) -> None:
     bench = Bench(tmp_path)
-    draft = bench.depot.draft()
-    draft.write_bytes(content)
-    accepted = bench.depot.accept_draft(draft)
+    temp_file = bench.blobstore.temp_file()
+    temp_file.write_bytes(content)
+    accepted = bench.blobstore.accept_temp_file(temp_file)
     assert accepted.digest == record_of(content).digest
     assert isinstance(accepted.source, Inline if len(content) < INLINE_BYTES_MAX else PrivateCopy)
     assert bench.staged() == []
@@ -308,11 +316,11 @@ def test_what_was_published_is_not_known_any_more_once_a_user_changed_it(tmp_pat
     bench.publish(bench.arrive(BIG), PATH)
     bench.manifest.places.clear()
     path = bench.write(PATH, b"a user's own work")
-    accepted = bench.depot.accept_file(PATH)
-    assert not bench.depot.knows(PATH, stamp_of(path.stat()))  # until the driver commits the new place
+    accepted = bench.blobstore.accept_file(PATH)
+    assert not bench.blobstore.knows(PATH, stamp_of(path.stat()))  # until the driver commits the new place
     assert accepted.place is not None
     bench.manifest.places[PATH] = accepted.place
-    assert bench.depot.knows(PATH, stamp_of(path.stat()))
+    assert bench.blobstore.knows(PATH, stamp_of(path.stat()))
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
@@ -323,20 +331,20 @@ def test_a_call_that_fails_loses_nothing_and_the_next_acceptance_works(tmp_path:
         bench = Bench(tmp_path / str(at), failing)
         path = bench.write(PATH, BIG)
         failing.at = failing.calls + at
-        failed = failing_once(lambda bench=bench: bench.depot.accept_file(PATH))  # type: ignore[misc]
+        failed = failing_once(lambda bench=bench: bench.blobstore.accept_file(PATH))  # type: ignore[misc]
         if not failing.has_failed:
             assert not failed
             return
         assert path.read_bytes() == BIG
-        accepted = bench.depot.accept_file(PATH)
+        accepted = bench.blobstore.accept_file(PATH)
         assert isinstance(accepted.source, PrivateCopy)
         assert bench.read(accepted.digest) == BIG
         put_failed = FailingFiles(PlainFiles(), verbs=verbs, at=10**9, code=code)
         put = Bench(tmp_path / f"put {at}", put_failed)
         put_failed.at = put_failed.calls + at
-        failing_once(lambda put=put: put.depot.accept_bytes(BIG))  # type: ignore[misc]
+        failing_once(lambda put=put: put.blobstore.accept_bytes(BIG))  # type: ignore[misc]
         put_failed.at = 10**9
-        assert put.depot.accept_bytes(BIG).digest == accepted.digest
+        assert put.blobstore.accept_bytes(BIG).digest == accepted.digest
     pytest.fail("an acceptance needs fewer calls")
 
 
@@ -344,5 +352,5 @@ def test_a_disk_error_is_one_sentence_that_says_what_to_do(tmp_path: Path) -> No
     failing = FailingFiles(PlainFiles(), verbs={"pwrite"}, at=1, code=errno.ENOSPC)
     bench = Bench(tmp_path, failing)
     bench.write(PATH, BIG)
-    with pytest.raises(StorageFailed, match=r"^cannot accept games/1.db: the disk is full; free some space$"):
-        bench.depot.accept_file(PATH)
+    with pytest.raises(StorageFailedError, match=r"^cannot accept games/1.db: the disk is full; free some space$"):
+        bench.blobstore.accept_file(PATH)

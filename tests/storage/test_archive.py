@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from protocol.chunks import CHUNK_BYTES
 from storage.archive import headers
 from storage.archive.headers import BLOCK, Entry, header
-from storage.archive.layout import ALIGNED_BYTES, Layout, Listing, ListingRefused, read_listing
+from storage.archive.layout import ALIGNED_BYTES, InvalidListingError, Layout, Listing, read_listing
 from storage.archive.tree import read_tree
 from tests.support.folders import write_folder
 
@@ -59,7 +59,7 @@ def test_tar_reads_what_was_in_the_folder(contents: dict[str, bytes]) -> None:
 def test_garbage_is_refused_and_nothing_else_happens(garbage: bytes, at: int) -> None:
     archive = bytearray(archive_of(listed({"a": b"1"}), {"a": b"1"}))
     archive[at : at + len(garbage)] = garbage
-    with suppress(ListingRefused):
+    with suppress(InvalidListingError):
         assert read_listing(len(archive), lambda size, offset: bytes(archive[offset : offset + size])).entries
 
 
@@ -77,7 +77,7 @@ def test_garbage_is_refused_and_nothing_else_happens(garbage: bytes, at: int) ->
     ],
 )
 def test_a_listing_that_lies_is_refused(entry: Entry, why: str) -> None:
-    with pytest.raises(ListingRefused, match=why):
+    with pytest.raises(InvalidListingError, match=why):
         Listing.decode(Listing((entry,)).encode())
 
 
@@ -111,7 +111,7 @@ def test_links_lead_out_of_a_folder_neither_alone_nor_together(
 
 def test_a_file_is_not_also_a_folder_and_no_name_comes_twice() -> None:
     for paths in (("a", "a/b"), ("a", "a"), ("b", "a")):
-        with pytest.raises(ListingRefused):
+        with pytest.raises(InvalidListingError):
             Listing.decode(Listing(tuple(Entry(path, 0o644) for path in paths)).encode())
 
 

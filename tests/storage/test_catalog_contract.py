@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from protocol.catalog import HOLDERS_MAX, SHARERS_MAX, VERSIONS_MAX
-from protocol.catalog_cache import Recent
+from protocol.catalog_cache import CatalogCache
 from protocol.sketch.fingerprints import PREFIXES
 from protocol.values import (
     NO_DIGEST,
@@ -26,7 +26,7 @@ from protocol.values import (
     Rows,
     State,
 )
-from simulations.fakes.manifest import MemoryCatalogue
+from simulations.fakes.manifest import MemoryCatalog
 from storage.manifest.manifest import START
 from tests.support.catalogs import (
     CLUSTER,
@@ -54,9 +54,9 @@ from tests.support.catalogs import (
 class Remembering(Actor):
     """A catalogue behind the core's memory of it, which hears of every batch after it is durable."""
 
-    def __init__(self, catalogue: MemoryCatalogue) -> None:
-        super().__init__(catalogue)
-        self.catalogue = self._recent = Recent(catalogue)
+    def __init__(self, catalog: MemoryCatalog) -> None:
+        super().__init__(catalog)
+        self.catalog = self._recent = CatalogCache(catalog)
 
     async def apply(self, *batches: Batch) -> None:
         answers(self._recent)
@@ -69,7 +69,7 @@ class Remembering(Actor):
 
 @asynccontextmanager
 async def remembered() -> AsyncIterator[Actor]:
-    yield Remembering(MemoryCatalogue(CLUSTER, NODE))
+    yield Remembering(MemoryCatalog(CLUSTER, NODE))
 
 
 Story = Callable[[Actor], Awaitable[None]]
@@ -89,14 +89,14 @@ def tell(request: pytest.FixtureRequest) -> Tell:
 
 def test_an_empty_catalogue_answers_every_question_with_nothing(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
-        catalogue = actor.catalogue
-        assert catalogue.record(RecordKey("model/a", 1, "alpha")) is None
-        assert catalogue.holding(HoldingKey(D1, "alpha", S1)) is None
-        assert catalogue.member("alpha") is None
-        assert catalogue.place("a") is None
-        assert catalogue.versions("model/a") == catalogue.sharers(D1) == catalogue.holdings(D1) == ()
-        assert catalogue.members() == catalogue.places(D1) == ()
-        assert catalogue.sketch().fold() == (0, 0)
+        catalog = actor.catalog
+        assert catalog.record(RecordKey("model/a", 1, "alpha")) is None
+        assert catalog.holding(HoldingKey(D1, "alpha", S1)) is None
+        assert catalog.member("alpha") is None
+        assert catalog.place("a") is None
+        assert catalog.versions("model/a") == catalog.sharers(D1) == catalog.holdings(D1) == ()
+        assert catalog.members() == catalog.places(D1) == ()
+        assert catalog.sketch().fold() == (0, 0)
         assert await actor.scan(START, 10) == ((), True)
         assert await actor.pages(10) == []
         assert actor.last_hlc() == 0
@@ -140,13 +140,13 @@ def test_every_field_comes_back_as_it_was_put(tell: Tell) -> None:
 
     async def story(actor: Actor) -> None:
         await actor.apply(put(full, withdrawn, member, everywhere))
-        assert actor.catalogue.record(full.key) == full
-        assert actor.catalogue.versions(full.name) == (full,)
-        assert actor.catalogue.holding(withdrawn.key) == withdrawn
-        assert actor.catalogue.member("beta") == member
-        assert actor.catalogue.members() == (member,)
-        assert actor.catalogue.place(everywhere.path) == everywhere
-        assert actor.catalogue.places(D1) == (everywhere,)
+        assert actor.catalog.record(full.key) == full
+        assert actor.catalog.versions(full.name) == (full,)
+        assert actor.catalog.holding(withdrawn.key) == withdrawn
+        assert actor.catalog.member("beta") == member
+        assert actor.catalog.members() == (member,)
+        assert actor.catalog.place(everywhere.path) == everywhere
+        assert actor.catalog.places(D1) == (everywhere,)
         assert await actor.pages(10) == [Rows((), (), (member,)), Rows((), (withdrawn,)), Rows((full,))]  # records last
 
     tell(story)
@@ -157,12 +157,12 @@ def test_a_record_keeps_its_first_value_and_only_its_state_rises(tell: Tell) -> 
         first, other = record(), record(digest=D3, size=99)
         deleted = record(state=State.DELETED, digest=NO_DIGEST, size=0)
         await actor.apply(put(first), put(other))
-        assert actor.catalogue.record(first.key) == first
+        assert actor.catalog.record(first.key) == first
         await actor.apply(put(deleted))
-        assert actor.catalogue.record(first.key) == deleted
-        assert actor.catalogue.sharers(D1) == ()
+        assert actor.catalog.record(first.key) == deleted
+        assert actor.catalog.sharers(D1) == ()
         await actor.apply(put(first))
-        assert actor.catalogue.record(first.key) == deleted
+        assert actor.catalog.record(first.key) == deleted
 
     tell(story)
 
@@ -172,7 +172,7 @@ def test_states_end_alike_in_whatever_order_they_arrive(tell: Tell, order: tuple
     async def story(actor: Actor) -> None:
         for number in order:
             await actor.apply(put(record(state=State(number))))
-        assert actor.catalogue.record(record().key) == record(state=State.EXPIRED)
+        assert actor.catalog.record(record().key) == record(state=State.EXPIRED)
 
     tell(story)
 
@@ -183,7 +183,7 @@ def test_versions_come_newest_first_with_tombstones_and_bounded(tell: Tell) -> N
         tomb = record(hlc=1000, state=State.DELETED)
         await actor.apply(put(*many, tomb, record("model/a.pth2", 5000), record("model/a.pt", 5000)))
         newest = sorted(many, key=lambda version: version.order, reverse=True)
-        assert actor.catalogue.versions("model/a.pth") == (tomb, *newest[: VERSIONS_MAX - 1])
+        assert actor.catalog.versions("model/a.pth") == (tomb, *newest[: VERSIONS_MAX - 1])
 
     tell(story)
 
@@ -192,7 +192,7 @@ def test_sharers_are_live_in_key_order_and_bounded(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         many = [record(f"model/{number:04d}", 5) for number in range(SHARERS_MAX + 10)]
         await actor.apply(put(*reversed(many), record("model/", 1, state=State.DELETED), record("model/z", digest=D2)))
-        found = actor.catalogue.sharers(D1)
+        found = actor.catalog.sharers(D1)
         assert len(found) == SHARERS_MAX
         assert found == tuple(version for version in many if version in found)
 
@@ -203,10 +203,10 @@ def test_a_holding_is_replaced_only_by_a_later_word_of_its_node(tell: Tell) -> N
     async def story(actor: Actor) -> None:
         said, withdrawn = holding(seq=5), holding(seq=6, present=False)
         await actor.apply(put(said), put(holding(seq=4, present=False)), put(holding(seq=5, present=False)))
-        assert actor.catalogue.holdings(D1) == (said,)
+        assert actor.catalog.holdings(D1) == (said,)
         await actor.apply(put(withdrawn), put(said))
-        assert actor.catalogue.holdings(D1) == ()
-        assert actor.catalogue.holding(said.key) == withdrawn
+        assert actor.catalog.holdings(D1) == ()
+        assert actor.catalog.holding(said.key) == withdrawn
 
     tell(story)
 
@@ -215,11 +215,11 @@ def test_only_a_withdrawn_holding_is_forgotten(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         held, withdrawn = holding(node="alpha"), holding(node="beta", present=False)
         await actor.apply(put(held, withdrawn))
-        fold = actor.catalogue.sketch().fold()
+        fold = actor.catalog.sketch().fold()
         await actor.apply(Batch(forget_holdings=(held.key, withdrawn.key, holding(D2).key)))
-        assert actor.catalogue.statements(D1) == (held,)
-        assert actor.catalogue.holding(withdrawn.key) is None
-        assert actor.catalogue.sketch().fold() == fold
+        assert actor.catalog.statements(D1) == (held,)
+        assert actor.catalog.holding(withdrawn.key) is None
+        assert actor.catalog.sketch().fold() == fold
 
     tell(story)
 
@@ -229,7 +229,7 @@ def test_holdings_are_ordered_by_node_and_store_and_only_the_present_ones_are_to
         told = [holding(node=node, store=store) for node in ("alpha", "beta", "beta-2") for store in (S1, S2)]
         others = [holding(D2), holding(node="gamma", present=False)]
         await actor.apply(put(*reversed(told), *others))
-        assert actor.catalogue.holdings(D1) == tuple(told)
+        assert actor.catalog.holdings(D1) == tuple(told)
 
     tell(story)
 
@@ -238,7 +238,7 @@ def test_holdings_of_one_digest_are_bounded(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         many = [holding(node=f"n{number:05d}") for number in range(HOLDERS_MAX + 3)]
         await actor.apply(put(*many))
-        assert actor.catalogue.holdings(D1) == tuple(many[:HOLDERS_MAX])
+        assert actor.catalog.holdings(D1) == tuple(many[:HOLDERS_MAX])
 
     tell(story)
 
@@ -248,7 +248,7 @@ def test_a_member_is_replaced_only_by_a_later_word_of_its_own(tell: Tell) -> Non
         now, earlier = Member("beta", 5, role="training"), Member("beta", 4, role="selfplay")
         other = Member("alpha", 1)
         await actor.apply(put(now, other), put(earlier), put(replace(now, role="other")))
-        assert actor.catalogue.members() == (other, now)
+        assert actor.catalog.members() == (other, now)
 
     tell(story)
 
@@ -256,10 +256,10 @@ def test_a_member_is_replaced_only_by_a_later_word_of_its_own(tell: Tell) -> Non
 def test_a_place_is_replaced_by_path_and_leaves_its_old_digest(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         await actor.apply(put(place("b"), place("a"), place("c", D2)))
-        assert actor.catalogue.places(D1) == (place("a"), place("b"))
+        assert actor.catalog.places(D1) == (place("a"), place("b"))
         await actor.apply(put(place("a", D2, size=11)))
-        assert actor.catalogue.places(D1) == (place("b"),)
-        assert actor.catalogue.places(D2) == (place("a", D2, size=11), place("c", D2))
+        assert actor.catalog.places(D1) == (place("b"),)
+        assert actor.catalog.places(D2) == (place("a", D2, size=11), place("c", D2))
 
     tell(story)
 
@@ -271,8 +271,8 @@ def test_within_a_batch_what_is_dropped_is_dropped_first(tell: Tell) -> None:
         await actor.apply(
             replace(put(again, place("a", D3)), forget_records=(record().key,), forget_places=("a", "never there"))
         )
-        assert actor.catalogue.record(again.key) == again
-        assert actor.catalogue.place("a") == place("a", D3)
+        assert actor.catalog.record(again.key) == again
+        assert actor.catalog.place("a") == place("a", D3)
 
     tell(story)
 
@@ -281,11 +281,11 @@ def test_batches_of_one_group_count_in_order(tell: Tell) -> None:
     async def story(actor: Actor) -> None:
         drop = Batch(forget_records=(record().key,), forget_places=("a",))
         await actor.apply(put(record(), place("a")), drop)
-        assert actor.catalogue.record(record().key) is None
-        assert actor.catalogue.place("a") is None
+        assert actor.catalog.record(record().key) is None
+        assert actor.catalog.place("a") is None
         await actor.apply(put(record(), place("a")), drop, put(record(digest=D2), place("a", D2)), put(record()))
-        assert actor.catalogue.record(record().key) == record(digest=D2)
-        assert actor.catalogue.place("a") == place("a", D2)
+        assert actor.catalog.record(record().key) == record(digest=D2)
+        assert actor.catalog.place("a") == place("a", D2)
         assert cells_of(actor) == recount(record(digest=D2))
 
     tell(story)

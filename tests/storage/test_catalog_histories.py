@@ -6,7 +6,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from protocol.values import Batch, Rows
-from simulations.fakes.manifest import MemoryCatalogue
+from simulations.fakes.manifest import MemoryCatalog
 from storage.manifest.manifest import START
 from tests.support.catalogs import (
     CLUSTER,
@@ -29,7 +29,7 @@ def test_both_catalogues_give_the_same_answers_after_any_history(history: list[l
             for group in history:
                 for actor in (sqlite, memory):
                     await actor.apply(*group)
-                assert answers(sqlite.catalogue) == answers(memory.catalogue)
+                assert answers(sqlite.catalog) == answers(memory.catalog)
                 assert sqlite.last_hlc() == memory.last_hlc()
             assert await sqlite.pages(4) == await memory.pages(4)
             assert await sqlite.scan(START, 3) == await memory.scan(START, 3)
@@ -42,7 +42,7 @@ def test_both_catalogues_give_the_same_answers_after_any_history(history: list[l
 @given(st.lists(batches_strategy, max_size=5))
 @settings(max_examples=60, deadline=None)
 def test_a_restored_snapshot_is_what_was_committed_then(history: list[Batch]) -> None:
-    memory, again = MemoryCatalogue(CLUSTER, NODE), MemoryCatalogue(CLUSTER, NODE)
+    memory, again = MemoryCatalog(CLUSTER, NODE), MemoryCatalog(CLUSTER, NODE)
     memory.apply(history[:2])
     before, snapshot = answers(memory), memory.snapshot()
     memory.apply(history[2:])

@@ -13,10 +13,10 @@ from protocol.effects import PrivateCopy
 from protocol.values import Digest
 from storage.blobstore import delta_base_cache
 from storage.blobstore.blobs import whole
-from storage.blobstore.delta_base import Predecessors
+from storage.blobstore.delta_base import DeltaBases
 from storage.blobstore.delta_base_cache import SAVING_SECONDS, UNUSED_SECONDS
-from storage.blobstore.disk_space import DiskUsage, RoomLimits
-from storage.blobstore.locations import DepotLookups
+from storage.blobstore.disk_space import DiskLimits, DiskUsage
+from storage.blobstore.locations import BlobStoreLookups
 from storage.manifest.manifest import Manifest
 from storage.manifest.thread_lookups import NEAR_ROWS_MAX
 from tests.support.blobstores import Bench, some_bytes
@@ -47,8 +47,10 @@ def chosen(folder: Path, name: str, others: list[str]) -> list[str]:
 
     async def story(manifest: Manifest) -> None:
         await manifest.apply([of(*(record(name, digest=digest) for digest, name in names.items()))])
-        lookups = DepotLookups(versions_of=manifest.shelf.digests_of, numbered_near=manifest.shelf.numbered_near)
-        found.extend(Predecessors(lookups, lambda _: None, None).digests(f"checkpoint/checkpoints/{name}"))  # type: ignore[arg-type]
+        lookups = BlobStoreLookups(
+            versions_of=manifest.thread_catalog.digests_of, numbered_near=manifest.thread_catalog.numbered_near
+        )
+        found.extend(DeltaBases(lookups, lambda _: None, None).digests(f"checkpoint/checkpoints/{name}"))  # type: ignore[arg-type]
 
     with_manifest(folder, story)
     return [names[digest].removeprefix("checkpoint/checkpoints/") for digest in found]
@@ -73,16 +75,16 @@ class Trainer:
     def __init__(self, folder: Path, **more: object) -> None:
         self.bench = Bench(folder, **more)  # type: ignore[arg-type]
         self.now_seconds = 0.0
-        self.saves = self.bench.depot.predecessors.saves
+        self.saves = self.bench.blobstore.predecessors.saves
         self.saves.clock = lambda: self.now_seconds
 
     def save(self, content: bytes, rename: bool, path: str = PATH) -> Digest:
         self.bench.write(f"{path}.part" if rename else path, content).rename(self.bench.root / path)
-        accepted = self.bench.depot.accept_file(path)
+        accepted = self.bench.blobstore.accept_file(path)
         self.bench.manifest.recorded.add(accepted.digest)
         if isinstance(accepted.source, PrivateCopy):
-            self.bench.depot.unpin(accepted.source.place)
-        self.bench.depot.let_go(accepted.source.place.path)  # type: ignore[union-attr]
+            self.bench.blobstore.unpin(accepted.source.place)
+        self.bench.blobstore.let_go(accepted.source.place.path)  # type: ignore[union-attr]
         return accepted.digest
 
     def has(self, digest: Digest) -> bytes | None:
@@ -108,7 +110,7 @@ class Trainer:
 def trainer(tmp_path: Path) -> Iterator[Trainer]:
     made = Trainer(tmp_path)
     yield made
-    made.bench.depot.close()
+    made.bench.blobstore.close()
     assert (made.spent(), bool(made.saves)) == (0, False)
 
 
@@ -135,7 +137,7 @@ def test_of_a_file_overwritten_in_place_the_copy_is_kept_once_that_was_seen(trai
 
 def test_no_copy_is_made_beyond_copy_max(tmp_path: Path) -> None:
     trainer = Trainer(tmp_path, copy_max_bytes=MIB)
-    with closing(trainer.bench.depot), pytest.MonkeyPatch.context() as patched:
+    with closing(trainer.bench.blobstore), pytest.MonkeyPatch.context() as patched:
         patched.setattr("storage.blobstore.ingest.try_reflink", lambda *_: False)
         digests = [trainer.save(content, rename=False) for content in SAVES]
         assert (trainer.spent(), trainer.has(digests[-2])) == (0, None)
@@ -179,15 +181,15 @@ def test_a_kept_save_goes_before_any_answer_about_room_that_it_would_change(tmp_
         used_bytes = others_bytes + (30 * MIB if trainer.has(first) else 0)
         return DiskUsage(used_bytes, 100 * MIB - used_bytes)
 
-    first, trainer = b"", Trainer(tmp_path, usage=usage, limits=RoomLimits(cap_percent=70, min_free_bytes=10 * MIB))
-    with closing(trainer.bench.depot):
-        first, room = trainer.save(SAVES[0], rename=True), trainer.bench.room
+    first, trainer = b"", Trainer(tmp_path, usage=usage, limits=DiskLimits(cap_percent=70, min_free_bytes=10 * MIB))
+    with closing(trainer.bench.blobstore):
+        first, space = trainer.save(SAVES[0], rename=True), trainer.bench.space
         trainer.save(SAVES[1], rename=True)
-        assert room.state().used_bytes == 30 * MIB
+        assert space.state().used_bytes == 30 * MIB
         if asked == "for a put":
-            room.require_local(70 * MIB)
+            space.require_local(70 * MIB)
         elif asked == "for a copy of another node":
-            assert room.reserve(1, bytes(32), 50 * MIB) == ""
+            assert space.reserve(1, bytes(32), 50 * MIB) == ""
         else:
             others_bytes = 65 * MIB
-            assert room.state().excess_bytes == 0
+            assert space.state().excess_bytes == 0

@@ -15,13 +15,13 @@ import pytest
 from node.transports import scratch
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Publication, Pull
-from protocol.values import SNAPSHOT_MARK, ChunkRange, Parcel, Record
+from protocol.values import SNAPSHOT_MARK, ChunkRange, OfferItem, Record
 from storage.archive.layout import ALIGNED_BYTES
 from storage.blobstore import direct_writes, partials
 from storage.blobstore.blobs import whole
 from storage.blobstore.direct_writes import DirectWrites, chunk_buffer
 from storage.blobstore.partials import Partial
-from storage.errors import StorageFailed
+from storage.errors import StorageFailedError
 from storage.files import Bytes, FileLayer, file_system_of
 from tests.support import folders
 from tests.support.blobstores import Bench, chunks_of, hashed, record_of, some_bytes
@@ -73,8 +73,8 @@ def files(monkeypatch: pytest.MonkeyPatch) -> Noting:
 
 
 def spared(bench: Bench, record: Record = RECORD) -> Partial:
-    assert bench.depot.reserve(1, [Parcel(record)]).refused == ("",)
-    partial = bench.depot.partial(record)
+    assert bench.blobstore.reserve(1, [OfferItem(record)]).refused == ("",)
+    partial = bench.blobstore.partial(record)
     partial.set_leaves(hashed(CONTENT)[2])
     partial.spare_cache()
     return partial
@@ -100,12 +100,12 @@ def published(bench: Bench, partial: Partial) -> bytes:
 @pytest.mark.parametrize("spare", [True, False])
 def test_a_pull_writes_directly_only_what_no_program_waits_for(world: World, files: Noting, spare: bool) -> None:
     a, b = world.node("a"), world.node("b", files=files)
-    record = a.shelf.hold(CONTENT)
+    record = a.thread_catalog.hold(CONTENT)
     b.transfers.pulling.is_spare = lambda record: spare
     b.transfers.pulling.pull(Pull(1, 1, record, "a", ChunkRange(0, len(CHUNKS))))
     assert b.heard.pull_end(1).error == ""
     assert files.direct == ([0, 1, 2, 3] if spare else [])
-    assert b.shelf.arrived_bytes(record) == CONTENT
+    assert b.thread_catalog.arrived_bytes(record) == CONTENT
 
 
 def test_the_short_last_chunk_may_come_between_the_others(tmp_path: Path, files: Noting) -> None:
@@ -121,7 +121,7 @@ def test_who_reads_waits_for_the_write_under_way_and_the_rest_goes_through_the_c
     bench = Bench(tmp_path, files)
     partial, view = spared(bench), memoryview(bytearray(CHUNK_BYTES))
     write(partial, 0)
-    blob = bench.depot.open_partial(RECORD.digest)
+    blob = bench.blobstore.open_partial(RECORD.digest)
     assert blob is not None
     files.entered.clear()
     files.go_on.clear()
@@ -144,7 +144,7 @@ def test_who_reads_waits_for_the_write_under_way_and_the_rest_goes_through_the_c
 
 def test_who_copies_out_of_the_file_reads_it_too(tmp_path: Path, files: Noting) -> None:
     bench = Bench(tmp_path, files)
-    partial, kit, order = spared(bench), Mock(depot=bench.depot), Mock(record=RECORD)
+    partial, kit, order = spared(bench), Mock(blobstore=bench.blobstore), Mock(record=RECORD)
     write(partial, 0)
     scratch.prepare(kit, order, tmp_path / "aria2/file")
     write(partial, 1, 2, 3, 4)
@@ -157,7 +157,7 @@ def test_what_the_disk_does_not_take_directly_is_written_as_ever_and_a_failure_i
 ) -> None:
     bench = Bench(tmp_path, files)
     partial, files.failure = spared(bench), errno.EIO
-    with pytest.raises(StorageFailed):
+    with pytest.raises(StorageFailedError):
         write(partial, 0)
     assert partial.missing() == (ChunkRange(0, len(CHUNKS)),)
     files.failure = errno.EINVAL
@@ -167,9 +167,9 @@ def test_what_the_disk_does_not_take_directly_is_written_as_ever_and_a_failure_i
 
 def test_a_guess_that_takes_the_place_of_the_file_gets_the_chunks_that_follow(tmp_path: Path, files: Noting) -> None:
     bench = Bench(tmp_path, files)
-    bench.depot.guesses.begin(RECORD.origin, 1, spare=True)
+    bench.blobstore.guesses.begin(RECORD.origin, 1, spare=True)
     for index in (0, 1):
-        bench.depot.guesses.write(RECORD.origin, 1, index, aligned(CHUNKS[index]))
+        bench.blobstore.guesses.write(RECORD.origin, 1, index, aligned(CHUNKS[index]))
     partial = spared(bench)
     assert partial.fill() == 2 * CHUNK_BYTES
     write(partial, 2, 3, 4)
@@ -177,7 +177,7 @@ def test_a_guess_that_takes_the_place_of_the_file_gets_the_chunks_that_follow(tm
 
 
 def test_a_guess_that_is_dropped_leaves_no_descriptor(tmp_path: Path, files: Noting) -> None:
-    guesses = Bench(tmp_path, files).depot.guesses
+    guesses = Bench(tmp_path, files).blobstore.guesses
     guesses.begin(RECORD.origin, 1, spare=True)
     assert len(files.fds) == 1
     guesses.drop_all()
@@ -188,19 +188,19 @@ def test_of_a_folder_the_large_files_are_written_directly(tmp_path: Path, files:
     origin, receiver = Bench(tmp_path / "one"), Bench(tmp_path / "two", files)
     contents = {"config.json": b"{}", "model.bin": some_bytes(ALIGNED_BYTES + 5), "z.bin": CONTENT}
     folders.write_folder(origin.root / folders.PATH, contents)
-    accepted = origin.depot.accept_folder(folders.PATH)
-    record, blob = folders.record_of(accepted), origin.depot.open_blob(accepted.digest)
+    accepted = origin.blobstore.accept_folder(folders.PATH)
+    record, blob = folders.record_of(accepted), origin.blobstore.open_blob(accepted.digest)
     assert blob is not None
-    assert receiver.depot.reserve(1, [Parcel(record)]).refused == ("",)
-    partial = receiver.depot.partial(record)
+    assert receiver.blobstore.reserve(1, [OfferItem(record)]).refused == ("",)
+    partial = receiver.blobstore.partial(record)
     partial.set_leaves(accepted.leaves)
-    receiver.depot.unpack(partial)
+    receiver.blobstore.unpack(partial)
     partial.spare_cache()
     for index, chunk in reversed(list(enumerate(chunks_of(whole(blob))))):
         partial.write_chunk(index, aligned(chunk))
         partial.ask_first()
     partial.close()
-    assert not receiver.depot.publish([Publication(record, folders.PATH)]).failed
+    assert not receiver.blobstore.publish([Publication(record, folders.PATH)]).failed
     assert folders.read_folder(receiver.root / folders.PATH) == contents
     assert sorted(files.direct) == list(range(ALIGNED_BYTES // CHUNK_BYTES + 1))
 

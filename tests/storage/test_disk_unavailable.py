@@ -30,7 +30,7 @@ def test_a_mount_that_is_away_withdraws_nothing_and_its_files_come_back_with_it(
         other = Bench(tmp_path)
         other.write(PATH, b"something else")
 
-    assert bench.depot.missing([place]) == []
+    assert bench.blobstore.missing([place]) == []
     assert bench.read(record.digest) is None
     assert bench.withdrawn == []
 
@@ -44,13 +44,13 @@ def test_a_deleted_file_is_missing_and_withdrawn_while_the_disk_is_there(tmp_pat
     bench = Bench(tmp_path)
     record = bench.arrive(CONTENT)
     [(_, place)] = bench.publish(record).done
-    assert bench.depot.missing([place]) == []
-    bench.depot.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
+    assert bench.blobstore.missing([place]) == []
+    bench.blobstore.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
     (bench.root / PATH).unlink()
-    assert bench.depot.missing([place]) == [place]
+    assert bench.blobstore.missing([place]) == [place]
     (bench.root / "models").rmdir()
     bench.write("models", b"a file where the folder was")
-    assert bench.depot.missing([place]) == [place]
+    assert bench.blobstore.missing([place]) == [place]
     assert bench.read(record.digest) is None
     assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place]
 
@@ -58,7 +58,7 @@ def test_a_deleted_file_is_missing_and_withdrawn_while_the_disk_is_there(tmp_pat
 def test_a_file_that_is_left_alone_is_nobodys_copy_and_never_damaged(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     [(_, place)] = bench.publish(bench.arrive(CONTENT)).done
-    assert bench.depot.verify(place.left_alone()) == ""
+    assert bench.blobstore.verify(place.left_alone()) == ""
     assert (bench.root / PATH).read_bytes() == CONTENT
 
 
@@ -70,10 +70,10 @@ def test_a_disk_that_fails_to_answer_does_not_make_a_file_missing(tmp_path: Path
     [(_, place)] = bench.publish(bench.arrive(CONTENT)).done
     (bench.root / PATH).unlink()
     failing.at, failing.times = failing.calls + 1, 1 << 30
-    found = bench.depot.missing([place])
+    found = bench.blobstore.missing([place])
     failing.times = 0
     assert found == []
-    assert bench.depot.missing([place]) == [place]
+    assert bench.blobstore.missing([place]) == [place]
 
 
 def test_a_mount_that_goes_while_files_are_looked_for_withdraws_nothing(tmp_path: Path) -> None:
@@ -89,7 +89,7 @@ def test_a_mount_that_goes_while_files_are_looked_for_withdraws_nothing(tmp_path
     bench = Bench(tmp_path, files=files)
     [(_, place)] = bench.publish(bench.arrive(CONTENT)).done
     files.going = True
-    assert bench.depot.missing([place]) == []
+    assert bench.blobstore.missing([place]) == []
     assert not bench.root.exists()
 
 
@@ -99,4 +99,4 @@ def test_a_garbled_identity_says_nothing_of_the_files(tmp_path: Path) -> None:
     [(_, place)] = bench.publish(bench.arrive(CONTENT, record)).done
     (bench.root / PATH).unlink()
     (bench.store.own / "store").write_text("garbled")
-    assert bench.depot.missing([place]) == []
+    assert bench.blobstore.missing([place]) == []

@@ -19,7 +19,7 @@ from storage.archive.layout import ALIGNED_BYTES
 from storage.archive.tree import Tree, read_tree
 from storage.blobstore import trees
 from storage.blobstore.locations import Places
-from storage.errors import FileChanging
+from storage.errors import FileChangingError
 from storage.files import FileLayer
 from tests.storage.test_acceptance import PlainFiles
 from tests.support.blobstores import Bench
@@ -38,7 +38,7 @@ def receiver(tmp_path: Path) -> Bench:
 
 def test_a_folder_arrives_whole_under_its_name(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
-    accepted = origin.depot.accept_folder(PATH)
+    accepted = origin.blobstore.accept_folder(PATH)
     record = bring(origin, receiver, accepted)
     outcome = receiver.publish(record, PATH)
     assert outcome.failed == ()
@@ -49,7 +49,7 @@ def test_a_folder_arrives_whole_under_its_name(origin: Bench, receiver: Bench) -
 
 def test_what_is_served_is_a_tar_with_the_plain_hash_of_the_record(origin: Bench, tmp_path: Path) -> None:
     write_folder(origin.root / PATH)
-    accepted = origin.depot.accept_folder(PATH)
+    accepted = origin.blobstore.accept_folder(PATH)
     origin.manifest.places[PATH] = accepted.place
     archive = tmp_path / "step.tar"
     archive.write_bytes(origin.read(accepted.digest) or b"")
@@ -67,7 +67,7 @@ def test_what_is_served_is_a_tar_with_the_plain_hash_of_the_record(origin: Bench
 
 def test_a_trainer_that_deletes_its_folder_takes_names_and_no_bytes(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
-    accepted = origin.depot.accept_folder(PATH)
+    accepted = origin.blobstore.accept_folder(PATH)
     shutil.rmtree(origin.root / PATH)
     record = bring(origin, receiver, accepted)
     assert receiver.publish(record, PATH).failed == ()
@@ -76,7 +76,7 @@ def test_a_trainer_that_deletes_its_folder_takes_names_and_no_bytes(origin: Benc
 
 def test_where_extents_cannot_be_shared_second_names_keep_the_files(origin: Bench) -> None:
     folder = write_folder(origin.root / PATH)
-    accepted = origin.depot.accept_folder(PATH)
+    accepted = origin.blobstore.accept_folder(PATH)
     if isinstance(accepted.source, Referenced):
         assert is_held(accepted.source.place.path)
         assert inodes(origin.root / accepted.source.place.path) == inodes(folder)
@@ -86,11 +86,11 @@ def test_second_names_go_though_a_file_was_written_to_since(tmp_path: Path) -> N
     """A run logs into its folder: the large files of each older version would stay for good."""
     bench = Bench(tmp_path, PlainFiles())
     folder = write_folder(bench.root / PATH)
-    accepted = bench.depot.accept_folder(PATH)
+    accepted = bench.blobstore.accept_folder(PATH)
     assert isinstance(accepted.source, Referenced)
     (folder / "trainer_state.json").write_bytes(b"{}")
-    assert bench.depot.unlink([accepted.source.place]) == ()
-    assert bench.depot.trees.held() == ()
+    assert bench.blobstore.unlink([accepted.source.place]) == ()
+    assert bench.blobstore.trees.held() == ()
     assert read_folder(folder).keys() == CHECKPOINT.keys()
 
 
@@ -98,17 +98,17 @@ def test_a_file_written_to_after_the_look_is_no_part_of_it(origin: Bench) -> Non
     folder = write_folder(origin.root / PATH)
     found = read_tree(folder)
     (folder / "model.safetensors").write_bytes(b"half")
-    with pytest.raises(FileChanging):
-        origin.depot.accept_folder(PATH, found)
-    assert origin.depot.trees.held() == ()
+    with pytest.raises(FileChangingError):
+        origin.blobstore.accept_folder(PATH, found)
+    assert origin.blobstore.trees.held() == ()
 
 
 def test_a_newer_version_takes_the_name_at_once_and_the_older_stays(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
-    old = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    old = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     receiver.publish(old, PATH)
     write_folder(origin.root / PATH, {"model.safetensors": b"new"})
-    new = bring(origin, receiver, origin.depot.accept_folder(PATH), hlc=2)
+    new = bring(origin, receiver, origin.blobstore.accept_folder(PATH), hlc=2)
     outcome = receiver.publish(new, PATH, over=old.digest)
     assert [path for path, _ in outcome.moved] == [PATH]
     assert read_folder(receiver.root / PATH) == CHECKPOINT | {"model.safetensors": b"new"}
@@ -120,10 +120,10 @@ def test_the_older_version_outlives_a_disk_that_fails_while_a_newer_one_takes_it
     origin: Bench, receiver: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_folder(origin.root / PATH)
-    old = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    old = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     receiver.publish(old, PATH)
     write_folder(origin.root / PATH, {"model.safetensors": b"new"})
-    new = bring(origin, receiver, origin.depot.accept_folder(PATH), hlc=2)
+    new = bring(origin, receiver, origin.blobstore.accept_folder(PATH), hlc=2)
 
     def fail(path: Path) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
@@ -138,7 +138,7 @@ def test_the_older_version_outlives_a_disk_that_fails_while_a_newer_one_takes_it
 @pytest.mark.parametrize("change", ["write", "add", "remove"])
 def test_a_folder_that_its_user_works_in_is_not_replaced(origin: Bench, receiver: Bench, change: str) -> None:
     write_folder(origin.root / PATH)
-    old = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    old = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     receiver.publish(old, PATH)
     theirs = receiver.root / PATH
     match change:
@@ -150,7 +150,7 @@ def test_a_folder_that_its_user_works_in_is_not_replaced(origin: Bench, receiver
             (theirs / "trainer_state.json").unlink()
     before = read_folder(theirs)
     write_folder(origin.root / PATH, {"model.safetensors": b"new"})
-    new = bring(origin, receiver, origin.depot.accept_folder(PATH), hlc=2)
+    new = bring(origin, receiver, origin.blobstore.accept_folder(PATH), hlc=2)
     outcome = receiver.publish(new, PATH, over=old.digest, beside=f"peers/{NAME.partition('/')[2]}/")
     assert outcome.done[0][1].path == "peers/checkpoint/checkpoints/step-1000/"
     assert read_folder(theirs) == before
@@ -159,14 +159,14 @@ def test_a_folder_that_its_user_works_in_is_not_replaced(origin: Bench, receiver
 
 def test_nothing_is_published_inside_another_artifact(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
-    receiver.publish(bring(origin, receiver, origin.depot.accept_folder(PATH)), PATH)
+    receiver.publish(bring(origin, receiver, origin.blobstore.accept_folder(PATH)), PATH)
     inner = f"{PATH}checkpoint-5/"
     write_folder(origin.root / inner, {"a.pt": b"another"})
-    record = bring(origin, receiver, origin.depot.accept_folder(inner), f"{NAME}/checkpoint-5")
+    record = bring(origin, receiver, origin.blobstore.accept_folder(inner), f"{NAME}/checkpoint-5")
     place = receiver.publish(record, inner, beside=f"peers/origin/{inner}").done[0][1]
     assert place.path == f"peers/origin/{inner}"
     (origin.root / PATH / "extra.pt").write_bytes(b"a file")
-    record = bring(origin, receiver, origin.depot.accept_file(f"{PATH}extra.pt"), "checkpoint/extra.pt")
+    record = bring(origin, receiver, origin.blobstore.accept_file(f"{PATH}extra.pt"), "checkpoint/extra.pt")
     place = receiver.publish(record, f"{PATH}extra.pt", beside="peers/origin/extra.pt").done[0][1]
     assert place.path == "peers/origin/extra.pt"
     assert read_folder(receiver.root / PATH) == CHECKPOINT
@@ -174,7 +174,7 @@ def test_nothing_is_published_inside_another_artifact(origin: Bench, receiver: B
 
 def test_a_users_own_folder_is_neither_replaced_nor_read(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
-    record = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     write_folder(receiver.root / PATH, {"model.safetensors": b"mine"})
     place = receiver.publish(record, PATH).done[0][1]
     assert place.private
@@ -183,10 +183,10 @@ def test_a_users_own_folder_is_neither_replaced_nor_read(origin: Bench, receiver
 
 def test_a_changed_folder_is_served_no_more(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
-    record = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     receiver.publish(record, PATH)
     (receiver.root / PATH / "trainer_state.json").write_bytes(b'{"global_step": 1001}')
-    receiver.depot.trees.forget_opened(0)
+    receiver.blobstore.trees.forget_opened(0)
     assert receiver.read(record.digest) is None
     assert [place.path for place, _ in receiver.withdrawn] == [PATH]
 
@@ -194,11 +194,11 @@ def test_a_changed_folder_is_served_no_more(origin: Bench, receiver: Bench) -> N
 def test_a_version_that_was_changed_where_it_was_set_aside_is_replaced(origin: Bench, receiver: Bench) -> None:
     """A program that stands in a folder goes on writing there after a newer version has taken its name."""
     write_folder(origin.root / PATH)
-    accepted = origin.depot.accept_folder(PATH)
+    accepted = origin.blobstore.accept_folder(PATH)
     record = bring(origin, receiver, accepted)
     place = receiver.publish(record, None).done[0][1]
     (receiver.root / place.path / "train.log").write_bytes(b"a line")
-    receiver.depot.trees.forget_opened(0)
+    receiver.blobstore.trees.forget_opened(0)
     assert receiver.read(record.digest) is None
     assert receiver.publish(bring(origin, receiver, accepted), None).failed == ()
     assert receiver.read(record.digest) == origin.read(record.digest)
@@ -206,25 +206,25 @@ def test_a_version_that_was_changed_where_it_was_set_aside_is_replaced(origin: B
 
 def test_a_restored_folder_with_other_times_still_counts(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
-    record = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     receiver.publish(record, PATH)
     folder = receiver.root / PATH
     shutil.copytree(folder, receiver.root / "restored")
     shutil.rmtree(folder)
     os.rename(receiver.root / "restored", folder)
-    receiver.depot.trees.forget_opened(0)
+    receiver.blobstore.trees.forget_opened(0)
     assert receiver.read(record.digest) == origin.read(record.digest)
     assert receiver.withdrawn == []
 
 
 def test_a_removed_version_vanishes_and_a_changed_one_stays(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
-    record = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     place = receiver.publish(record, PATH).done[0][1]
     (receiver.root / PATH / "notes.txt").write_bytes(b"mine")
-    assert "user's folder" in receiver.depot.unlink([place])[0]
+    assert "user's folder" in receiver.blobstore.unlink([place])[0]
     (receiver.root / PATH / "notes.txt").unlink()
-    assert receiver.depot.unlink([place]) == ()
+    assert receiver.blobstore.unlink([place]) == ()
     assert not (receiver.root / PATH).exists()
 
 
@@ -232,10 +232,10 @@ def test_what_its_user_writes_while_it_is_removed_stays(
     origin: Bench, receiver: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_folder(origin.root / PATH)
-    record = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     place = receiver.publish(record, PATH).done[0][1]
     monkeypatch.setattr(Places, "taking_away", lambda *_: (receiver.root / PATH / "notes.txt").write_bytes(b"mine"))
-    assert "user's folder" in receiver.depot.unlink([place])[0]
+    assert "user's folder" in receiver.blobstore.unlink([place])[0]
     assert read_folder(receiver.root / PATH) == CHECKPOINT | {"notes.txt": b"mine"}
 
 
@@ -243,7 +243,7 @@ def test_what_cannot_be_read_while_it_is_removed_stays(
     origin: Bench, receiver: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_folder(origin.root / PATH)
-    place = receiver.publish(bring(origin, receiver, origin.depot.accept_folder(PATH)), PATH).done[0][1]
+    place = receiver.publish(bring(origin, receiver, origin.blobstore.accept_folder(PATH)), PATH).done[0][1]
 
     def read(folder: Path) -> Tree:
         if folder.name.startswith("draft-"):
@@ -251,7 +251,7 @@ def test_what_cannot_be_read_while_it_is_removed_stays(
         return read_tree(folder)
 
     monkeypatch.setattr(trees, "read_tree", read)
-    assert "input/output error" in receiver.depot.unlink([place])[0]
+    assert "input/output error" in receiver.blobstore.unlink([place])[0]
     assert read_folder(receiver.root / PATH) == CHECKPOINT
 
 
@@ -275,17 +275,17 @@ def test_what_is_left_of_a_version_is_known_while_anybody_has_its_record(
 ) -> None:
     monkeypatch.setattr(trees, "ORPHAN_SECONDS", -1)
     write_folder(origin.root / PATH)
-    record = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     receiver.publish(record, PATH)
     write_folder(origin.root / "other", {"a.pt": b"another"})
-    receiver.publish(bring(origin, receiver, origin.depot.accept_folder("other/")), None)
+    receiver.publish(bring(origin, receiver, origin.blobstore.accept_folder("other/")), None)
     (receiver.root / PATH / "model.safetensors").unlink()
     del receiver.manifest.places[PATH]
     for known in (True, False):
         receiver.manifest.recorded = {record.digest} if known else set()
         again = Bench(receiver.root.parent, manifest=receiver.manifest)
-        again.depot.sweep(keep=())
-        assert again.depot.trees.is_rest_of(record.digest, read_tree(receiver.root / PATH)) == known
+        again.blobstore.sweep(keep=())
+        assert again.blobstore.trees.is_rest_of(record.digest, read_tree(receiver.root / PATH)) == known
 
 
 def test_names_that_people_use_survive(origin: Bench, receiver: Bench) -> None:
@@ -293,7 +293,7 @@ def test_names_that_people_use_survive(origin: Bench, receiver: Bench) -> None:
     folder = write_folder(origin.root / PATH, files)
     (folder / "empty").mkdir()
     (folder / "latest").symlink_to("a/b")
-    record = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     assert receiver.publish(record, PATH).failed == ()
     assert read_folder(receiver.root / PATH) == files
     assert (receiver.root / PATH / "empty").is_dir()
@@ -302,17 +302,17 @@ def test_names_that_people_use_survive(origin: Bench, receiver: Bench) -> None:
 
 def test_an_empty_folder_is_a_folder(origin: Bench, receiver: Bench) -> None:
     (origin.root / PATH).mkdir(parents=True)
-    record = bring(origin, receiver, origin.depot.accept_folder(PATH))
+    record = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
     assert receiver.publish(record, PATH).failed == ()
     assert list((receiver.root / PATH).iterdir()) == []
 
 
 def test_a_folder_from_the_command_line_is_kept_and_published(origin: Bench, receiver: Bench) -> None:
     write_folder(origin.root / PATH)
-    accepted = origin.depot.accept_folder(PATH)
+    accepted = origin.blobstore.accept_folder(PATH)
     origin.manifest.places[PATH] = accepted.place
     content = BytesIO(origin.read(accepted.digest) or b"")
-    put = receiver.depot.accept_archive(iter(lambda: content.read(100_000), b""))
+    put = receiver.blobstore.accept_archive(iter(lambda: content.read(100_000), b""))
     assert (put.digest, put.blake3) == (accepted.digest, accepted.blake3)
     receiver.manifest.places[put.source.place.path] = put.source.place
     assert receiver.publish(record_of(put), PATH).failed == ()
@@ -323,7 +323,7 @@ def test_a_large_file_takes_its_room_once(origin: Bench, receiver: Bench) -> Non
     """It is written where it stays: the same inode before and after."""
     files = {"a": os.urandom(10), "large": os.urandom(ALIGNED_BYTES + 7), "more": os.urandom(ALIGNED_BYTES), "z": b"z"}
     write_folder(origin.root / PATH, files)
-    accepted = origin.depot.accept_folder(PATH)
+    accepted = origin.blobstore.accept_folder(PATH)
     record = bring(origin, receiver, accepted)
     staged = {path.stat().st_ino: path.stat().st_size for path in receiver.store.staging.glob("*.part*")}
     assert len(staged) == 2
@@ -338,7 +338,7 @@ def test_a_large_file_takes_its_room_once(origin: Bench, receiver: Bench) -> Non
 def test_a_record_that_lies_about_its_large_files_costs_nothing(origin: Bench, receiver: Bench, parts: str) -> None:
     files = {"a": os.urandom(10), "large": os.urandom(ALIGNED_BYTES + 7), "z": b"z"}
     write_folder(origin.root / PATH, files)
-    accepted = replace(origin.depot.accept_folder(PATH), meta=(("parts", parts),))
+    accepted = replace(origin.blobstore.accept_folder(PATH), meta=(("parts", parts),))
     record = bring(origin, receiver, accepted)
     assert receiver.publish(record, PATH).failed == ()
     assert read_folder(receiver.root / PATH) == files
@@ -367,7 +367,7 @@ def test_where_the_whole_file_system_cannot_be_synced_each_file_and_folder_is(tm
     here, there = SyncedEach(), SyncedEach()
     origin, receiver = Bench(tmp_path / "origin", here, node="origin"), Bench(tmp_path / "receiver", there)
     write_folder(origin.root / PATH, CHECKPOINT | {"a/b/c/deep.pt": b"deep"})
-    accepted = origin.depot.accept_folder(PATH)
+    accepted = origin.blobstore.accept_folder(PATH)
     receiver.publish(bring(origin, receiver, accepted), PATH)
     for files, folder in ((here, origin.root / accepted.source.place.path), (there, receiver.root / PATH)):
         assert {path.name for path in (folder, *folder.rglob("*")) if path.stat().st_ino not in files.synced} == set()

@@ -18,7 +18,7 @@ from protocol.names import check_path, held_facts, held_path, is_held
 from protocol.values import Record
 from storage.blobstore.file_io import Hashed, hash_file
 from storage.blobstore.ingest import Accepted
-from storage.errors import FileChanging
+from storage.errors import FileChangingError
 from storage.files import FileLayer
 from storage.wal.entries import decode_entry, encode_entry
 from tests.storage.test_acceptance import PlainFiles
@@ -35,7 +35,7 @@ from tests.support.agents import (
     written,
 )
 from tests.support.blobstores import Bench, record_of, some_bytes
-from tests.support.cores import Bench as Core
+from tests.support.cores import Bench as AgentContext
 from tests.support.cores import digest, only, place, private
 from tests.support.recording import FailingFiles
 
@@ -56,7 +56,7 @@ class Story:
         self.accept()
 
     def accept(self) -> Accepted:
-        accepted = self.bench.depot.accept_file(PATH)
+        accepted = self.bench.blobstore.accept_file(PATH)
         assert isinstance(accepted.source, Referenced)
         assert accepted.place is not None
         for known in (accepted.place, accepted.source.place):
@@ -91,11 +91,11 @@ def test_a_checkpoint_outlives_its_rotation(tmp_path: Path, rotate: Callable[[Pa
     assert story.bench.read(story.digest) == LARGE
     after = Bench(tmp_path, manifest=story.bench.manifest)  # a restart
     entry = decode_entry(encode_entry(Entry(record_of(LARGE), story.source)))
-    assert after.depot.followed([entry]) == (entry,)
+    assert after.blobstore.followed([entry]) == (entry,)
     assert after.read(story.digest) == LARGE
-    assert after.depot.held() == (story.source.place.path,)
-    assert after.depot.unlink([story.source.place]) == ()  # it was sent
-    assert after.depot.held() == ()
+    assert after.blobstore.held() == (story.source.place.path,)
+    assert after.blobstore.unlink([story.source.place]) == ()  # it was sent
+    assert after.blobstore.held() == ()
     assert story.file.exists() == (rotate is replaced)
 
 
@@ -122,7 +122,7 @@ def test_a_checkpoint_that_is_written_to_while_it_is_hashed_is_not_accepted_yet(
         return hash_file(files, fd)
 
     monkeypatch.setattr("storage.blobstore.ingest.hash_file", meanwhile)
-    with pytest.raises(FileChanging):
+    with pytest.raises(FileChangingError):
         Story(tmp_path)
     assert list((tmp_path / "files/.spore/versions").iterdir()) == []
     assert list((tmp_path / "files/.spore/staging/here").iterdir()) == []
@@ -136,7 +136,7 @@ def test_a_write_in_place_ends_what_the_second_name_kept(tmp_path: Path, content
         file.write(content)
     newer = story.accept()
     assert [gone for gone, _ in story.bench.withdrawn] == [held]
-    assert story.bench.depot.held() == (story.source.place.path,)
+    assert story.bench.blobstore.held() == (story.source.place.path,)
     assert story.bench.read(newer.digest) == content
     assert story.file.read_bytes() == content
 
@@ -156,11 +156,11 @@ def test_where_there_can_be_no_second_name_the_users_own_is_referenced(tmp_path:
 HELD = replace(place(held_path(digest(5), "alpha", 7), 5), private=True)
 
 
-def ready() -> Core:
-    return Core().boot().connect("beta", "gamma")
+def ready() -> AgentContext:
+    return AgentContext().boot().connect("beta", "gamma")
 
 
-def delivered(alpha: Core, made: Record) -> list[f.Effect]:
+def delivered(alpha: AgentContext, made: Record) -> list[f.Effect]:
     """Everything that follows once two others have it."""
     return [*alpha.receipt("beta", made), *alpha.receipt("gamma", made), *alpha.settle()]
 
@@ -170,8 +170,8 @@ def test_what_was_sent_loses_its_second_name_and_its_user_keeps_the_file() -> No
     made = alpha.accepted(NAME, 5, source=Referenced(HELD))
     out = delivered(alpha, made)
     assert [unlink.places for unlink in only(out, f.Unlink)] == [(HELD,)]
-    assert alpha.catalogue.places(digest(5)) == (place(KNOWN, 5),)
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.catalog.places(digest(5)) == (place(KNOWN, 5),)
+    assert alpha.core.ctx.holds(digest(5))
 
 
 @pytest.mark.parametrize("source", [Referenced(HELD), f.PrivateCopy(private(5))], ids=["by a second name", "by a copy"])
@@ -180,13 +180,13 @@ def test_a_file_that_its_user_removed_is_sent_and_does_not_come_back(source: f.S
     made = alpha.accepted(NAME, 5, source=source)
     out = alpha.done(e.Withdrawn(place(KNOWN, 5), "the trainer rotates its checkpoints"))
     assert only(out, f.Report) == []
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.core.ctx.holds(digest(5))
     out = delivered(alpha, made)
     assert only(out, f.Publish) == []
     assert [release.records for release in only(out, f.Release)] == [(made,)]
     assert [unlink.places for unlink in only(out, f.Unlink)] == [(source.place,)]  # type: ignore[union-attr]
-    assert alpha.catalogue.places(digest(5)) == ()
-    assert not alpha.replica.ctx.holds(digest(5))
+    assert alpha.catalog.places(digest(5)) == ()
+    assert not alpha.core.ctx.holds(digest(5))
 
 
 def test_what_the_disk_has_no_room_for_is_a_loss_by_name() -> None:

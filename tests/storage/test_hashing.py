@@ -86,7 +86,7 @@ def test_a_file_system_that_gives_less_than_was_asked_does_not_end_the_file(tmp_
 def test_a_folder_is_verified_by_what_the_disk_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bench, dropped, early, preadv = Bench(tmp_path), set[int](), list[int](), os.preadv
     folders.write_folder(bench.root / folders.PATH, {"a.bin": CONTENT, "b.bin": CONTENT})
-    place = bench.depot.accept_folder(folders.PATH).place
+    place = bench.blobstore.accept_folder(folders.PATH).place
     assert place is not None
 
     def drop(fd: int, *_: int) -> None:
@@ -99,4 +99,4 @@ def test_a_folder_is_verified_by_what_the_disk_has(tmp_path: Path, monkeypatch: 
 
     monkeypatch.setattr(os, "posix_fadvise", drop)
     monkeypatch.setattr(os, "preadv", read)
-    assert (bench.depot.verify(place), len(dropped), early) == ("", 2, [])
+    assert (bench.blobstore.verify(place), len(dropped), early) == ("", 2, [])

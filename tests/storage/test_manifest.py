@@ -17,7 +17,14 @@ import pytest
 import storage.mounts
 from protocol.catalog import SHARERS_MAX
 from protocol.values import Batch, Rows, State
-from storage.manifest.manifest import START, Manifest, ManifestDamaged, ManifestFailed, ManifestRefused, rebuild
+from storage.manifest.manifest import (
+    START,
+    Manifest,
+    ManifestDamagedError,
+    ManifestFailedError,
+    ManifestRejectedError,
+    rebuild,
+)
 from storage.manifest.migrations import MIGRATIONS
 from storage.mounts import file_system_type, network_file_system
 from tests.support.manifests import D1, holding, of, opened, place, record, with_manifest
@@ -84,9 +91,9 @@ def test_closing_twice_is_harmless_and_a_closed_manifest_takes_nothing(tmp_path:
     async def story() -> None:
         async with opened(tmp_path) as manifest:
             await manifest.close()
-            with pytest.raises(ManifestFailed, match="is closed"):
+            with pytest.raises(ManifestFailedError, match="is closed"):
                 await manifest.apply([of(record())])
-            with pytest.raises(ManifestFailed, match="cannot be read"):
+            with pytest.raises(ManifestFailedError, match="cannot be read"):
                 await manifest.scan(START, 1)
 
     asyncio.run(story())
@@ -97,9 +104,9 @@ def test_a_manifest_of_another_node_or_cluster_is_refused(tmp_path: Path) -> Non
     async def story() -> None:
         async with opened(tmp_path):
             pass
-        with pytest.raises(ManifestRefused, match=r"belongs to node 'alpha', not 'beta': use that name"):
+        with pytest.raises(ManifestRejectedError, match=r"belongs to node 'alpha', not 'beta': use that name"):
             await Manifest.open(tmp_path / "manifest.db", cluster="c", node="beta")
-        with pytest.raises(ManifestRefused, match="belongs to cluster 'c', not 'd'"):
+        with pytest.raises(ManifestRejectedError, match="belongs to cluster 'c', not 'd'"):
             await Manifest.open(tmp_path / "manifest.db", cluster="d", node="alpha")
 
     asyncio.run(story())
@@ -111,7 +118,7 @@ def test_a_newer_schema_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
         connection.execute(f"PRAGMA user_version={len(MIGRATIONS) + 1}")
 
     async def story() -> None:
-        with pytest.raises(ManifestRefused, match=r"written by a newer spore \(schema \d+, .*upgrade spore"):
+        with pytest.raises(ManifestRejectedError, match=r"written by a newer spore \(schema \d+, .*upgrade spore"):
             await Manifest.open(path, cluster="c", node="alpha")
 
     asyncio.run(story())
@@ -126,7 +133,7 @@ def test_a_migration_that_fails_leaves_no_half_step_behind(tmp_path: Path, monke
         steps = (*MIGRATIONS, "CREATE TABLE extra (x); INSERT INTO nowhere VALUES (1)")
         with monkeypatch.context() as patched:
             patched.setattr("storage.manifest.migrations.MIGRATIONS", steps)
-            with pytest.raises(ManifestRefused, match="nowhere"):
+            with pytest.raises(ManifestRejectedError, match="nowhere"):
                 await Manifest.open(tmp_path / "manifest.db", cluster="c", node="alpha")
         steps = (*MIGRATIONS, "CREATE TABLE extra (x); INSERT INTO extra VALUES (1)")
         monkeypatch.setattr("storage.manifest.migrations.MIGRATIONS", steps)
@@ -160,7 +167,7 @@ def test_the_manifest_of_an_earlier_release_keeps_its_rows(tmp_path: Path, monke
 
 def test_a_folder_that_cannot_be_written_is_named_in_one_sentence(tmp_path: Path) -> None:
     async def story() -> None:
-        with pytest.raises(ManifestRefused, match=r"cannot be opened .*check the disk"):
+        with pytest.raises(ManifestRejectedError, match=r"cannot be opened .*check the disk"):
             await Manifest.open(tmp_path / "missing" / "manifest.db", cluster="c", node="alpha")
 
     asyncio.run(story())
@@ -207,7 +214,7 @@ def test_a_manifest_on_a_network_file_system_is_refused(tmp_path: Path, monkeypa
     assert network_file_system(tmp_path.parent) is None
 
     async def story() -> None:
-        with pytest.raises(ManifestRefused, match=r"network file system \(nfs4\).*local disk"):
+        with pytest.raises(ManifestRejectedError, match=r"network file system \(nfs4\).*local disk"):
             await Manifest.open(tmp_path / "manifest.db", cluster="c", node="alpha")
 
     asyncio.run(story())
@@ -242,7 +249,7 @@ def test_a_damaged_manifest_is_refused_with_the_way_to_rebuild_it(tmp_path: Path
         await filled(tmp_path)
         unclean(path)
         damage(path, start)
-        with pytest.raises(ManifestDamaged, match=r"is damaged .*`spore verify --rebuild`"):
+        with pytest.raises(ManifestDamagedError, match=r"is damaged .*`spore verify --rebuild`"):
             await Manifest.open(path, cluster="c", node="alpha")
         broken = path.read_bytes()
         aside = rebuild(path)

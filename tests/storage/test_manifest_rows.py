@@ -16,8 +16,16 @@ import pytest
 from protocol.sketch.fingerprints import cluster_key, holding_fingerprint, record_fingerprint
 from protocol.sketch.sketch import Sketch
 from protocol.values import Batch, Holding, Member, Record, Rows, State
-from storage.manifest.manifest import START, Manifest, ManifestFailed
-from storage.manifest.queries import DIGESTS_AT_ONCE, GLOB_BYTES_MAX, Holder, KindTotal, Listed, QueryRefused, Totals
+from storage.manifest.manifest import START, Manifest, ManifestFailedError
+from storage.manifest.queries import (
+    DIGESTS_AT_ONCE,
+    GLOB_BYTES_MAX,
+    Holder,
+    InvalidQueryError,
+    KindTotal,
+    Listed,
+    Totals,
+)
 from tests.support.manifests import D1, D2, D3, S1, S2, holding, of, opened, place, record, with_manifest
 
 # Bad rows and bad disks
@@ -92,13 +100,13 @@ def test_a_disk_that_takes_no_more_fails_the_whole_group_and_the_next_one_goes_o
         before = manifest.sketch().fold()
         many = of(*(record(f"model/{number}", digest=bytes([number % 256]) * 32) for number in range(20_000)))
         manifest.save_leaves(D1, [D2])
-        with files_no_larger_than(1 << 20), pytest.raises(ManifestFailed, match=r"the manifest .* cannot"):
+        with files_no_larger_than(1 << 20), pytest.raises(ManifestFailedError, match=r"the manifest .* cannot"):
             await manifest.apply([of(record("model/first")), many])
         assert manifest.sketch().fold() == before
         assert manifest.versions("model/first") == ()
         assert not (await manifest.apply([many])).refused
         assert manifest.sketch().fold()[0] == 20_001
-        assert manifest.shelf.stored_leaves(D1) == D2
+        assert manifest.thread_catalog.stored_leaves(D1) == D2
 
     with_manifest(tmp_path, story)
     with closing(sqlite3.connect(tmp_path / "manifest.db")) as connection:
@@ -144,9 +152,9 @@ def test_a_chunk_list_is_found_at_once_and_committed_with_the_next_group(tmp_pat
         async with opened(tmp_path) as manifest:
             manifest.save_leaves(D1, [D2, D3])
             assert manifest.load_leaves(D1) == (D2, D3)
-            assert manifest.shelf.stored_leaves(D1) is None
+            assert manifest.thread_catalog.stored_leaves(D1) is None
             await manifest.apply([of(record())])
-            assert manifest.shelf.stored_leaves(D1) == D2 + D3
+            assert manifest.thread_catalog.stored_leaves(D1) == D2 + D3
             manifest.save_leaves(D2, [D3])
         async with opened(tmp_path) as manifest:
             assert (manifest.load_leaves(D1), manifest.load_leaves(D2)) == ((D2, D3), (D3,))
@@ -188,7 +196,7 @@ def test_threads_look_up_places_and_chunk_lists_while_groups_are_applied(tmp_pat
                 manifest.save_leaves(digest, [digest])
                 assert manifest.load_leaves(digest) == (digest,)
                 assert all(found.digest == digest for found in manifest.places_of(digest))
-                found = manifest.shelf.place(f"{number}")
+                found = manifest.thread_catalog.place(f"{number}")
                 assert found is None or found.digest == digest
         except BaseException as problem:
             problems.append(problem)
@@ -298,7 +306,7 @@ def test_our_own_store_is_counted_by_digest_and_listed_by_path(tmp_path: Path) -
 @pytest.mark.parametrize("glob", ["x" * (GLOB_BYTES_MAX + 1), "*a" * 20, "\udcff"])
 def test_a_pattern_that_could_cost_minutes_is_refused(tmp_path: Path, glob: str) -> None:
     async def story(manifest: Manifest) -> None:
-        with pytest.raises(QueryRefused, match="pattern"):
+        with pytest.raises(InvalidQueryError, match="pattern"):
             await manifest.queries.list_artifacts(glob)
 
     with_manifest(tmp_path, story)

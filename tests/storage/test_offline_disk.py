@@ -30,7 +30,9 @@ def folder(tmp_path: Path) -> Path:
 def test_what_a_node_owed_is_read_though_its_manifest_is_damaged(folder: Path, content: bytes) -> None:
     (folder / "manifest.db").write_bytes(content)
     with closing(LeftDisk(folder, folder / "files", folder.parent / "scratch")) as disk:
-        assert [(owed, list(disk.contents(owed))) for owed in disk.owed()] == [(OWED, [b"its bytes"])]
+        assert [(unreplicated, list(disk.contents(unreplicated))) for unreplicated in disk.unreplicated()] == [
+            (OWED, [b"its bytes"])
+        ]
         assert (list(disk.held()), disk.heard_ms()) == ([], 0)
         assert "its manifest is damaged" in disk.troubles[0]
 
@@ -40,5 +42,5 @@ def test_a_disk_is_read_and_never_mended(folder: Path) -> None:
         segment.write(b"cut short by a cras")
     before = {path: path.stat().st_mtime_ns for path in folder.rglob("*")}
     with closing(LeftDisk(folder, folder / "files", folder.parent / "scratch")) as disk:
-        assert (disk.owed(), list(disk.held()), disk.troubles) == ([OWED], [], [])
+        assert (disk.unreplicated(), list(disk.held()), disk.troubles) == ([OWED], [], [])
     assert {path: path.stat().st_mtime_ns for path in folder.rglob("*")} == before

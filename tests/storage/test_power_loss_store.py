@@ -14,7 +14,7 @@ import pytest
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import PrivateCopy, Publication, Referenced
-from protocol.values import Parcel, Record
+from protocol.values import OfferItem, Record
 from storage.blobstore.publication import SYNC_EACH_MAX
 from storage.blobstore.store import open_store
 from storage.files import FileLayer
@@ -40,9 +40,9 @@ def _after(folder: Path, recorder: RecordingFiles) -> Iterator[tuple[CrashState,
     for number, state in enumerate(crash_states(recorder, random_seeds=SEEDS)):
         laid = state.write_to(folder / "after" / str(number))
         bench = Bench(laid)
-        bench.depot.sweep()
+        bench.blobstore.sweep()
         yield state, bench
-        bench.depot.close()
+        bench.blobstore.close()
         shutil.rmtree(laid)
 
 
@@ -59,7 +59,7 @@ def _recorded(tmp_path: Path, prepare: Callable[[Bench], object] = lambda bench:
     """A depot whose every operation from now on is recorded; what `prepare` does is durable."""
     before = Bench(tmp_path / "disk")
     prepare(before)
-    before.depot.close()
+    before.blobstore.close()
     recorder = PlainRecordingFiles(tmp_path / "disk")
     return Bench(tmp_path / "disk", recorder, before.manifest), recorder
 
@@ -79,15 +79,15 @@ def test_a_new_store_keeps_its_uuid(tmp_path: Path) -> None:
 def test_what_was_accepted_is_there(tmp_path: Path, how: str) -> None:
     bench, recorder = _recorded(tmp_path, lambda bench: bench.write(PATH, KEPT))
     if how == "file":
-        accepted = bench.depot.accept_file(PATH)
+        accepted = bench.blobstore.accept_file(PATH)
     elif how == "bytes":
-        accepted = bench.depot.accept_stream([KEPT[:30_000], KEPT[30_000:]])
+        accepted = bench.blobstore.accept_stream([KEPT[:30_000], KEPT[30_000:]])
     else:
-        draft = bench.depot.draft()
-        fd = recorder.open(draft, 0o102)
+        temp_file = bench.blobstore.temp_file()
+        fd = recorder.open(temp_file, 0o102)
         recorder.write(fd, KEPT)
         recorder.close(fd)
-        accepted = bench.depot.accept_draft(draft)
+        accepted = bench.blobstore.accept_temp_file(temp_file)
     recorder.mark("accepted")
     assert isinstance(accepted.source, PrivateCopy)
     for state, after in _after(tmp_path, recorder):
@@ -95,12 +95,12 @@ def test_what_was_accepted_is_there(tmp_path: Path, how: str) -> None:
         assert (after.root / PATH).read_bytes() == KEPT, state.why
         if state.marks:
             assert (after.root / accepted.source.place.path).read_bytes() == KEPT, state.why
-        assert isinstance(after.depot.accept_bytes(KEPT).source, PrivateCopy), state.why
+        assert isinstance(after.blobstore.accept_bytes(KEPT).source, PrivateCopy), state.why
 
 
 def test_what_was_accepted_by_reference_outlives_its_removal(tmp_path: Path) -> None:
     bench, recorder = _recorded(tmp_path, lambda bench: bench.write(PATH, KEPT))
-    accepted = bench.depot.accept_file(PATH, copy_max_bytes=0)
+    accepted = bench.blobstore.accept_file(PATH, copy_max_bytes=0)
     assert isinstance(accepted.source, Referenced)
     recorder.mark("accepted")
     recorder.unlink(bench.root / PATH)  # the trainer rotates its checkpoints
@@ -114,8 +114,8 @@ def test_what_was_accepted_by_reference_outlives_its_removal(tmp_path: Path) -> 
 def test_a_mark_never_speaks_of_bytes_that_are_not_there(tmp_path: Path) -> None:
     bench, recorder = _recorded(tmp_path)
     record = record_of(TWO)
-    bench.depot.reserve(1, [Parcel(record)])
-    partial = bench.depot.partial(record)
+    bench.blobstore.reserve(1, [OfferItem(record)])
+    partial = bench.blobstore.partial(record)
     partial.set_leaves(hashed(TWO)[2])
     partial.write_chunk(1, chunks_of(TWO)[1])
     partial.mark()  # type: ignore[attr-defined]
@@ -137,19 +137,19 @@ def test_a_mark_never_speaks_of_bytes_that_are_not_there(tmp_path: Path) -> None
 def test_a_stale_map_never_speaks_of_a_new_file(tmp_path: Path) -> None:
     record = record_of(TWO)
     bench, recorder = _recorded(tmp_path)
-    bench.depot.reserve(1, [Parcel(record)])
-    partial = bench.depot.partial(record)
+    bench.blobstore.reserve(1, [OfferItem(record)])
+    partial = bench.blobstore.partial(record)
     partial.set_leaves(hashed(TWO)[2])
     for index in (1, 0):
         partial.write_chunk(index, chunks_of(TWO)[index])
         partial.mark()  # type: ignore[attr-defined]
     partial.close()
     [(_, place)] = bench.publish(record).done
-    bench.depot.unlink([place])
+    bench.blobstore.unlink([place])
     bench.manifest.places.clear()
     recorder.mark("removed")
-    bench.depot.reserve(2, [Parcel(record)])
-    again = bench.depot.partial(record)
+    bench.blobstore.reserve(2, [OfferItem(record)])
+    again = bench.blobstore.partial(record)
     again.set_leaves(hashed(TWO)[2])
     again.write_chunk(1, chunks_of(TWO)[1])
     again.mark()  # type: ignore[attr-defined]
@@ -157,12 +157,12 @@ def test_a_stale_map_never_speaks_of_a_new_file(tmp_path: Path) -> None:
         _are_right(after, record, _present(after, record), state.why)
         assert not state.marks or not (after.root / PATH).exists(), state.why
     again.close()
-    bench.depot.close()
+    bench.blobstore.close()
 
 
 def _present(bench: Bench, record: Record) -> set[int]:
-    assert bench.depot.reserve(1, [Parcel(record)]).refused == ("",)
-    partial = bench.depot.partial(record)
+    assert bench.blobstore.reserve(1, [OfferItem(record)]).refused == ("",)
+    partial = bench.blobstore.partial(record)
     missing = {index for stripe in partial.missing() for index in range(stripe.first, stripe.first + stripe.count)}
     partial.close()
     return {0, 1} - missing
@@ -198,8 +198,8 @@ def test_many_files_published_at_once_are_all_there(tmp_path: Path) -> None:
     contents = [some_bytes(600, n) for n in range(SYNC_EACH_MAX + 2)]
     records = [record_of(content, f"npz/{n}") for n, content in enumerate(contents)]
     paths = [f"training/{n % 2}/{n}" for n in range(len(records))]
-    bench.depot.arrive_small(list(zip(records, contents, strict=True)))
-    outcome = bench.depot.publish([Publication(r, p) for r, p in zip(records, paths, strict=True)])
+    bench.blobstore.arrive_small(list(zip(records, contents, strict=True)))
+    outcome = bench.blobstore.publish([Publication(r, p) for r, p in zip(records, paths, strict=True)])
     assert outcome.failed == ()
     recorder.mark("published")
     for state, after in _after(tmp_path, recorder):
@@ -208,8 +208,8 @@ def test_many_files_published_at_once_are_all_there(tmp_path: Path) -> None:
         assert all(there) or not state.marks, state.why
         if not all(there):
             rest = [n for n, here in enumerate(there) if not here]
-            assert after.depot.arrive_small([(records[n], contents[n]) for n in rest]) == [], state.why
-            again = after.depot.publish([Publication(records[n], paths[n]) for n in rest])
+            assert after.blobstore.arrive_small([(records[n], contents[n]) for n in rest]) == [], state.why
+            again = after.blobstore.publish([Publication(records[n], paths[n]) for n in rest])
             assert again.failed == (), state.why
 
 
@@ -221,7 +221,7 @@ def test_what_was_unlinked_stays_away_and_the_rest_stays(tmp_path: Path) -> None
         bench.publish(bench.arrive(NEW, new), None)
 
     bench, recorder = _recorded(tmp_path, prepare)
-    assert bench.depot.unlink([bench.manifest.places["models/a"]]) == ()
+    assert bench.blobstore.unlink([bench.manifest.places["models/a"]]) == ()
     recorder.mark("unlinked")
     for state, after in _after(tmp_path, recorder):
         _no_name_lies(after, {"models/a": (OLD,)}, state.why)

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from storage.files import FileLayer
-from storage.wal.log import Wal, WalWriteFailed
+from storage.wal.log import Wal, WalWriteFailedError
 from tests.support.recording import CrashState, FailingFiles, RecordingFiles, crash_states
 
 BOUNDS = {"segment_bytes": 4096, "size_bytes_max": 64 * 1024}
@@ -159,10 +159,10 @@ def test_power_loss_after_a_failed_write_or_sync_loses_nothing_that_was_promised
             try:
                 story.put(1200, 900)
                 story.release(1)
-            except WalWriteFailed as failure:
+            except WalWriteFailedError as failure:
                 story.unreleased = [entry for entry in story.unreleased if entry not in failure.lost_ids]
         survive_everywhere(story, tmp_path / str(at), random_seeds=1)
-        with suppress(WalWriteFailed):  # the fault may still be to come
+        with suppress(WalWriteFailedError):  # the fault may still be to come
             story.wal.close()
         if not failing.has_failed:
             return

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from protocol.effects import Publication
-from protocol.values import Parcel, Place
+from protocol.values import OfferItem, Place
 from storage.blobstore.publication import SYNC_EACH_MAX, Outcome
 from storage.blobstore.safe_paths import stamp_of
-from storage.errors import ClaimedElsewhere
+from storage.errors import ClaimedElsewhereError
 from storage.files import FileLayer
 from tests.support.blobstores import NEW, OLD, Bench, record_of
 from tests.support.recording import FailingFiles
@@ -39,10 +39,10 @@ def test_a_published_file_has_its_bytes_its_mode_and_a_place_that_says_so(tmp_pa
     )
     assert stat.S_IMODE(status.st_mode) == 0o750
     assert status.st_nlink == 2
-    assert bench.depot.recognition.links.link_of(PATH).samefile(bench.root / PATH)
+    assert bench.blobstore.recognition.links.link_of(PATH).samefile(bench.root / PATH)
     assert (bench.root / PATH).read_bytes() == NEW
     assert bench.staged() == []
-    assert bench.manifest.leaves[record.digest] == bench.depot.leaves(record.digest)
+    assert bench.manifest.leaves[record.digest] == bench.blobstore.leaves(record.digest)
 
 
 @pytest.mark.parametrize("content", [b"small", NEW])
@@ -53,7 +53,7 @@ def test_a_copy_has_the_time_of_its_original_and_its_place_knows_it(tmp_path: Pa
     [(_, place)] = bench.publish(record).done
     status = os.stat(bench.root / PATH)
     assert (place.mtime_ns, status.st_mtime_ns) == (modified_ns, modified_ns)
-    assert bench.depot.knows(PATH, stamp_of(status))
+    assert bench.blobstore.knows(PATH, stamp_of(status))
 
 
 def test_an_older_version_that_gets_its_path_back_has_its_own_time_again(tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_what_is_not_complete_is_not_published(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = record_of(NEW)
     assert "not here completely" in _failure(bench.publish(record))
-    bench.depot.reserve(1, [Parcel(record)])
+    bench.blobstore.reserve(1, [OfferItem(record)])
     assert "not here completely" in _failure(bench.publish(record))
     assert not (bench.root / PATH).exists()
 
@@ -124,7 +124,7 @@ def test_a_file_that_somebody_changed_stays_and_the_new_version_lies_beside_it(t
 def test_an_accepted_file_makes_room_only_for_what_the_core_says_may_replace_it(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.write(PATH, OLD)
-    accepted = bench.depot.accept_file(PATH)
+    accepted = bench.blobstore.accept_file(PATH)
     assert accepted.place is not None
     bench.manifest.places[PATH] = accepted.place
     new = bench.arrive(NEW)
@@ -186,7 +186,7 @@ def test_a_file_that_appears_in_the_last_moment_is_left_alone(tmp_path: Path) ->
     bench = Bench(tmp_path, Racing())
     assert _lies(bench.publish(bench.arrive(NEW), beside=BESIDE)) == BESIDE
     assert (bench.root / PATH).read_bytes() == b"just now"
-    assert not bench.depot.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
+    assert not bench.blobstore.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
 
 
 def test_a_file_that_changes_while_it_makes_room_is_left_alone(tmp_path: Path) -> None:
@@ -219,7 +219,7 @@ def test_the_same_digest_at_the_same_path_is_done_already(tmp_path: Path) -> Non
 def test_one_digest_may_have_several_paths_each_a_file_of_its_own(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = bench.arrive(NEW)
-    outcome = bench.depot.publish([Publication(record, "models/a"), Publication(record, "models/b")])
+    outcome = bench.blobstore.publish([Publication(record, "models/a"), Publication(record, "models/b")])
     assert [place.path for _, place in outcome.done] == ["models/a", "models/b"]
     (bench.root / "models/a").write_bytes(b"changed")
     assert (bench.root / "models/b").read_bytes() == NEW
@@ -228,7 +228,7 @@ def test_one_digest_may_have_several_paths_each_a_file_of_its_own(tmp_path: Path
 def test_two_versions_of_a_path_in_one_call_end_with_the_last(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     old, new = bench.arrive(OLD, record_of(OLD, hlc=1)), bench.arrive(NEW, record_of(NEW, hlc=2))
-    outcome = bench.depot.publish([Publication(old, PATH), Publication(new, PATH)])
+    outcome = bench.blobstore.publish([Publication(old, PATH), Publication(new, PATH)])
     assert len(outcome.done) == 2
     assert [path for path, _ in outcome.moved] == [PATH]
     assert (bench.root / PATH).read_bytes() == NEW
@@ -320,8 +320,8 @@ def test_publishing_into_a_shared_store_claims_the_file_for_all_members(tmp_path
     bench = Bench(tmp_path, node="node-a", shared=True)
     bench.publish(bench.arrive(NEW))
     other = Bench(tmp_path, node="node-b", shared=True)
-    with pytest.raises(ClaimedElsewhere, match="node-a"):
-        other.depot.accept_file(PATH)
+    with pytest.raises(ClaimedElsewhereError, match="node-a"):
+        other.blobstore.accept_file(PATH)
     [(_, place)] = bench.publish(bench.arrive(OLD), None).done
     assert place.path.endswith(".node-a")
 
@@ -340,9 +340,9 @@ def test_what_another_member_published_makes_room_for_a_newer_version(tmp_path: 
 def test_a_users_file_stays_whichever_member_of_a_group_accepted_it(tmp_path: Path) -> None:
     first, second = (Bench(tmp_path, node=node, shared=True) for node in ("node-a", "node-b"))
     first.write(PATH, OLD)
-    accepted = first.depot.accept_file(PATH)
+    accepted = first.blobstore.accept_file(PATH)
     assert accepted.place is not None
-    first.depot.recorded(accepted.place)
+    first.blobstore.recorded(accepted.place)
     assert _lies(second.publish(second.arrive(NEW), beside=BESIDE)) == BESIDE
     assert (second.root / PATH).read_bytes() == OLD
 
@@ -359,22 +359,22 @@ def test_a_call_that_fails_loses_nothing_and_the_next_publication_works(tmp_path
         new = bench.arrive(NEW, record_of(NEW, hlc=2))
         contents = [b"small %d" % n for n in range(count - 1)]
         small = [record_of(content, f"npz/{n}") for n, content in enumerate(contents)]
-        bench.depot.arrive_small(list(zip(small, contents, strict=True)))
+        bench.blobstore.arrive_small(list(zip(small, contents, strict=True)))
         items = [Publication(new, PATH), *(Publication(r, f"training/{n}") for n, r in enumerate(small))]
         failing.at = failing.calls + 1 + at * (1 if count == 1 else 3)
-        bench.manifest.commit(bench.depot.publish(items))
+        bench.manifest.commit(bench.blobstore.publish(items))
         if not failing.has_failed:
             return
         assert (bench.root / PATH).read_bytes() in (OLD, NEW)
         assert bench.read(old.digest) == OLD
         for record, content in zip(small, contents, strict=True):
             bench.arrive(content, record)
-        with closing(bench.depot.partial(bench.arrive(NEW, new))) as again:
+        with closing(bench.blobstore.partial(bench.arrive(NEW, new))) as again:
             assert again.complete, "what failed to sync can be brought again"
-        outcome = bench.depot.publish(items)
+        outcome = bench.blobstore.publish(items)
         assert outcome.failed == ()
         assert (bench.root / PATH).read_bytes() == NEW
         assert bench.read(old.digest) == OLD
         assert bench.read(new.digest) == NEW
-        bench.depot.close()
+        bench.blobstore.close()
     pytest.fail("a publication needs fewer calls")

@@ -11,13 +11,13 @@ import pytest
 from protocol.effects import Publication
 from protocol.values import Record
 from storage.blobstore.blobs import whole
-from storage.blobstore.blobstore import Depot
-from storage.blobstore.disk_space import Room, RoomLimits
-from storage.blobstore.locations import DepotLookups
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.disk_space import DiskLimits, DiskSpace
+from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.publication import SYNC_EACH_MAX, Outcome
 from storage.blobstore.safe_paths import stamp_of
 from storage.blobstore.store import open_store
-from storage.errors import StorageFailed
+from storage.errors import StorageFailedError
 from storage.files import FileLayer
 from tests.support.blobstores import NEW, OLD, Bench, empty_disk, record_of, some_bytes
 
@@ -52,10 +52,10 @@ def test_many_files_cost_one_syncfs_and_one_sync_for_each_folder(tmp_path: Path,
     contents = [b"content %d" % n for n in range(SYNC_EACH_MAX + 4)]
     records = [record_of(content, f"npz/{n}") for n, content in enumerate(contents)]
     counting.calls.clear()
-    assert bench.depot.arrive_small(list(zip(records, contents, strict=True))) == []
+    assert bench.blobstore.arrive_small(list(zip(records, contents, strict=True))) == []
     assert counting.calls == []
     items = [Publication(record, f"{('even', 'odd')[n % 2]}/{n}") for n, record in enumerate(records)]
-    assert len(bench.depot.publish(items).done) == len(items)
+    assert len(bench.blobstore.publish(items).done) == len(items)
     each = [] if durable else ["fsync"] * len(items)
     assert counting.calls == ["syncfs", *each, "folder even", "folder odd"]
 
@@ -69,8 +69,8 @@ def test_many_at_once_heed_what_lies_in_their_folder_however_much_it_is(tmp_path
     bench.write("games/2.db", b"a user's")
     contents = [b"content %d" % number for number in range(SYNC_EACH_MAX + 4)]
     records = [record_of(content, f"npz/{number}.db") for number, content in enumerate(contents)]
-    bench.depot.arrive_small(list(zip(records, contents, strict=True)))
-    outcome = bench.depot.publish([Publication(record, f"games/{n}.db") for n, record in enumerate(records)])
+    bench.blobstore.arrive_small(list(zip(records, contents, strict=True)))
+    outcome = bench.blobstore.publish([Publication(record, f"games/{n}.db") for n, record in enumerate(records)])
     assert [record.name for record, place in outcome.done if place.private] == ["npz/1.db", "npz/2.db"]
     assert len(outcome.done) == len(records)
     assert (bench.root / "games/2.db").read_bytes() == b"a user's"
@@ -84,41 +84,43 @@ def test_what_stands_in_the_log_is_read_there_and_the_manifest_is_not_asked(tmp_
     record = record_of(b"accepted", "model/a")
     files = FileLayer()
     store = open_store(tmp_path / "files", "here", files)
-    room = Room(RoomLimits(min_free_bytes=0), empty_disk)
+    space = DiskSpace(DiskLimits(min_free_bytes=0), empty_disk)
     inline = {record.digest: b"accepted"}.get
-    depot = Depot(store, room, DepotLookups(places_of=asked, inline_of=inline))  # type: ignore[arg-type]
-    blob = depot.open_blob(record.digest)
+    blobstore = BlobStore(store, space, BlobStoreLookups(places_of=asked, inline_of=inline))  # type: ignore[arg-type]
+    blob = blobstore.open_blob(record.digest)
     assert blob is not None
     assert whole(blob) == b"accepted"
-    [(_, place)] = depot.publish([Publication(record, "models/a")]).done
+    [(_, place)] = blobstore.publish([Publication(record, "models/a")]).done
     assert (store.root / place.path).read_bytes() == b"accepted"
 
 
 def test_bytes_whose_log_entry_is_damaged_are_served_from_their_file(tmp_path: Path) -> None:
     def damaged(_digest: bytes) -> bytes:
-        raise StorageFailed("the log entry cannot be read")
+        raise StorageFailedError("the log entry cannot be read")
 
     bench = Bench(tmp_path)
     record = bench.arrive(NEW)
-    [(_, place)] = bench.depot.publish([Publication(record, PATH)]).done
-    depot = Depot(
-        bench.depot.store, bench.depot.room, DepotLookups(places_of=lambda digest: (place,), inline_of=damaged)
+    [(_, place)] = bench.blobstore.publish([Publication(record, PATH)]).done
+    blobstore = BlobStore(
+        bench.blobstore.store,
+        bench.blobstore.space,
+        BlobStoreLookups(places_of=lambda digest: (place,), inline_of=damaged),
     )
-    blob = depot.open_blob(record.digest)
+    blob = blobstore.open_blob(record.digest)
     assert blob is not None
     assert whole(blob) == NEW
     blob.close()
     (bench.root / PATH).unlink()
-    depot.recognition.links.release(PATH)
-    with pytest.raises(StorageFailed):
-        depot.open_blob(record.digest)
+    blobstore.recognition.links.release(PATH)
+    with pytest.raises(StorageFailedError):
+        blobstore.open_blob(record.digest)
 
 
 def test_one_bad_item_does_not_stop_the_others(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     good, bad = record_of(b"good", "npz/good"), record_of(b"bad", "npz/bad")
-    bench.depot.arrive_small([(good, b"good")])
-    outcome = bench.depot.publish([Publication(bad, "b"), Publication(good, "../a"), Publication(good, "a")])
+    bench.blobstore.arrive_small([(good, b"good")])
+    outcome = bench.blobstore.publish([Publication(bad, "b"), Publication(good, "../a"), Publication(good, "a")])
     assert [record.name for record, _ in outcome.done] == ["npz/good"]
     assert [record.name for record, _ in outcome.failed] == ["npz/bad", "npz/good"]
 
@@ -126,10 +128,10 @@ def test_one_bad_item_does_not_stop_the_others(tmp_path: Path) -> None:
 def test_a_scan_recognises_what_was_published_before_it_is_committed(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = bench.arrive(NEW)
-    bench.depot.publish([Publication(record, PATH)])
-    assert bench.depot.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
+    bench.blobstore.publish([Publication(record, PATH)])
+    assert bench.blobstore.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
     bench.write(PATH, b"changed")
-    assert not bench.depot.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
+    assert not bench.blobstore.knows(PATH, stamp_of(os.stat(bench.root / PATH)))
 
 
 def test_no_scan_ever_sees_a_published_file_as_unknown(tmp_path: Path) -> None:
@@ -139,12 +141,12 @@ def test_no_scan_ever_sees_a_published_file_as_unknown(tmp_path: Path) -> None:
         def link(self, source: Path, target: Path) -> None:
             super().link(source, target)
             if target.name == "best.pth":
-                seen.append(bench.depot.knows(PATH, stamp_of(os.stat(target))))
+                seen.append(bench.blobstore.knows(PATH, stamp_of(os.stat(target))))
 
         def rename(self, source: Path, target: Path) -> None:
             super().rename(source, target)
             if target.name == "best.pth":
-                seen.append(bench.depot.knows(PATH, stamp_of(os.stat(target))))
+                seen.append(bench.blobstore.knows(PATH, stamp_of(os.stat(target))))
 
     bench = Bench(tmp_path, Looking())
     bench.publish(bench.arrive(OLD))
@@ -180,7 +182,7 @@ def test_publications_from_several_threads_do_not_meet(tmp_path: Path) -> None:
     outcomes: list[Outcome] = []
 
     def publish(record: object) -> None:
-        outcomes.append(bench.depot.publish([Publication(record, PATH), Publication(record, None)]))  # type: ignore[arg-type]
+        outcomes.append(bench.blobstore.publish([Publication(record, PATH), Publication(record, None)]))  # type: ignore[arg-type]
 
     threads = [threading.Thread(target=publish, args=(record,)) for record in records]
     for thread in threads:

@@ -14,7 +14,7 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Entry, PrivateCopy, Publication, Referenced
 from protocol.values import Place
 from storage.blobstore.file_io import hash_from_disk
-from storage.errors import BlobChanged
+from storage.errors import BlobChangedError
 from tests.support.blobstores import NEW, OLD, Bench, record_of
 from tests.support.recording import FailingFiles
 
@@ -31,19 +31,19 @@ def test_a_blob_is_refused_once_its_file_changed(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     record = bench.arrive(NEW)
     [(_, place)] = bench.publish(record).done
-    blob = bench.depot.open_blob(record.digest)
+    blob = bench.blobstore.open_blob(record.digest)
     assert blob is not None
     blob.check()
     with open(bench.root / PATH, "r+b") as user:
         user.write(b"!")
         user.truncate(CHUNK_BYTES)
-    with pytest.raises(BlobChanged, match="changed after it was accepted"):
+    with pytest.raises(BlobChangedError, match="changed after it was accepted"):
         blob.check()
-    with pytest.raises(BlobChanged, match="shorter"):
+    with pytest.raises(BlobChangedError, match="shorter"):
         blob.read_into(memoryview(bytearray(CHUNK_BYTES)), CHUNK_BYTES)
     blob.close()
     assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place, place]
-    assert bench.depot.open_blob(record.digest) is None
+    assert bench.blobstore.open_blob(record.digest) is None
 
 
 def test_a_blob_reads_any_range(tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ def test_a_blob_reads_any_range(tmp_path: Path) -> None:
     bench.publish(record)
     bench.manifest.inline[record_of(b"inline").digest] = b"inline"
     for digest, content in ((record.digest, NEW), (record_of(b"inline").digest, b"inline")):
-        blob = bench.depot.open_blob(digest)
+        blob = bench.blobstore.open_blob(digest)
         assert blob is not None
         for offset, length in ((0, 3), (len(content) - 2, 10), (len(content), 5), (len(content) + 9, 5)):
             view = bytearray(length)
@@ -76,13 +76,13 @@ def test_verify_finds_bit_rot_and_leaves_are_found_again(tmp_path: Path) -> None
     record = bench.arrive(NEW)
     [(_, place)] = bench.publish(record).done
     leaves = bench.manifest.leaves.pop(record.digest)
-    assert bench.depot.leaves(record.digest) == leaves
-    assert bench.depot.verify(place) == ""
+    assert bench.blobstore.leaves(record.digest) == leaves
+    assert bench.blobstore.verify(place) == ""
     _rot(bench, place)
-    assert "damaged" in bench.depot.verify(place)
+    assert "damaged" in bench.blobstore.verify(place)
     assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place]
     bench.manifest.leaves.clear()
-    assert bench.depot.leaves(record.digest) is None
+    assert bench.blobstore.leaves(record.digest) is None
 
 
 def test_a_file_that_is_replaced_while_its_damage_is_found_stays(
@@ -100,7 +100,7 @@ def test_a_file_that_is_replaced_while_its_damage_is_found_stays(
         return found
 
     monkeypatch.setattr("storage.blobstore.revalidation.hash_from_disk", meanwhile)
-    assert "changed" in bench.depot.verify(place)
+    assert "changed" in bench.blobstore.verify(place)
     assert (bench.root / PATH).read_bytes() == OLD
 
 
@@ -115,7 +115,7 @@ def test_a_damaged_file_that_cannot_be_set_aside_is_no_copy_either(
         raise OSError(errno.EIO, "Input/output error")
 
     monkeypatch.setattr("storage.blobstore.quarantine.entry_status", fails)
-    assert "stays there" in bench.depot.verify(place)
+    assert "stays there" in bench.blobstore.verify(place)
     assert [withdrawn for withdrawn, _ in bench.withdrawn] == [place]
 
 
@@ -126,11 +126,11 @@ def test_only_files_that_are_still_ours_are_unlinked(tmp_path: Path) -> None:
     bench.write("models/theirs", b"a user's work")
     gone = replace(mine, path="models/never")
     outside = replace(mine, path="../files/models/mine")
-    stayed = bench.depot.unlink([theirs, gone, outside, mine])
+    stayed = bench.blobstore.unlink([theirs, gone, outside, mine])
     assert "stays" in stayed[0]
     assert len(stayed) == 2
     assert sorted(os.listdir(bench.root / "models")) == ["theirs"]
-    assert bench.depot.unlink([mine]) == ()
+    assert bench.blobstore.unlink([mine]) == ()
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
@@ -140,8 +140,8 @@ def test_a_failed_unlink_says_so_and_can_be_repeated(tmp_path: Path, code: int) 
         bench = Bench(tmp_path / verb, failing)
         [(_, place)] = bench.publish(bench.arrive(OLD)).done
         failing.at = failing.calls + 1
-        assert len(bench.depot.unlink([place])) == 1
-        assert bench.depot.unlink([place]) == ()
+        assert len(bench.blobstore.unlink([place])) == 1
+        assert bench.blobstore.unlink([place]) == ()
         assert not (bench.root / PATH).exists()
 
 
@@ -149,7 +149,7 @@ def test_what_a_crash_left_where_nobody_but_us_writes_makes_room_and_is_kept(tmp
     bench = Bench(tmp_path)
     path = "peers/b/games/live.db"
     older = bench.arrive(OLD)
-    bench.depot.publish([Publication(older, path)])
+    bench.blobstore.publish([Publication(older, path)])
     after = Bench(tmp_path, manifest=bench.manifest)
     after.manifest.versions[older.name] = (older.digest,)
     outcome = after.publish(after.arrive(NEW), path)
@@ -183,31 +183,31 @@ def test_a_copy_that_a_program_writes_to_makes_no_room(tmp_path: Path) -> None:
 def test_a_referenced_file_that_a_mate_moved_aside_is_found_again_and_kept_whatever_the_mate_does(
     tmp_path: Path,
 ) -> None:
-    bench, mate = Bench(tmp_path, node="alpha", shared=True), Bench(tmp_path, node="beta", shared=True)
+    bench, root_peer = Bench(tmp_path, node="alpha", shared=True), Bench(tmp_path, node="beta", shared=True)
     bench.write(PATH, OLD)
-    accepted = bench.depot.accept_file(PATH, copy_max_bytes=0)
+    accepted = bench.blobstore.accept_file(PATH, copy_max_bytes=0)
     assert accepted.place is not None
-    bench.depot.recorded(accepted.place)
+    bench.blobstore.recorded(accepted.place)
     entry = Entry(record_of(OLD), Referenced(accepted.place))
-    mate.manifest.places[PATH] = accepted.place
-    ((_, aside),) = mate.publish(mate.arrive(NEW), PATH, over=accepted.digest).moved
-    (followed,) = Bench(tmp_path, node="alpha", shared=True).depot.followed([entry])
+    root_peer.manifest.places[PATH] = accepted.place
+    ((_, aside),) = root_peer.publish(root_peer.arrive(NEW), PATH, over=accepted.digest).moved
+    (followed,) = Bench(tmp_path, node="alpha", shared=True).blobstore.followed([entry])
     assert isinstance(followed.source, PrivateCopy)
     assert followed.source.place.path != aside.path
-    assert mate.depot.unlink([aside]) == ()
+    assert root_peer.blobstore.unlink([aside]) == ()
     assert (bench.root / followed.source.place.path).read_bytes() == OLD
 
 
 def test_a_referenced_file_that_made_room_just_before_a_crash_is_found_again(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.write(PATH, OLD)
-    accepted = bench.depot.accept_file(PATH, copy_max_bytes=0)
+    accepted = bench.blobstore.accept_file(PATH, copy_max_bytes=0)
     assert accepted.place is not None
     entry = Entry(record_of(OLD), Referenced(accepted.place))  # as where there can be no second name
-    assert bench.depot.followed([entry]) == (entry,)
+    assert bench.blobstore.followed([entry]) == (entry,)
     bench.manifest.places[PATH] = accepted.place
-    bench.depot.publish([Publication(bench.arrive(NEW), PATH, over=accepted.digest)])  # nothing of it is committed
-    (followed,) = Bench(tmp_path).depot.followed([entry])
+    bench.blobstore.publish([Publication(bench.arrive(NEW), PATH, over=accepted.digest)])  # nothing of it is committed
+    (followed,) = Bench(tmp_path).blobstore.followed([entry])
     assert isinstance(followed.source, PrivateCopy)
     assert (bench.root / followed.source.place.path).read_bytes() == OLD
 
@@ -217,12 +217,12 @@ def test_an_older_version_that_made_room_just_before_a_crash_is_found_by_the_nex
     bench = Bench(tmp_path)
     old = bench.arrive(OLD)
     bench.publish(old, PATH)
-    assert bench.depot.unrecorded() == ()
-    bench.depot.publish([Publication(bench.arrive(NEW), PATH)])  # and nothing of it is committed
+    assert bench.blobstore.unrecorded() == ()
+    bench.blobstore.publish([Publication(bench.arrive(NEW), PATH)])  # and nothing of it is committed
     after = Bench(tmp_path, manifest=bench.manifest)
-    (found,) = after.depot.unrecorded()
+    (found,) = after.blobstore.unrecorded()
     assert (found.digest, found.private) == (old.digest, True)
     assert (after.root / found.path).read_bytes() == OLD
-    assert after.depot.sweep(True, ()) == 0
+    assert after.blobstore.sweep(True, ()) == 0
     after.manifest.places[found.path] = found
-    assert Bench(tmp_path, manifest=after.manifest).depot.unrecorded() == ()
+    assert Bench(tmp_path, manifest=after.manifest).blobstore.unrecorded() == ()

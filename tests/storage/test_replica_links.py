@@ -17,7 +17,7 @@ from storage.archive.tree import read_tree
 from storage.blobstore import replica_links
 from storage.blobstore.inventory import Inventory
 from storage.blobstore.safe_paths import stamp_of
-from storage.errors import FileChanging
+from storage.errors import FileChangingError
 from storage.files import FileLayer
 from tests.support import folders
 from tests.support.blobstores import NEW, OLD, Bench, record_of
@@ -44,12 +44,12 @@ class Holder(Bench):
     def folder_replica(self, origin: Bench, path: str | None = folders.PATH, name: str = folders.NAME) -> Record:
         if not (origin.root / folders.PATH).exists():
             folders.write_folder(origin.root / folders.PATH)
-        record = folders.bring(origin, self, origin.depot.accept_folder(folders.PATH), name)
+        record = folders.bring(origin, self, origin.blobstore.accept_folder(folders.PATH), name)
         assert self.publish(record, path).done
         return record
 
     def links(self) -> list[str]:
-        return os.listdir(self.depot.recognition.links.folder)
+        return os.listdir(self.blobstore.recognition.links.folder)
 
 
 class NoLinks(FileLayer):
@@ -72,8 +72,10 @@ class Records:
 
 
 def scan(bench: Bench, *records: Record, watched: bool = False) -> dict[str, Place]:
-    depot = bench.depot
-    inventory = Inventory(depot.trees, depot.recognition.links, Records(*records), lambda _: watched, lambda _: None)
+    blobstore = bench.blobstore
+    inventory = Inventory(
+        blobstore.trees, blobstore.recognition.links, Records(*records), lambda _: watched, lambda _: None
+    )
     return {place.path: place for _, place in inventory.scan(KINDS, keep_unrecorded=True)}
 
 
@@ -96,10 +98,10 @@ def test_a_removed_replica_is_still_held(tmp_path: Path, how: str) -> None:
     record = bench.replica()
     if how == "replace":
         bench.write("new", NEW).rename(bench.root / PATH)
-        bench.depot.accept_file(PATH)
+        bench.blobstore.accept_file(PATH)
     else:
         (bench.root / PATH).unlink() if how == "delete" else (bench.root / "models").rename(bench.root / "kept")
-        assert len(bench.depot.missing([bench.manifest.places[PATH]])) == 1
+        assert len(bench.blobstore.missing([bench.manifest.places[PATH]])) == 1
     assert [is_rescued(path) for path in bench.manifest.places] == [True]
     assert bench.read(record.digest) == OLD
     assert bench.links() == []
@@ -112,13 +114,13 @@ def test_a_directory_is_still_held_after_all_or_part_of_it_is_deleted(tmp_path: 
     place, folder = bench.manifest.places[folders.PATH], bench.root / folders.PATH
     if removed:
         (folder / removed).unlink()
-        assert bench.depot.recognition.revalidate_folder(place, read_tree(folder), watched=True) is None
+        assert bench.blobstore.recognition.revalidate_folder(place, read_tree(folder), watched=True) is None
     else:
         shutil.rmtree(folder)
-        bench.depot.missing([place])
+        bench.blobstore.missing([place])
     [rescued] = bench.manifest.places.values()
     assert bench.read(record.digest) == origin.read(record.digest)
-    assert bench.depot.unlink([rescued]) == ()
+    assert bench.blobstore.unlink([rescued]) == ()
     assert not (bench.root / rescued.path).exists()
 
 
@@ -126,7 +128,7 @@ def test_a_replica_that_was_overwritten_in_place_is_not_held(tmp_path: Path) -> 
     bench = Holder(tmp_path)
     record = bench.replica()
     bench.write(PATH, NEW)
-    bench.depot.accept_file(PATH)
+    bench.blobstore.accept_file(PATH)
     assert [place.path for place, _ in bench.withdrawn] == [PATH]
     assert bench.links() == []
     assert bench.read(record.digest) is None
@@ -136,11 +138,11 @@ def test_without_hard_links_a_deleted_replica_is_fetched_to_another_path(tmp_pat
     bench = Holder(tmp_path, NoLinks())
     bench.replica()
     (bench.root / PATH).unlink()
-    bench.depot.missing([bench.manifest.places[PATH]])
+    bench.blobstore.missing([bench.manifest.places[PATH]])
     bench = Holder(tmp_path, NoLinks())
     record = bench.arrive(OLD)
     assert [place.path for _, place in bench.publish(record, PATH, beside=BESIDE).done] == [BESIDE]
-    bench.depot.recognition.links.allow(PATH, record.digest)
+    bench.blobstore.recognition.links.allow(PATH, record.digest)
     assert [place.path for _, place in bench.publish(record, PATH, beside=BESIDE).done] == [PATH]
 
 
@@ -148,7 +150,7 @@ def test_a_deleted_directory_is_not_published_at_its_path_again(tmp_path: Path) 
     bench = Holder(tmp_path)
     record = bench.folder_replica(Bench(tmp_path / "origin"))
     shutil.rmtree(bench.root / folders.PATH)
-    bench.depot.missing([bench.manifest.places[folders.PATH]])
+    bench.blobstore.missing([bench.manifest.places[folders.PATH]])
     assert [place.path for _, place in bench.publish(record, folders.PATH, beside="peers/x/").done] == ["peers/x/"]
 
 
@@ -159,8 +161,8 @@ def test_replicas_that_spore_removes_or_replaces_leave_no_link_and_may_return(tm
     bench.folder_replica(Bench(tmp_path / "origin"))
     assert len(bench.links()) == 2
     places = [bench.manifest.places.pop(path) for path in (PATH, folders.PATH)]
-    assert bench.depot.unlink(places) == ()
-    assert bench.depot.missing(places) == places
+    assert bench.blobstore.unlink(places) == ()
+    assert bench.blobstore.missing(places) == places
     assert bench.links() == []
     bench.replica(NEW)
     assert (bench.root / PATH).read_bytes() == NEW
@@ -175,7 +177,7 @@ def test_a_restored_directory_keeps_its_place(tmp_path: Path) -> None:
     bench = restored(tmp_path, before)
     place = bench.manifest.places[folders.PATH] = before.manifest.places[folders.PATH]
     tree = read_tree(bench.root / folders.PATH)
-    now = bench.depot.recognition.revalidate_folder(place, tree, watched=False)
+    now = bench.blobstore.recognition.revalidate_folder(place, tree, watched=False)
     assert now is not None
     assert (now.digest, now.inode, now.published, bench.withdrawn) == (record.digest, tree.mark, True, [])
 
@@ -193,7 +195,7 @@ def test_the_inventory_finds_every_kind_of_copy_after_the_manifest_is_lost(tmp_p
     (origin.root / folders.PATH / "more").write_bytes(b"an older version")
     records.append(before.folder_replica(origin, None))
     (before.root / "old/y.pth").unlink()
-    before.depot.missing([before.manifest.places["old/y.pth"]])
+    before.blobstore.missing([before.manifest.places["old/y.pth"]])
     bench = restored(tmp_path, before)
     assert scan(bench) == {}
     found = scan(bench, *records)
@@ -202,7 +204,7 @@ def test_the_inventory_finds_every_kind_of_copy_after_the_manifest_is_lost(tmp_p
     }
     assert all(place.published for place in found.values() if not place.private)
     bench.manifest.places |= found
-    assert bench.depot.held_among([record.digest for record in records]) == tuple(each.digest for each in records)
+    assert bench.blobstore.held_among([record.digest for record in records]) == tuple(each.digest for each in records)
     assert scan(bench, *records) == scan(bench, *records) == {}
     assert (bench.root / "x.pth").stat().st_nlink == 2
     assert len(bench.links()) == 4
@@ -238,7 +240,7 @@ def test_the_inventory_rescues_replicas_that_were_deleted_while_the_manifest_was
 def test_the_inventory_links_replicas_of_an_earlier_release(tmp_path: Path) -> None:
     bench = Holder(tmp_path)
     records = [bench.replica(), bench.folder_replica(Bench(tmp_path / "origin"))]
-    shutil.rmtree(bench.depot.recognition.links.folder)
+    shutil.rmtree(bench.blobstore.recognition.links.folder)
     assert scan(bench, *records) == {}
     assert len(bench.links()) == 2
 
@@ -253,7 +255,7 @@ def test_a_replica_is_as_private_as_the_parent_directory_made_the_original(
     origin, bench = Bench(tmp_path / "origin"), Holder(tmp_path)
     origin.write("models/secret/best.pth", OLD).chmod(0o644)
     (origin.root / "models").chmod(parent)
-    accepted = origin.depot.accept_file("models/secret/best.pth")
+    accepted = origin.blobstore.accept_file("models/secret/best.pth")
     bench.publish(bench.arrive(OLD, record_of(OLD, mode=accepted.mode, meta=accepted.meta)))
     assert (accepted.mode, mode_of(bench.root / PATH)) == (0o644, mode)
 
@@ -265,13 +267,13 @@ def test_a_directory_replica_is_private_and_keeps_its_digest(tmp_path: Path, clo
     (origin.root / closed).chmod(0o700)
     bench.folder_replica(origin)
     assert mode_of(bench.root / folders.PATH) == 0o700
-    assert bench.depot.verify(bench.manifest.places[folders.PATH]) == ""
+    assert bench.blobstore.verify(bench.manifest.places[folders.PATH]) == ""
 
 
 def test_private_copies_and_links_are_closed_to_other_users(tmp_path: Path) -> None:
     bench = Holder(tmp_path)
     bench.replica()
-    assert {mode_of(path) for path in (bench.store.own, bench.depot.recognition.links.folder)} == {0o700}
+    assert {mode_of(path) for path in (bench.store.own, bench.blobstore.recognition.links.folder)} == {0o700}
 
 
 def test_a_put_records_a_private_source_and_a_source_in_the_root(tmp_path: Path) -> None:
@@ -289,16 +291,16 @@ def test_a_replica_without_a_place_waits_for_its_record_only_shortly_after_the_s
     record = Holder(tmp_path).replica()
     bench = Holder(tmp_path)
     stamp = stamp_of((bench.root / PATH).stat())
-    with pytest.raises(FileChanging):
-        bench.depot.accept_file(PATH, stamp)
+    with pytest.raises(FileChangingError):
+        bench.blobstore.accept_file(PATH, stamp)
     assert [place.published for place in scan(bench, record, watched=True).values()] == [True]
     monkeypatch.setattr(replica_links, "RECORDS_SECONDS", 0.0)
-    assert bench.depot.accept_file(PATH, stamp).digest == record.digest
+    assert bench.blobstore.accept_file(PATH, stamp).digest == record.digest
 
 
 def test_removing_a_replica_that_a_user_already_deleted_removes_its_link(tmp_path: Path) -> None:
     bench = Holder(tmp_path)
     bench.replica()
     shutil.rmtree(bench.root / "models")
-    assert bench.depot.unlink([bench.manifest.places[PATH]]) == ()
+    assert bench.blobstore.unlink([bench.manifest.places[PATH]]) == ()
     assert bench.links() == []

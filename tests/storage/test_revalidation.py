@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Place
-from storage.blobstore.blobstore import Depot
+from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.revalidation import CHUNKS_COMPARED
 from storage.blobstore.safe_paths import Stamp, looks_like, place_of, same_file, stamp_of
 from tests.support.agents import GENEROUS_SECONDS, durable, holders, holds, plain, running, started, written
@@ -41,8 +41,8 @@ class Story:
         self.bench = Bench(folder, manifest=self.bench.manifest, on_recognised=self._recognise)  # the agent restarts
 
     @property
-    def depot(self) -> Depot:
-        return self.bench.depot
+    def blobstore(self) -> BlobStore:
+        return self.bench.blobstore
 
     def _recognise(self, place: Place, now: Place) -> None:
         self.recognised.append((place, now))
@@ -53,23 +53,23 @@ class Story:
 
     def replaced(self, content: bytes, mtime_ns: int = NEW_YEAR_NS) -> None:
         """Another file takes the name, as `cp -p`, `rsync -t` and `tar x` leave it."""
-        draft = self.file.with_name("restored")
-        draft.write_bytes(content)
-        os.utime(draft, ns=(mtime_ns, mtime_ns))
-        assert draft.stat().st_ino != self.place.inode
-        draft.rename(self.file)
+        temp_file = self.file.with_name("restored")
+        temp_file.write_bytes(content)
+        os.utime(temp_file, ns=(mtime_ns, mtime_ns))
+        assert temp_file.stat().st_ino != self.place.inode
+        temp_file.rename(self.file)
 
     def held(self) -> bool:
-        return bool(self.depot.held_among([self.place.digest]))
+        return bool(self.blobstore.held_among([self.place.digest]))
 
     def known(self) -> bool:
-        return self.depot.knows(self.place.path, stamp_of(self.file.stat()))
+        return self.blobstore.knows(self.place.path, stamp_of(self.file.stat()))
 
     def scrubbed(self) -> list[Place]:
         """Read whole what was compared in part, as the scrubber does; what that was."""
         read = []
-        while (place := self.depot.recognition.next_in_part()) is not None:
-            self.depot.verify(place)
+        while (place := self.blobstore.recognition.next_in_part()) is not None:
+            self.blobstore.verify(place)
             read.append(place)
             assert len(read) < 10, "the same files are read for ever"
         return read
@@ -89,7 +89,7 @@ def test_a_disk_that_is_attached_elsewhere_has_other_device_numbers_and_the_same
     story.place = story.bench.manifest.places[PATH] = replace(story.place, device=story.place.device + 1)
     assert story.held()
     assert story.known()
-    assert story.depot.verify(story.place) == ""
+    assert story.blobstore.verify(story.place) == ""
     assert story.bench.read(story.record.digest) == content
     newer = story.bench.arrive(b"a newer version", record_of(b"a newer version", hlc=2))
     outcome = story.bench.publish(newer, PATH)  # it makes room like any other
@@ -111,7 +111,7 @@ def test_a_restored_file_makes_room_for_a_newer_version_and_a_users_stays(tmp_pa
 
 def test_a_disk_with_other_device_numbers_lets_go_of_what_is_to_be_removed(tmp_path: Path) -> None:
     story = Story(tmp_path, SMALL)
-    assert story.depot.unlink([replace(story.place, device=story.place.device + 1)]) == ()
+    assert story.blobstore.unlink([replace(story.place, device=story.place.device + 1)]) == ()
     assert not story.file.exists()
 
 
@@ -157,7 +157,7 @@ def test_other_bytes_of_the_same_size_withdraw_the_copy_and_the_file_stays(
     tmp_path: Path, content: bytes, least: int
 ) -> None:
     story = Story(tmp_path, content)
-    story.depot.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
+    story.blobstore.recognition.links.release(PATH)  # else the replica's hard link keeps the bytes
     other = changed_in_the_middle(content)
     story.replaced(other, NEW_YEAR_NS + least)
     assert not story.held()
@@ -171,7 +171,7 @@ def test_a_users_file_with_the_size_and_time_of_ours_is_found_out_though_nobody_
     story = Story(tmp_path, LARGE)
     story.replaced(some_bytes(len(LARGE), seed=3))
     assert story.known()  # as far as a scan can see
-    assert story.depot.recognition.look_at_unseen(10) == 1
+    assert story.blobstore.recognition.look_at_unseen(10) == 1
     assert [place for place, _ in story.bench.withdrawn] == [story.place]
     del story.bench.manifest.places[PATH]  # the core forgets the place
     assert not story.known()  # and the next scan takes the file in
@@ -181,11 +181,11 @@ def test_what_a_scan_finds_restored_is_read_by_itself(tmp_path: Path) -> None:
     story = Story(tmp_path, LARGE)
     story.replaced(LARGE)
     assert story.known()
-    assert story.depot.recognition.look_at_unseen(10) == 1
+    assert story.blobstore.recognition.look_at_unseen(10) == 1
     story.scrubbed()
     assert story.recognised == [(story.place, story.now())]
     assert story.known()
-    assert story.depot.recognition.look_at_unseen(10) == 0
+    assert story.blobstore.recognition.look_at_unseen(10) == 0
 
 
 def test_a_file_that_is_left_alone_stays_so_when_it_was_restored(tmp_path: Path) -> None:
@@ -194,7 +194,7 @@ def test_a_file_that_is_left_alone_stays_so_when_it_was_restored(tmp_path: Path)
     story.bench.manifest.places[PATH] = story.place.left_alone()
     story.replaced(SMALL)
     assert story.known()
-    assert story.depot.recognition.look_at_unseen(10) == 0
+    assert story.blobstore.recognition.look_at_unseen(10) == 0
 
 
 @pytest.mark.parametrize("path", [PATH, None], ids=["a named file", "a private version"])
@@ -208,7 +208,7 @@ def test_only_the_very_bytes_are_removed(
 ) -> None:
     story = Story(tmp_path, LARGE, path)
     story.replaced(becomes(LARGE))
-    sentences = story.depot.unlink([story.place])
+    sentences = story.blobstore.unlink([story.place])
     assert story.file.exists() == stays
     assert bool(sentences) == stays
 

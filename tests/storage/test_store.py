@@ -12,7 +12,7 @@ import pytest
 
 from storage.blobstore.claims import CLAIM_SECONDS_MAX, Claims
 from storage.blobstore.store import open_store
-from storage.errors import ClaimedElsewhere, StoreRefused
+from storage.errors import ClaimedElsewhereError, StoreRejectedError
 from storage.files import FileLayer
 from tests.support.blobstores import failing_once
 from tests.support.recording import FailingFiles
@@ -54,7 +54,7 @@ def test_a_garbled_store_file_is_refused_with_what_to_do(tmp_path: Path, content
     open_store(tmp_path / "files", "node-a", FileLayer())
     (tmp_path / "files/.spore/store").write_bytes(content)
 
-    with pytest.raises(StoreRefused, match="does not hold a UUID; restore it from a backup, or move it away"):
+    with pytest.raises(StoreRejectedError, match="does not hold a UUID; restore it from a backup, or move it away"):
         open_store(tmp_path / "files", "node-a", FileLayer())
 
 
@@ -63,7 +63,7 @@ def test_an_own_folder_that_is_a_link_is_refused(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "files/.spore").symlink_to(tmp_path / "elsewhere")
 
-    with pytest.raises(StoreRefused, match="not a plain folder"):
+    with pytest.raises(StoreRejectedError, match="not a plain folder"):
         open_store(tmp_path / "files", "node-a", FileLayer())
 
 
@@ -89,7 +89,7 @@ def test_a_file_is_claimed_by_one_member_only(tmp_path: Path) -> None:
     a.claim("games/1.db", 10, 77)
     a.claim("games/1.db", 10, 77)
 
-    with pytest.raises(ClaimedElsewhere, match="node-a claimed this file") as refused:
+    with pytest.raises(ClaimedElsewhereError, match="node-a claimed this file") as refused:
         b.claim("games/1.db", 10, 77)
     assert refused.value.claimer == "node-a"
     b.claim("games/1.db", 11, 78)  # another state of the file is another claim
@@ -98,7 +98,7 @@ def test_a_file_is_claimed_by_one_member_only(tmp_path: Path) -> None:
 def test_what_one_member_publishes_no_other_claims(tmp_path: Path) -> None:
     _claims(tmp_path, "node-a").note("models/m", 10, 77, MINE)
 
-    with pytest.raises(ClaimedElsewhere):
+    with pytest.raises(ClaimedElsewhereError):
         _claims(tmp_path, "node-b").claim("models/m", 10, 77)
 
 
@@ -123,7 +123,7 @@ def test_a_member_says_what_it_has_recorded_and_of_no_other_bytes(tmp_path: Path
     assert b.proves("models/m", 10, 77, MINE)
     assert not b.proves("models/m", 10, 78, MINE)
     assert not b.proves("models/m", 10, 77, bytes(32))  # another version of the same size
-    with pytest.raises(ClaimedElsewhere, match="node-a claimed this file"):
+    with pytest.raises(ClaimedElsewhereError, match="node-a claimed this file"):
         b.claim("models/m", 10, 77, take_over=True)
 
 
@@ -141,7 +141,7 @@ def test_a_claim_can_be_taken_over_once(tmp_path: Path) -> None:
     a.claim("games/1.db", 10, 77)
     b.claim("games/1.db", 10, 77, take_over=True)
 
-    with pytest.raises(ClaimedElsewhere, match="node-b"):
+    with pytest.raises(ClaimedElsewhereError, match="node-b"):
         c.claim("games/1.db", 10, 77)
 
 
@@ -168,7 +168,7 @@ def test_claims_of_a_week_ago_are_swept_and_others_stay(tmp_path: Path) -> None:
     assert claims.sweep(1_000 + CLAIM_SECONDS_MAX) == 0
     assert claims.sweep(1_001 + CLAIM_SECONDS_MAX) == 1
     assert not old.exists()
-    with pytest.raises(ClaimedElsewhere):
+    with pytest.raises(ClaimedElsewhereError):
         _claims(tmp_path, "node-b").claim("new", 1, 1)
 
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from protocol.values import DELETED_BYTES, NO_DIGEST, ROOM_MARK, SNAPSHOT_MARK, Parcel, Place, Record, State
+from protocol.values import DELETED_BYTES, NO_DIGEST, SNAPSHOT_MARK, SPACE_MARK, OfferItem, Place, Record, State
 from storage.blobstore import trash as trash_module
 from storage.blobstore.blobs import whole
-from storage.blobstore.disk_space import DiskUsage, RoomLimits
+from storage.blobstore.disk_space import DiskLimits, DiskUsage
 from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, SNAPSHOTS_MAX, SUPERSEDED_MAX, Dropped, Reason
-from storage.errors import NoRoom
+from storage.errors import NoSpaceError
 from storage.files import FileLayer
 from tests.support.blobstores import Bench, record_of, some_bytes
 
@@ -37,24 +37,24 @@ def small_disk(folder: Path, other_kib: int = 0, total_kib: int = 4_000, **more:
 def stored(bench: Bench, name: str, content: bytes, **more: Any) -> tuple[Record, Place]:
     record = bench.arrive(content, record_of(content, f"model/{name}", **more))
     [(_, place)] = bench.publish(record, name).done
-    bench.depot.unreserve(1)
+    bench.blobstore.unreserve(1)
     return record, place
 
 
 def dropped(bench: Bench, name: str, content: bytes, reason: Reason = Reason.DELETED, **more: Any) -> Record:
     record, place = stored(bench, name, content, **more)
     del bench.manifest.places[place.path]
-    assert bench.depot.unlink([place], [Dropped(record, reason)]) == ()
+    assert bench.blobstore.unlink([place], [Dropped(record, reason)]) == ()
     assert not (bench.root / name).exists()
     return record
 
 
 def listed(bench: Bench) -> list[Record]:
-    return [each.record for each in bench.depot.trash.page()[0]]
+    return [each.record for each in bench.blobstore.trash.page()[0]]
 
 
 def trashed(bench: Bench, record: Record) -> bytes | None:
-    blob = bench.depot.open_trashed(record.digest)
+    blob = bench.blobstore.open_trashed(record.digest)
     if blob is None:
         return None
     try:
@@ -67,30 +67,30 @@ def test_a_dropped_file_survives_a_restart_and_expires_after_a_day(tmp_path: Pat
     content = some_bytes(SIZE)
     record = dropped(Bench(tmp_path), "a", content)
     again = Bench(tmp_path)
-    again.depot.sweep(True, ())
-    [entry], _ = again.depot.trash.page()
+    again.blobstore.sweep(True, ())
+    [entry], _ = again.blobstore.trash.page()
     assert (entry.record, entry.reason, trashed(again, record)) == (record, Reason.DELETED, content)
-    again.depot.trash.clock_ns = lambda: entry.at_ns + KEPT_SECONDS * SECOND_NS - 1
-    again.depot.trash.expire()
+    again.blobstore.trash.clock_ns = lambda: entry.at_ns + KEPT_SECONDS * SECOND_NS - 1
+    again.blobstore.trash.expire()
     assert listed(again) == [record]
-    again.depot.trash.clock_ns = lambda: entry.at_ns + KEPT_SECONDS * SECOND_NS
-    again.depot.trash.expire()
-    assert list(again.depot.trash.folder.iterdir()) == []
+    again.blobstore.trash.clock_ns = lambda: entry.at_ns + KEPT_SECONDS * SECOND_NS
+    again.blobstore.trash.expire()
+    assert list(again.blobstore.trash.folder.iterdir()) == []
 
 
 def test_a_directory_is_kept_whole(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.write("run/step-1/weights", some_bytes(SIZE))
     bench.write("run/step-1/sub/config", b"{}")
-    accepted = bench.depot.accept_folder("run/step-1/")
+    accepted = bench.blobstore.accept_folder("run/step-1/")
     record = Record("spore-folder/model/run/step-1", 1, "here", accepted.digest, accepted.blake3, accepted.size)
     archive = bench.read(record.digest)
     assert archive
-    assert bench.depot.unlink([accepted.source.place, accepted.place], [Dropped(record, Reason.DELETED)]) == ()
+    assert bench.blobstore.unlink([accepted.source.place, accepted.place], [Dropped(record, Reason.DELETED)]) == ()
     assert not (bench.root / "run/step-1").exists()
     assert (listed(bench), trashed(bench, record)) == ([record], archive)
-    assert bench.depot.trash.evict(1)
-    assert list(bench.depot.trash.folder.iterdir()) == []
+    assert bench.blobstore.trash.evict(1)
+    assert list(bench.blobstore.trash.folder.iterdir()) == []
 
 
 def test_a_surplus_copy_and_a_modified_file_are_not_trashed(tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_a_surplus_copy_and_a_modified_file_are_not_trashed(tmp_path: Path) -> N
     record, place = stored(bench, "edited", b"two")
     (bench.root / "edited").write_bytes(b"the user's new work")
     bench.manifest.places.clear()
-    assert len(bench.depot.unlink([surplus, place], [Dropped(record, Reason.DELETED)])) == 1
+    assert len(bench.blobstore.unlink([surplus, place], [Dropped(record, Reason.DELETED)])) == 1
     assert (listed(bench), (bench.root / "edited").read_bytes()) == ([], b"the user's new work")
 
 
@@ -107,9 +107,9 @@ def test_every_name_of_identical_files_can_be_restored(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     second, place = stored(bench, "second", b"same")
     first = replace(second, name="model/first")
-    bench.depot.unlink([], [Dropped(first, Reason.DELETED), Dropped(record_of(b"never here"), Reason.DELETED)])
+    bench.blobstore.unlink([], [Dropped(first, Reason.DELETED), Dropped(record_of(b"never here"), Reason.DELETED)])
     assert (listed(bench), trashed(bench, first)) == ([first], b"same")
-    bench.depot.unlink([place], [Dropped(second, Reason.DELETED)])
+    bench.blobstore.unlink([place], [Dropped(second, Reason.DELETED)])
     assert (listed(bench), trashed(bench, first)) == ([first, second], b"same")
 
 
@@ -133,7 +133,7 @@ def test_a_file_on_another_file_system_is_copied(tmp_path: Path) -> None:
 def test_a_failing_trash_does_not_prevent_the_deletion(tmp_path: Path) -> None:
     bench = Bench(tmp_path, Failing(errno.ENOSPC))
     dropped(bench, "a", b"bytes")
-    assert list(bench.depot.trash.folder.iterdir()) == []
+    assert list(bench.blobstore.trash.folder.iterdir()) == []
 
 
 def test_the_reason_follows_from_the_remaining_records() -> None:
@@ -143,18 +143,18 @@ def test_the_reason_follows_from_the_remaining_records() -> None:
     without_old = replace(newer, meta=((DELETED_BYTES, old.digest.hex()),))
     reasons = [Dropped.of(old, remaining).reason for remaining in ([], [newer], [tombstone], [without_old])]
     assert reasons == [Reason.EXPIRED, Reason.SUPERSEDED, Reason.DELETED, Reason.DELETED]
-    assert Dropped.of(old, [replace(tombstone, meta=(ROOM_MARK,))]).reason is Reason.SUPERSEDED
+    assert Dropped.of(old, [replace(tombstone, meta=(SPACE_MARK,))]).reason is Reason.SUPERSEDED
 
 
 # --- disk space ---
 
-CAPPED = RoomLimits(cap_percent=70, min_free_bytes=0)
+CAPPED = DiskLimits(cap_percent=70, min_free_bytes=0)
 
 
 def accepted_replicas(bench: Bench) -> int:
     for count in range(100):
         content = some_bytes(SIZE, 100 + count)
-        if bench.depot.reserve(1, [Parcel(record_of(content))]).refused != ("",):
+        if bench.blobstore.reserve(1, [OfferItem(record_of(content))]).refused != ("",):
             return count
         stored(bench, f"replica-{count}", content)
     raise AssertionError("the disk never filled up")
@@ -162,13 +162,13 @@ def accepted_replicas(bench: Bench) -> int:
 
 @pytest.mark.parametrize(
     "limits",
-    [CAPPED, RoomLimits(cap_percent=100, min_free_bytes=1_500 * KIB), RoomLimits(100, 0, max_bytes=2_100 * KIB)],
+    [CAPPED, DiskLimits(cap_percent=100, min_free_bytes=1_500 * KIB), DiskLimits(100, 0, max_bytes=2_100 * KIB)],
 )
-def test_a_node_accepts_as_many_replicas_as_without_trash(tmp_path: Path, limits: RoomLimits) -> None:
+def test_a_node_accepts_as_many_replicas_as_without_trash(tmp_path: Path, limits: DiskLimits) -> None:
     bench = small_disk(tmp_path / "with", limits=limits)
     for seed in range(5):
         dropped(bench, f"old-{seed}", some_bytes(SIZE, seed))
-        bench.room.counted(bench.room.uncounted())
+        bench.space.counted(bench.space.uncounted())
     assert len(listed(bench)) == 5
     assert accepted_replicas(bench) == accepted_replicas(small_disk(tmp_path / "without", limits=limits)) > 9
     assert listed(bench) == []
@@ -179,44 +179,44 @@ def test_superseded_data_is_evicted_before_deleted_data_and_only_as_needed(tmp_p
     reasons = [Reason.DELETED, Reason.EXPIRED, Reason.SUPERSEDED]
     records = [dropped(bench, str(reason), some_bytes(SIZE, seed), reason) for seed, reason in enumerate(reasons)]
     for transfer, (size_kib, left) in enumerate([(500, 3), (200, 2), (200, 1), (200, 0)]):
-        assert bench.room.reserve(transfer, bytes([transfer]) * 32, size_kib * KIB) == ""
+        assert bench.space.reserve(transfer, bytes([transfer]) * 32, size_kib * KIB) == ""
         assert listed(bench) == records[:left]
 
 
 def test_a_put_evicts_the_trash_but_a_hopeless_request_does_not(tmp_path: Path) -> None:
-    bench = small_disk(tmp_path, limits=RoomLimits(cap_percent=70, min_free_bytes=1_000 * KIB))
+    bench = small_disk(tmp_path, limits=DiskLimits(cap_percent=70, min_free_bytes=1_000 * KIB))
     record = dropped(bench, "a", some_bytes(SIZE))
-    assert bench.room.reserve(1, NO_DIGEST, 9_000 * KIB) != ""
-    with pytest.raises(NoRoom):
-        bench.room.require_local(9_000 * KIB)
+    assert bench.space.reserve(1, NO_DIGEST, 9_000 * KIB) != ""
+    with pytest.raises(NoSpaceError):
+        bench.space.require_local(9_000 * KIB)
     assert listed(bench) == [record]
-    bench.room.require_local(2_950 * KIB)
+    bench.space.require_local(2_950 * KIB)
     assert listed(bench) == []
 
 
 def test_the_trash_never_exceeds_the_free_space(tmp_path: Path) -> None:
-    bench = small_disk(tmp_path, other_kib=3_000, limits=RoomLimits(cap_percent=100, min_free_bytes=0))
+    bench = small_disk(tmp_path, other_kib=3_000, limits=DiskLimits(cap_percent=100, min_free_bytes=0))
     records = [dropped(bench, f"old-{seed}", some_bytes(SIZE, seed)) for seed in range(4)]
     assert listed(bench) == records[2:]
 
 
 def test_a_node_evicts_the_trash_of_another_node_on_a_shared_root(tmp_path: Path) -> None:
     one, other = (small_disk(tmp_path, limits=CAPPED, node=node, shared=True) for node in ("one", "other"))
-    other.depot.sweep(True, ())
+    other.blobstore.sweep(True, ())
     record = dropped(one, "a", some_bytes(SIZE))
-    assert other.room.reserve(1, NO_DIGEST, 2_700 * KIB) == ""
+    assert other.space.reserve(1, NO_DIGEST, 2_700 * KIB) == ""
     assert (listed(one), trashed(one, record)) == ([], None)
 
 
 def test_an_entry_is_kept_while_it_is_restored_and_evicted_first_afterwards(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     first, second = dropped(bench, "a", b"first"), dropped(bench, "b", b"second")
-    bench.depot.trash.evict_first([second.digest])
-    bench.depot.trash.evict(1)
+    bench.blobstore.trash.evict_first([second.digest])
+    bench.blobstore.trash.evict(1)
     assert listed(bench) == [first]
-    with bench.depot.trash.protected(first.digest):
-        assert not bench.depot.trash.evict(1)
-    assert bench.depot.trash.evict(1)
+    with bench.blobstore.trash.protected(first.digest):
+        assert not bench.blobstore.trash.evict(1)
+    assert bench.blobstore.trash.evict(1)
 
 
 # --- bounds ---
@@ -226,7 +226,7 @@ def test_a_live_database_keeps_one_snapshot_per_hour_and_the_one_before_it_shran
     bench = Bench(tmp_path)
 
     def snapshot(at_ns: int, blocks: int) -> Record:
-        bench.depot.trash.clock_ns = lambda: at_ns
+        bench.blobstore.trash.clock_ns = lambda: at_ns
         return dropped(bench, "games.db", some_bytes(blocks * 4096, at_ns), Reason.SUPERSEDED, meta=(SNAPSHOT_MARK,))
 
     growing = [snapshot(second, second) for second in range(1, 9)]
@@ -249,6 +249,6 @@ def test_the_entry_limit_spares_deletions_and_pages_cover_all(tmp_path: Path, mo
     bench = Bench(tmp_path)
     deleted = dropped(bench, "deleted", b"deleted")
     superseded = [dropped(bench, f"{count}", b"%d" % count, Reason.SUPERSEDED) for count in range(4)]
-    first, cursor = bench.depot.trash.page()
-    second, end = bench.depot.trash.page(cursor)
+    first, cursor = bench.blobstore.trash.page()
+    second, end = bench.blobstore.trash.page(cursor)
     assert ([each.record for each in first + second], end) == ([deleted, *superseded[2:]], "")

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from protocol.chunks import CHUNK_BYTES
-from protocol.values import Parcel, Record
+from protocol.values import OfferItem, Record
 from storage.archive import tree
 from storage.blobstore.partials import ChunkedPartial
 from tests.support.blobstores import Bench, chunks_of, hashed, record_of, some_bytes
@@ -29,7 +29,7 @@ def sent(tmp_path: Path, contents: dict[str, bytes]) -> tuple[Record, bytes]:
     """A folder somewhere else: its record and its archive."""
     origin = Bench(tmp_path / "origin", node="origin")
     write_folder(origin.root / PATH, contents)
-    accepted = origin.depot.accept_folder(PATH)
+    accepted = origin.blobstore.accept_folder(PATH)
     assert accepted.place is not None
     origin.manifest.places[PATH] = accepted.place
     return folder_record_of(accepted), origin.read(accepted.digest) or b""
@@ -37,10 +37,10 @@ def sent(tmp_path: Path, contents: dict[str, bytes]) -> tuple[Record, bytes]:
 
 def begun(receiver: Bench, record: Record, archive: bytes) -> ChunkedPartial:
     """A partial whose listing has come, as it was asked for."""
-    assert receiver.depot.reserve(1, [Parcel(record)]).refused == ("",)
-    partial = receiver.depot.partial(record)
+    assert receiver.blobstore.reserve(1, [OfferItem(record)]).refused == ("",)
+    partial = receiver.blobstore.partial(record)
     assert isinstance(partial, ChunkedPartial)
-    receiver.depot.unpack(partial)
+    receiver.blobstore.unpack(partial)
     partial.set_leaves(hashed(archive)[2])
     chunks = chunks_of(archive)
     asked = []
@@ -51,7 +51,7 @@ def begun(receiver: Bench, record: Record, archive: bytes) -> ChunkedPartial:
     return partial
 
 
-def drafts(bench: Bench) -> list[Path]:
+def temp_files(bench: Bench) -> list[Path]:
     return sorted(path for path in (bench.store.own / "folders").glob("draft-*") if path.is_dir())
 
 
@@ -62,26 +62,26 @@ def test_chunks_in_any_order_from_several_threads_make_the_folder(tmp_path: Path
     order = Random(seed).sample(range(len(chunks)), len(chunks))
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(lambda index: partial.write_chunk(index, chunks[index]), order))
-    (draft,) = drafts(receiver)
-    made = read_folder(draft)
+    (temp_file,) = temp_files(receiver)
+    made = read_folder(temp_file)
     assert made.items() <= FILES.items()
     assert len(made) >= len(FILES) - len(chunks)  # at most one crosses each border
     partial.close()
     assert receiver.publish(record, PATH).failed == ()
     assert read_folder(receiver.root / PATH) == FILES | LARGE
     assert receiver.read(record.digest) == archive
-    assert (drafts(receiver), receiver.staged()) == ([], [])
+    assert (temp_files(receiver), receiver.staged()) == ([], [])
 
 
 def test_a_transfer_that_is_given_up_leaves_nothing_of_it(tmp_path: Path, receiver: Bench) -> None:
     record, archive = sent(tmp_path, FILES)
     partial = begun(receiver, record, archive)
     partial.write_chunk(0, chunks_of(archive)[0])
-    assert drafts(receiver) != []
+    assert temp_files(receiver) != []
     partial.close()
     for thread in [thread for thread in threading.enumerate() if thread.name == "discard"]:
         thread.join()
-    assert drafts(receiver) == []
+    assert temp_files(receiver) == []
 
 
 def test_a_disk_that_fails_meanwhile_costs_the_head_start_and_nothing_else(
@@ -108,4 +108,4 @@ def test_what_is_no_folder_is_refused_at_publication_as_ever(receiver: Bench) ->
     partial.close()
     ((_, why),) = receiver.publish(record, PATH).failed
     assert "these are not the bytes of a folder" in why
-    assert drafts(receiver) == []
+    assert temp_files(receiver) == []

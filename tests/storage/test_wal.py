@@ -9,10 +9,10 @@ from storage.files import FileLayer
 from storage.wal.log import (
     ENTRY_BYTES_MAX,
     Wal,
-    WalDamaged,
-    WalEntryNotLive,
-    WalEntryTooLarge,
-    WalFull,
+    WalDamagedError,
+    WalEntryNotLiveError,
+    WalEntryTooLargeError,
+    WalFullError,
     WalUsage,
 )
 
@@ -82,7 +82,7 @@ def test_a_released_entry_is_gone_and_stays_gone(tmp_path: Path) -> None:
     kept, released = wal.append([b"kept", b"released"])
     wal.sync()
     wal.release([released, released, 12345])
-    with pytest.raises(WalEntryNotLive, match="is not live"):
+    with pytest.raises(WalEntryNotLiveError, match="is not live"):
         wal.read(released)
     assert list(wal.live()) == [(kept, b"kept")]
     wal.close()
@@ -103,7 +103,7 @@ def test_many_releases_at_once_fit_their_frames(tmp_path: Path) -> None:
 
 def test_an_entry_above_the_bound_is_refused_and_nothing_of_its_group_is_written(tmp_path: Path) -> None:
     wal = Wal.open(tmp_path / "wal", FileLayer())
-    with pytest.raises(WalEntryTooLarge, match="131073 bytes is above the bound of 131072"):
+    with pytest.raises(WalEntryTooLargeError, match="131073 bytes is above the bound of 131072"):
         wal.append([b"small", bytes(ENTRY_BYTES_MAX + 1)])
     assert list(wal.live()) == []
     largest = wal.append([bytes(ENTRY_BYTES_MAX)])
@@ -144,23 +144,23 @@ def test_ids_rise_and_are_never_used_twice_even_when_everything_was_released(tmp
 def test_the_size_bound_pushes_back_with_a_sentence_and_release_makes_room(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
     ids: list[int] = []
-    while wal.room(1000):
+    while wal.space(1000):
         ids += wal.append([b"x" * 1000])
-    with pytest.raises(WalFull, match="undelivered entries"):
+    with pytest.raises(WalFullError, match="undelivered entries"):
         wal.append([b"x" * 1000])
     assert wal.usage().bytes <= SMALL["size_bytes_max"]
     assert [entry_id for entry_id, _ in wal.live()] == ids, "a refused append leaves the rest alone"
     wal.release(ids[: len(ids) // 2])
     while wal.compact():
         pass
-    assert wal.room(1000)
+    assert wal.space(1000)
     wal.append([b"x" * 1000])
     wal.close()
 
 
 def test_a_group_that_does_not_fit_whole_is_refused_whole(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
-    with pytest.raises(WalFull):
+    with pytest.raises(WalFullError):
         wal.append([b"x" * 1000] * 100)
     assert wal.usage().live_entries == 0
     wal.close()
@@ -169,11 +169,11 @@ def test_a_group_that_does_not_fit_whole_is_refused_whole(tmp_path: Path) -> Non
 def test_the_number_of_entries_is_bounded_too(tmp_path: Path) -> None:
     wal = open_small(tmp_path, entries_max=3)
     ids = wal.append([b"1", b"2", b"3"])
-    assert not wal.room(1)
-    with pytest.raises(WalFull, match="3 undelivered entries"):
+    assert not wal.space(1)
+    with pytest.raises(WalFullError, match="3 undelivered entries"):
         wal.append([b"4"])
     wal.release(ids[:1])
-    assert wal.room(1)
+    assert wal.space(1)
     wal.close()
 
 
@@ -207,12 +207,12 @@ def test_one_undeliverable_entry_does_not_pin_the_log(tmp_path: Path) -> None:
 def test_a_log_that_is_full_of_scattered_live_entries_can_still_be_compacted(tmp_path: Path) -> None:
     wal = open_small(tmp_path)
     ids: list[int] = []
-    while wal.room(300):
+    while wal.space(300):
         ids += wal.append([b"x" * 300])
     wal.release(ids[::4])  # a quarter of each segment: none of them is mostly dead
     while wal.compact():
         pass
-    assert wal.room(300)
+    assert wal.space(300)
     assert [entry_id for entry_id, _ in wal.live()] == [entry_id for at, entry_id in enumerate(ids) if at % 4]
     wal.close()
 
@@ -268,7 +268,7 @@ def test_an_entry_that_rots_while_the_log_is_open_is_reported_and_holds_up_nobod
     wal.append([b"x" * 3000] * 2)
     path = segments(tmp_path)[0]
     path.write_bytes(path.read_bytes().replace(b"rotten", b"rOtten"))
-    with pytest.raises(WalDamaged, match="is damaged"):
+    with pytest.raises(WalDamagedError, match="is damaged"):
         wal.read(rotten)
     assert [payload for _, payload in wal.live()][:2] == [b"good", b"also good"]
     wal.release([entry_id for entry_id, payload in wal.live() if len(payload) > 100])
@@ -323,5 +323,5 @@ def test_a_closed_log_refuses_with_a_sentence_and_closes_twice(tmp_path: Path) -
     for call in (lambda: wal.append([b"y"]), wal.sync, wal.compact, lambda: wal.release(ids)):
         with pytest.raises(ValueError, match="is closed"):
             call()
-    with pytest.raises(WalEntryNotLive):
+    with pytest.raises(WalEntryNotLiveError):
         wal.read(ids[0])

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from storage.files import FileLayer
-from storage.wal.log import Wal, WalWriteFailed
+from storage.wal.log import Wal, WalWriteFailedError
 from tests.support.recording import FailingFiles
 
 SMALL = {"segment_bytes": 4096, "size_bytes_max": 64 * 1024}
@@ -84,7 +84,7 @@ def test_the_failure_is_a_sentence_that_names_the_cause_and_the_entries(tmp_path
     faulty = FailingFiles(verbs={"fdatasync"}, at=1, code=errno.ENOSPC)
     wal = Wal.open(tmp_path / "wal", faulty, **SMALL)
     ids = wal.append([b"one", b"two"])
-    with pytest.raises(WalWriteFailed, match=r"No space left on device.*: 2 entries .* free space") as failure:
+    with pytest.raises(WalWriteFailedError, match=r"No space left on device.*: 2 entries .* free space") as failure:
         wal.sync()
     assert failure.value.lost_ids == tuple(ids)
     assert failure.value.errno == errno.ENOSPC
@@ -109,7 +109,7 @@ def test_a_segment_whose_sync_failed_is_never_synced_or_written_again(tmp_path: 
     wal.sync()
     failed_fd = touched[-1][1]
     wal.append([b"lost"])
-    with pytest.raises(WalWriteFailed):
+    with pytest.raises(WalWriteFailedError):
         wal.sync()
     touched.clear()
     wal.append([b"next"])
@@ -126,7 +126,7 @@ def test_a_group_that_failed_is_not_live_after_a_kill_either(tmp_path: Path) -> 
     wal.append([b"durable"])
     wal.sync()
     wal.append([b"failed"])
-    with pytest.raises(WalWriteFailed):
+    with pytest.raises(WalWriteFailedError):
         wal.sync()
     again = Wal.open(tmp_path / "wal", FileLayer(), **SMALL)  # the first one was never closed
     assert [payload for _, payload in again.live()] == [b"durable"]
@@ -142,7 +142,7 @@ def test_a_group_that_failed_is_not_live_even_when_it_could_not_be_cut_off(tmp_p
     wal.append([b"durable"])
     wal.sync()
     wal.append([b"failed, and still in the file"])
-    with pytest.raises(WalWriteFailed):
+    with pytest.raises(WalWriteFailedError):
         wal.sync()
     wal.append([b"next"])
     wal.sync()
@@ -159,7 +159,7 @@ def test_a_release_whose_frame_could_not_be_written_is_written_later(tmp_path: P
     wal = Wal.open(tmp_path / "wal", faulty, **SMALL)
     ids = wal.append([b"released", b"kept"])
     wal.sync()
-    with pytest.raises(WalWriteFailed):
+    with pytest.raises(WalWriteFailedError):
         wal.release(ids[:1])
     assert [payload for _, payload in wal.live()] == [b"kept"]
     wal.close()
@@ -173,7 +173,7 @@ def test_a_sync_that_returns_has_written_the_releases_that_failed_before(tmp_pat
     wal = Wal.open(tmp_path / "wal", faulty, **SMALL)
     ids = wal.append([b"released", b"kept"])
     wal.sync()
-    with pytest.raises(WalWriteFailed):
+    with pytest.raises(WalWriteFailedError):
         wal.release(ids[:1])
     wal.sync()
     again = Wal.open(tmp_path / "wal", FileLayer(), **SMALL)  # the first one was killed
@@ -185,7 +185,7 @@ def test_a_sync_that_returns_has_written_the_releases_that_failed_before(tmp_pat
 def test_a_group_over_several_segments_fails_whole(tmp_path: Path) -> None:
     faulty = FailingFiles(verbs={"fdatasync"}, at=3, code=errno.EIO)
     wal = Wal.open(tmp_path / "wal", faulty, **SMALL)
-    with pytest.raises(WalWriteFailed):
+    with pytest.raises(WalWriteFailedError):
         wal.append([b"x" * 3000] * 5)  # each closed segment of the group is synced, the third sync fails
     assert list(wal.live()) == []
     wal.close()

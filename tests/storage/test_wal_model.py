@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from storage.wal.log import Wal, WalFull, WalWriteFailed
+from storage.wal.log import Wal, WalFullError, WalWriteFailedError
 from tests.support.crashed_disks import Survival
 from tests.support.recording import CrashState, FailingFiles, RecordingFiles
 
@@ -34,7 +34,7 @@ class LogAgainstDictionary(RuleBasedStateMachine):
     def teardown(self) -> None:
         self.failing.verbs = set()
         for wal in self.killed:
-            with suppress(WalWriteFailed):  # it meets the files of the log that came after it
+            with suppress(WalWriteFailedError):  # it meets the files of the log that came after it
                 wal.close()
         self.wal.close()
         self.temporary.cleanup()
@@ -55,10 +55,10 @@ class LogAgainstDictionary(RuleBasedStateMachine):
         payloads = [(b"%d." % (self.count * 10 + at)).ljust(size, b"#") for at, size in enumerate(sizes)]
         try:
             ids = self.wal.append(payloads)
-        except WalFull:
-            assert not self.wal.room(max(sizes) * len(sizes) + 24 * len(sizes))
+        except WalFullError:
+            assert not self.wal.space(max(sizes) * len(sizes) + 24 * len(sizes))
             return
-        except WalWriteFailed as failure:
+        except WalWriteFailedError as failure:
             self.refused |= set(payloads)  # a crash may find a part of it, under ids that nobody has seen
             self.lose(failure)
             return
@@ -71,7 +71,7 @@ class LogAgainstDictionary(RuleBasedStateMachine):
     def sync(self) -> None:
         try:
             self.wal.sync()
-        except WalWriteFailed as failure:
+        except WalWriteFailedError as failure:
             self.lose(failure)
             return
         self.synced |= self.unsynced
@@ -88,7 +88,7 @@ class LogAgainstDictionary(RuleBasedStateMachine):
             self.unsynced.pop(entry_id, None)
         try:
             self.wal.release(ids)
-        except WalWriteFailed as failure:
+        except WalWriteFailedError as failure:
             self.lose(failure)
 
     @rule(steps=st.integers(1, 30))
@@ -96,12 +96,12 @@ class LogAgainstDictionary(RuleBasedStateMachine):
         try:
             while steps and self.wal.compact():
                 steps -= 1
-        except WalWriteFailed as failure:
+        except WalWriteFailedError as failure:
             self.lose(failure)
         except OSError:
             pass  # a file that could not be removed; the next start removes it
 
-    def lose(self, failure: WalWriteFailed) -> None:
+    def lose(self, failure: WalWriteFailedError) -> None:
         for entry_id in set(failure.lost_ids) & set(self.unsynced):
             self.released[entry_id] = self.unsynced.pop(entry_id)  # a power loss may bring it back as well
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from node.demo.local_fleet import FleetTrouble, LocalFleet
+from node.demo.local_fleet import LocalFleet, LocalFleetError
 
 GENEROUS_SECONDS = 90.0  # only a fault reaches it: two cores may be shared with much else
 HOSTS: Mapping[str, Mapping[str, Any]] = {
@@ -84,9 +84,9 @@ def written(fleet: LocalFleet, node: str, path: str, content: bytes) -> Path:
     """A file in a watched folder, as training code writes it: under a temporary name, then renamed."""
     target = fleet.nodes[node].root / path
     target.parent.mkdir(parents=True, exist_ok=True)
-    draft = target.with_name(f".{target.name}.part")
-    draft.write_bytes(content)
-    draft.rename(target)
+    temp_file = target.with_name(f".{target.name}.part")
+    temp_file.write_bytes(content)
+    temp_file.rename(target)
     return target
 
 
@@ -132,8 +132,8 @@ def logged(fleet: LocalFleet, node: str, *words: str) -> str:
 
     try:
         found: str = fleet.until(line, f"{node} logs {' … '.join(words)}", GENEROUS_SECONDS)
-    except FleetTrouble as trouble:
-        raise FleetTrouble("\n".join([f"{trouble}; its last lines:", *lines(fleet, node)[-10:]])) from None
+    except LocalFleetError as trouble:
+        raise LocalFleetError("\n".join([f"{trouble}; its last lines:", *lines(fleet, node)[-10:]])) from None
     return found
 
 

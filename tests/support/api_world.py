@@ -9,7 +9,7 @@ from typing import Any
 
 from node.api.server import AdminServer
 from node.ipc.address import address_of
-from tests.support.fake_api import FakeDoor
+from tests.support.fake_api import FakeApi
 
 LARGE = 3_000_000  # a few blocks
 
@@ -39,8 +39,8 @@ class Talk:
 class World:
     """A server over a fake door, and the clients of a test."""
 
-    def __init__(self, path: Path, door: FakeDoor) -> None:
-        self.path, self.door = path, door
+    def __init__(self, path: Path, api: FakeApi) -> None:
+        self.path, self.api = path, api
         self._talks: list[Talk] = []
 
     async def talk(self) -> Talk:
@@ -57,10 +57,10 @@ class World:
 
 @asynccontextmanager
 async def serving(folder: Path, **options: Any) -> AsyncIterator[World]:
-    door = FakeDoor()
-    server = AdminServer(folder / "agent.sock", door, **options)
+    api = FakeApi()
+    server = AdminServer(folder / "agent.sock", api, **options)
     await server.start()
-    world = World(folder / "agent.sock", door)
+    world = World(folder / "agent.sock", api)
     try:
         yield world
     finally:

@@ -9,10 +9,10 @@ from random import Random
 
 from protocol.chunks import CHUNK_BYTES, Hasher
 from protocol.effects import Publication
-from protocol.values import NO_DIGEST, Digest, Parcel, Place, Record
-from storage.blobstore.blobstore import Depot
-from storage.blobstore.disk_space import DiskUsage, Room, RoomLimits
-from storage.blobstore.locations import DepotLookups
+from protocol.values import NO_DIGEST, Digest, OfferItem, Place, Record
+from storage.blobstore.blobstore import BlobStore
+from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
+from storage.blobstore.locations import BlobStoreLookups
 from storage.blobstore.publication import Outcome
 from storage.blobstore.store import open_store
 from storage.errors import StoreError
@@ -56,8 +56,8 @@ class Manifest:
         for _, place in outcome.moved:
             self.places[place.path] = place
 
-    def lookups(self) -> DepotLookups:
-        return DepotLookups(
+    def lookups(self) -> BlobStoreLookups:
+        return BlobStoreLookups(
             places_of=lambda digest: tuple(p for _, p in sorted(self.places.items()) if p.digest == digest),
             place_at=self.places.get,
             inline_of=self.inline.get,
@@ -100,7 +100,7 @@ class Bench:
         files: FileLayer | None = None,
         manifest: Manifest | None = None,
         usage: Callable[[], DiskUsage | None] = empty_disk,
-        limits: RoomLimits | None = None,
+        limits: DiskLimits | None = None,
         node: str = "here",
         shared: bool = False,
         **more: object,
@@ -109,11 +109,11 @@ class Bench:
         self.files = files or FileLayer()
         self.manifest = manifest or Manifest()
         self.withdrawn: list[tuple[Place, str]] = []
-        self.room = Room(limits or RoomLimits(min_free_bytes=0), usage)
+        self.space = DiskSpace(limits or DiskLimits(min_free_bytes=0), usage)
         self.store = open_store(self.root, node, self.files, shared)
-        self.depot = Depot(
+        self.blobstore = BlobStore(
             self.store,
-            self.room,
+            self.space,
             self.manifest.lookups(),
             files=self.files,
             on_withdrawn=lambda place, why: self.withdrawn.append((place, why)),
@@ -129,8 +129,8 @@ class Bench:
     def arrive(self, content: bytes, record: Record | None = None, transfer: int = 1) -> Record:
         """Bring an artifact into staging whole."""
         record = record or record_of(content)
-        assert self.depot.reserve(transfer, [Parcel(record)]).refused == ("",)
-        partial = self.depot.partial(record)
+        assert self.blobstore.reserve(transfer, [OfferItem(record)]).refused == ("",)
+        partial = self.blobstore.partial(record)
         try:
             if len(content) > CHUNK_BYTES:
                 partial.set_leaves(hashed(content)[2])
@@ -145,12 +145,12 @@ class Bench:
         self, record: Record, path: str | None = "models/best.pth", over: Digest = NO_DIGEST, beside: str | None = None
     ) -> Outcome:
         """Publish one record, and commit what came of it."""
-        outcome = self.depot.publish([Publication(record, path, over, beside)])
+        outcome = self.blobstore.publish([Publication(record, path, over, beside)])
         self.manifest.commit(outcome)
         return outcome
 
     def read(self, digest: Digest) -> bytes | None:
-        blob = self.depot.open_blob(digest)
+        blob = self.blobstore.open_blob(digest)
         if blob is None:
             return None
         try:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from node.bulk.breakers import Guards
+from node.bulk.breakers import CircuitBreakers
 from node.bulk.client import Connection, Connections, Job
 from node.bulk.server import BulkServer, Hooks
 from node.bulk.stream import Patience
@@ -29,7 +29,7 @@ from node.pki.tls import IdentityContexts
 from protocol.chunks import CHUNK_BYTES, Hasher
 from protocol.effects import Report, Upload
 from protocol.events import Arrived, Pulled, Uploaded
-from protocol.values import ChunkRange, Digest, Parcel, Record
+from protocol.values import ChunkRange, Digest, OfferItem, Record
 from storage.blobstore.blobs import Blob, PartialBlob
 from storage.blobstore.partials import Chunk, Partial
 from storage.blobstore.safe_paths import place_of, stamp_of
@@ -64,8 +64,8 @@ class Shelf:
 
     def __init__(self, folder: Path, files: FileLayer | None = None) -> None:
         self.bench = Bench(folder, files)
-        self.depot = self.bench.depot
-        self.predecessors = self.depot.predecessors
+        self.blobstore = self.bench.blobstore
+        self.predecessors = self.blobstore.predecessors
         self.batches: list[int] = []
 
     def hold(self, content: bytes, name: str = "", inline: bool = False) -> Record:
@@ -92,34 +92,34 @@ class Shelf:
             return partial.complete
 
     def missing(self, record: Record) -> tuple[ChunkRange, ...]:
-        (missing,) = self.depot.reserve(1, [Parcel(record)]).missing
+        (missing,) = self.blobstore.reserve(1, [OfferItem(record)]).missing
         return missing
 
     # What the bulk path calls
 
     def open_blob(self, digest: Digest) -> Blob | None:
-        return self.depot.open_blob(digest)
+        return self.blobstore.open_blob(digest)
 
     def open_partial(self, digest: Digest) -> PartialBlob | None:
-        return self.depot.open_partial(digest)
+        return self.blobstore.open_partial(digest)
 
     def leaves(self, digest: Digest) -> tuple[Digest, ...] | None:
-        return self.depot.leaves(digest)
+        return self.blobstore.leaves(digest)
 
     def partial(self, record: Record) -> Partial:
-        (refusal,) = self.depot.reserve(1, [Parcel(record)]).refused
+        (refusal,) = self.blobstore.reserve(1, [OfferItem(record)]).refused
         assert not refusal
-        return self.depot.partial(record)
+        return self.blobstore.partial(record)
 
     def unpack(self, partial: Partial) -> None:
-        self.depot.unpack(partial)
+        self.blobstore.unpack(partial)
 
     def older(self, partial: Partial) -> Blob | None:
-        return self.depot.older(partial)
+        return self.blobstore.older(partial)
 
     def arrive_small(self, items: list[tuple[Record, Chunk]]) -> list[tuple[Record, str]]:
         self.batches.append(len(items))
-        return self.depot.arrive_small(items)
+        return self.blobstore.arrive_small(items)
 
 
 @dataclass
@@ -164,15 +164,15 @@ class Node:
         self.identity = identity
         self.revocations: dict[str, int] = {}
         self.contexts = IdentityContexts(identity, clock=time.time, revocations=self.revocations)
-        self.shelf = Shelf(folder, files)
+        self.thread_catalog = Shelf(folder, files)
         self.heard = Heard()
         self.addresses: dict[str, str] = {}
         self.throttle = Throttle()
-        self.guards = Guards()
+        self.guards = CircuitBreakers()
         heard = self.heard
         self.server = BulkServer(
             self.contexts,
-            self.shelf,
+            self.thread_catalog,
             self.throttle,
             Hooks(
                 lambda arrived: heard.add(heard.arrived, arrived),
@@ -184,7 +184,7 @@ class Node:
         )
         self.transfers = Transfers(
             self.contexts,
-            self.shelf,
+            self.thread_catalog,
             self.throttle,
             self.addresses.get,
             TransferHooks(
@@ -208,7 +208,7 @@ class Node:
         self.port.close()
         assert self.server.stop(GENEROUS_SECONDS)
         self.connections.close()
-        self.shelf.depot.close()
+        self.thread_catalog.blobstore.close()
 
 
 class Port:
@@ -349,8 +349,8 @@ class Pusher:
         self.connection.stream.close()
 
 
-def parcels(records: Sequence[Record]) -> tuple[Parcel, ...]:
-    return tuple(Parcel(record) for record in records)
+def parcels(records: Sequence[Record]) -> tuple[OfferItem, ...]:
+    return tuple(OfferItem(record) for record in records)
 
 
 @contextlib.contextmanager
@@ -379,7 +379,7 @@ def b_fixture(world: World, a: Node) -> Node:
     return world.node("b")
 
 
-def push(a: Node, b: Node, transfer: int, offered: tuple[Parcel, ...]) -> None:
+def push(a: Node, b: Node, transfer: int, offered: tuple[OfferItem, ...]) -> None:
     b.server.inbox.expect("a", transfer, offered)
     a.transfers.upload(Upload(transfer, "b", offered))
 

@@ -10,13 +10,13 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from protocol.catalog import Catalogue
+from protocol.catalog import Catalog
 from protocol.messages import Prints
 from protocol.sketch.cells import Cells
 from protocol.sketch.fingerprints import cluster_key, holding_fingerprint, member_fingerprint, record_fingerprint
 from protocol.sketch.sketch import Sketch
 from protocol.values import NO_DIGEST, Batch, Digest, Holding, HoldingKey, Member, Place, Record, RecordKey, Rows, State
-from simulations.fakes.manifest import CELLS, MemoryCatalogue
+from simulations.fakes.manifest import CELLS, MemoryCatalog
 from storage.manifest.manifest import Manifest, Page
 
 CLUSTER = "contract"
@@ -28,9 +28,9 @@ S1, S2, S3 = (bytes([number]) * 16 for number in (1, 2, 3))
 class Actor:
     """A catalogue to ask, and the way to change it."""
 
-    def __init__(self, catalogue: Manifest | MemoryCatalogue) -> None:
-        self.catalogue: Catalogue = catalogue
-        self._both = catalogue
+    def __init__(self, catalog: Manifest | MemoryCatalog) -> None:
+        self.catalog: Catalog = catalog
+        self._both = catalog
 
     async def apply(self, *batches: Batch) -> None:
         outcome = self._both.apply(batches)
@@ -48,19 +48,19 @@ class Actor:
         return list(pages)
 
     async def rows_of(self, fingerprints: list[int]) -> list[object]:
-        if isinstance(self._both, MemoryCatalogue):
+        if isinstance(self._both, MemoryCatalog):
             found = [self._both.rows_of(fingerprints)]
         else:
             found = [rows async for rows in self._both.differences.rows_of(fingerprints)]
         return [row for rows in found for row in (*rows.records, *rows.holdings, *rows.members)]
 
     async def prints_pages(self) -> list[Prints]:
-        if isinstance(self._both, MemoryCatalogue):
+        if isinstance(self._both, MemoryCatalog):
             return list(self._both.prints_pages(10))
         return [page async for page in self._both.differences.prints_pages()]
 
     async def compare(self, page: Prints) -> tuple[Rows, tuple[int, ...]]:
-        if isinstance(self._both, MemoryCatalogue):
+        if isinstance(self._both, MemoryCatalog):
             return self._both.compare(page)
         return await self._both.differences.compare(page)
 
@@ -80,7 +80,7 @@ async def over_sqlite() -> AsyncIterator[Actor]:
 
 @asynccontextmanager
 async def in_memory() -> AsyncIterator[Actor]:
-    yield Actor(MemoryCatalogue(CLUSTER, NODE))
+    yield Actor(MemoryCatalog(CLUSTER, NODE))
 
 
 def record(name: str = "model/a.pth", hlc: int = 100, origin: str = "alpha", **changes: Any) -> Record:
@@ -122,7 +122,7 @@ def recount(*rows: Record | Holding | Member) -> Cells:
 
 
 def cells_of(actor: Actor) -> Cells:
-    return actor.catalogue.sketch().cells(0, CELLS)
+    return actor.catalog.sketch().cells(0, CELLS)
 
 
 NUMBERED = [bytes([number * 6]) * 32 for number in range(40)]
@@ -164,30 +164,28 @@ batches_strategy = st.builds(Batch, rows_of_all, some(places), some(keys), some(
 groups = st.lists(st.lists(batches_strategy, max_size=4), min_size=1, max_size=4)
 
 
-def answers(catalogue: Catalogue) -> list[object]:
+def answers(catalog: Catalog) -> list[object]:
     """What a catalogue says to every question that the random histories can have touched."""
     all_names = ["model/a", "model/a/b", "game/alpha/x", "game/beta/\u00fc", "npz/\U0001f600"]
     found: list[object] = [
-        catalogue.sketch().cells(0, CELLS),
-        catalogue.members(),
-        [catalogue.member(node) for node in ("alpha", "beta")],
+        catalog.sketch().cells(0, CELLS),
+        catalog.members(),
+        [catalog.member(node) for node in ("alpha", "beta")],
     ]
-    found += [catalogue.versions(name) for name in all_names]
-    found += [catalogue.versions_of(all_names), catalogue.statements_of([D1, D2, D3]), catalogue.places_at(["a", "b"])]
-    found.append(catalogue.places_among([D1, D2, D3]))
-    found += [catalogue.stored(after, limit) for after in (b"", D1) for limit in (1, 100)]
-    stores = sorted({holding.store for digest in (D1, D2, D3) for holding in catalogue.statements(digest)})
-    found += [catalogue.held_in(store, [D1, D2, D3]) for store in stores]
-    found += [catalogue.below(prefix, limit) for prefix in ("model", "model/a", "game") for limit in (1, 100)]
-    found += [catalogue.place(path) for path in ("a", "a/b", "b")]
+    found += [catalog.versions(name) for name in all_names]
+    found += [catalog.versions_of(all_names), catalog.statements_of([D1, D2, D3]), catalog.places_at(["a", "b"])]
+    found.append(catalog.places_among([D1, D2, D3]))
+    found += [catalog.stored(after, limit) for after in (b"", D1) for limit in (1, 100)]
+    stores = sorted({holding.store for digest in (D1, D2, D3) for holding in catalog.statements(digest)})
+    found += [catalog.held_in(store, [D1, D2, D3]) for store in stores]
+    found += [catalog.below(prefix, limit) for prefix in ("model", "model/a", "game") for limit in (1, 100)]
+    found += [catalog.place(path) for path in ("a", "a/b", "b")]
     for digest in (NO_DIGEST, D1, D2):
         found += [
-            catalogue.statements(digest),
-            catalogue.sharers(digest),
-            catalogue.holdings(digest),
-            catalogue.places(digest),
+            catalog.statements(digest),
+            catalog.sharers(digest),
+            catalog.holdings(digest),
+            catalog.places(digest),
         ]
-        found += [
-            catalogue.holding(HoldingKey(digest, node, store)) for node in ("alpha", "beta") for store in (S1, S2)
-        ]
+        found += [catalog.holding(HoldingKey(digest, node, store)) for node in ("alpha", "beta") for store in (S1, S2)]
     return found

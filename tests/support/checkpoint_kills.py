@@ -27,9 +27,9 @@ from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from node.demo.local_fleet import FleetTrouble
+from node.demo.local_fleet import LocalFleetError
 from node.ingest.open_files import SIZE_BYTES_MIN
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from tests.support.checkpoints import safetensors
 from tests.support.folders import read_folder
 from tests.support.kills import left_behind
@@ -140,7 +140,7 @@ class Ordeal:
         for name, node in self.fleet.nodes.items():
             if not node.running:
                 self.fleet.start(name)
-        with suppress(CommandFailed):  # one is starting
+        with suppress(CommandError):  # one is starting
             return self.fleet.meshed() and not any(self.fleet.ask(name, "risk") for name in self.fleet.nodes)
         return False
 
@@ -200,7 +200,7 @@ def ordeal(folder: Path, kills: int, seed: int) -> tuple[list[str], dict[str, in
         try:
             trial.run(kills)
             trial.settle()
-        except FleetTrouble as trouble:
+        except LocalFleetError as trouble:
             return [str(trouble)], {}
         finally:
             trial.trainer.kill()

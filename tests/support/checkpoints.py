@@ -75,8 +75,8 @@ def wandb_log(*records: bytes) -> bytes:
         while rest or not begun:
             if -len(log) % 32_768 < 7:
                 log += bytes(-len(log) % 32_768)
-            room = 32_768 - len(log) % 32_768 - 7
-            part, rest = rest[:room], rest[room:]
+            space = 32_768 - len(log) % 32_768 - 7
+            part, rest = rest[:space], rest[space:]
             log += struct.pack("<IHB", 0, len(part), (3 if rest else 4) if begun else (2 if rest else 1)) + part
             begun = True
     return bytes(log)

@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 
 from node.api.server import AdminServer
 from node.cli.app import spore as command
-from tests.support.fake_api import FakeDoor
+from tests.support.fake_api import FakeApi
 
 HOSTS = "cluster: fleet\nhosts:\n  node-a: {address: 10.0.0.1:7946, issuer: true}\n  node-b: {address: 10.0.0.2:7946}\n"
 
@@ -28,9 +28,9 @@ class Agent:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.door = FakeDoor()
+        self.api = FakeApi()
         self._loop = asyncio.new_event_loop()
-        self._server = AdminServer(directory / "agent.sock", self.door)
+        self._server = AdminServer(directory / "agent.sock", self.api)
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._thread.start()
         self._do(self._server.start())

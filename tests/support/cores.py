@@ -15,14 +15,14 @@ from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
 from protocol.clock import COUNTER_BITS
-from protocol.core import Replica
+from protocol.core import NodeCore
 from protocol.fleet import Fleet, Host
 from protocol.gossip.members import WAKE
-from protocol.replication.pending import Debt
+from protocol.replication.pending import PendingReplication
 from protocol.swim import claims
 from protocol.transfers.outbound import SMALL_BYTES
-from protocol.values import Batch, ChunkRange, Digest, Holding, Member, Parcel, Place, Record, Rows, StoreId
-from simulations.fakes.manifest import MemoryCatalogue
+from protocol.values import Batch, ChunkRange, Digest, Holding, Member, OfferItem, Place, Record, Rows, StoreId
+from simulations.fakes.manifest import MemoryCatalog
 
 NOW = 1_760_000_000_000  # October 2025
 NAMES = ("alpha", "beta", "gamma", "delta", "epsilon", "zeta")
@@ -81,21 +81,21 @@ class Bench:
         self.node = node
         self.store = store or store_of(node)
         self.fleet = of or fleet()
-        self.catalogue = MemoryCatalogue("test", node)
+        self.catalog = MemoryCatalog("test", node)
         self.now_ms = NOW
         self.effects: list[f.Effect] = []  # everything that ever was asked for
         self._under_way: list[f.Log | f.Commit] = []
         self._boots: dict[str, int] = {}
         self.gone: dict[str, None] = {}  # peers that answer no probe any more
         self.heard: list[m.Message] = []  # what was said about who is alive, which tests of other things leave out
-        self.replica = Replica(node, self.store, self.fleet, self.catalogue, Random(0), boot)
+        self.core = NodeCore(node, self.store, self.fleet, self.catalog, Random(0), boot)
 
     # --- events ---
 
     def handle(self, event: e.Event) -> list[f.Effect]:
         """The effects of an event, without what is said about who is alive: peers answer probes by themselves."""
         out = []
-        for effect in self.replica.handle(event, self.now_ms):
+        for effect in self.core.handle(event, self.now_ms):
             if isinstance(effect, f.Send) and isinstance(effect.message, get_args(claims.Message)):
                 out += self._answer(effect.peer, effect.message)
             elif not (isinstance(effect, f.SetTimer) and effect.token == WAKE):
@@ -120,7 +120,7 @@ class Bench:
         out: list[f.Effect] = []
         while self._under_way:
             group, self._under_way = self._under_way, []
-            self.catalogue.apply([effect.batch for effect in group if isinstance(effect, f.Commit)])
+            self.catalog.apply([effect.batch for effect in group if isinstance(effect, f.Commit)])
             out += self.handle(e.Durable(group[-1].seq))
         return out
 
@@ -152,7 +152,7 @@ class Bench:
             if node in self.gone:  # it begins a new life
                 del self.gone[node]
                 self._boots[node] = self._boots.get(node, 1) + 1
-            fold = self.catalogue.sketch().fold()
+            fold = self.catalog.sketch().fold()
             self.done(e.SessionUp(node, hello(node, fold, self._boots.get(node, 1), **facts)))
         return self
 
@@ -161,14 +161,14 @@ class Bench:
         self.gone[node] = None
         out = self.done(e.SessionDown(node, "it was killed"))
         for _ in range(120):
-            if not self.replica.members.is_alive(node):
+            if not self.core.members.is_alive(node):
                 return out
             out += self.tick()
         raise AssertionError(f"{node} still counts as alive after two minutes")
 
     def has(self, *rows: Record | Holding | Member, places: Sequence[Place] = ()) -> Bench:
         """Rows and places that were committed before the test begins."""
-        self.catalogue.apply([Batch(rows_of(*rows), tuple(places))])
+        self.catalog.apply([Batch(rows_of(*rows), tuple(places))])
         return self
 
     def hears(self, peer: str, message: m.Message) -> list[f.Effect]:
@@ -226,7 +226,7 @@ class Bench:
 
     def offer(self, peer: str, *records: Record, transfer: int = 7) -> list[f.Effect]:
         """A peer offers these; what the replica does with the offer."""
-        return self.hears(peer, m.Offer(transfer, tuple(Parcel(r) for r in records)))
+        return self.hears(peer, m.Offer(transfer, tuple(OfferItem(r) for r in records)))
 
     def arrives(self, peer: str, *records: Record, transfer: int = 7) -> list[f.Effect]:
         """From the offer to the bytes in staging, the records written: what the replica asks for then."""
@@ -291,8 +291,8 @@ def take(alpha: Bench, peer: str, *missing: tuple[ChunkRange, ...]) -> list[f.Ef
     return alpha.hears(peer, m.Take(transfer_to(alpha, peer), ("",) * len(gaps), gaps))
 
 
-def debt_of(alpha: Bench, made: Record) -> Debt | None:
-    return alpha.replica.debts.open.get(made.key)
+def pending_of(alpha: Bench, made: Record) -> PendingReplication | None:
+    return alpha.core.backlog.open.get(made.key)
 
 
 def takes(effects: list[f.Effect]) -> list[m.Take]:

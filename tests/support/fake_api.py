@@ -5,7 +5,7 @@ import fnmatch
 from collections.abc import AsyncIterator
 from typing import Any
 
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts, PutRequest, WaitRequest
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest, WaitRequest
 from protocol.chunks import digest_of
 from storage.archive.layout import read_listing
 
@@ -13,8 +13,8 @@ NODE = "node-a"
 BLOCK_BYTES = 100_000  # of a `get`; not the size of any buffer on the way
 
 
-class FakeDoor:
-    """Implements `node.ipc.interface.Door`. Kinds are `model` and, per node, `game`."""
+class FakeApi:
+    """Implements `node.ipc.interface.AgentApi`. Kinds are `model` and, per node, `game`."""
 
     def __init__(self) -> None:
         self.held: dict[str, bytes] = {}
@@ -34,9 +34,9 @@ class FakeDoor:
         self.drained = True  # whether a drain succeeds
         self.delivered = 0  # how often a broadcast was looked at: at the second time all have it
         self.fault: Exception | None = None  # raised by whatever is asked next
-        self.unprotected_groups: list[Facts] = []
+        self.unprotected_groups: list[JsonObject] = []
         self.looked_at_all = True
-        self.verify_rows: list[Facts] = [
+        self.verify_rows: list[JsonObject] = [
             {"done": 1, "total": 2, "bytes": 10, "bytes_total": 20},
             {"result": True, "checked": 2, "bytes": 20, "damaged": []},
         ]
@@ -52,21 +52,21 @@ class FakeDoor:
 
     def _named(self, name: str) -> bytes:
         if name not in self.held:
-            raise DoorError(f"there is no artifact {name}; `spore ls` shows what there is")
+            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is")
         return self.held[name]
 
-    async def sync(self, glob: str | None, to: str, priority: str, timeout_seconds: float) -> AsyncIterator[Facts]:
+    async def sync(self, glob: str | None, to: str, priority: str, timeout_seconds: float) -> AsyncIterator[JsonObject]:
         self._enter("sync", (glob, to, priority, timeout_seconds))
         yield {"done": 0, "total": 2, "bytes": 0, "bytes_total": 20, "why": "model/a: waiting for its turn"}
         left = [{"name": "model/b", "size": 10, "why": "node-b: node-b is excluded from sync"}] if to else []
         sums = {"moved": 1, "moved_bytes": 10, "there": 1 - len(left), "there_bytes": 10 - 10 * len(left)}
         yield {"result": True, **sums, "left": left, "left_count": len(left)}
 
-    async def lend(self, digest: str, to: str, priority: str) -> AsyncIterator[Facts]:
+    async def lend(self, digest: str, to: str, priority: str) -> AsyncIterator[JsonObject]:
         self._enter("lend", (digest, to, priority))
         yield {"path": f"/srv/{digest}", "size": 1, "bytes_per_second": None}
 
-    async def limit(self, node: str, rate: str) -> list[Facts]:
+    async def limit(self, node: str, rate: str) -> list[JsonObject]:
         self._enter("limit", (node, rate))
         return [{"egress": f"to {node}" if node else f"all of {NODE}", "bytes_per_second": None, "by": "spore limit"}]
 
@@ -81,11 +81,11 @@ class FakeDoor:
         finally:
             self.in_flight -= 1
 
-    async def put(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> Facts:
+    async def put(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> JsonObject:
         self.puts.append(request)
         self._enter("put", request)
         if request.kind not in ("model", "game"):
-            raise DoorError(f"there is no kind {request.kind!r}; use one of game, model", EXIT_USAGE)
+            raise ApiError(f"there is no kind {request.kind!r}; use one of game, model", EXIT_USAGE)
         if isinstance(content, bytes):
             await self._wait_at_gate(request.name)
             whole = content
@@ -112,7 +112,9 @@ class FakeDoor:
                 await self._wait_at_gate(request.name)
         return b"".join(blocks)
 
-    async def get(self, name: str, version: str, newest: bool, user: int = 0) -> tuple[Facts, AsyncIterator[bytes]]:
+    async def get(
+        self, name: str, version: str, newest: bool, user: int = 0
+    ) -> tuple[JsonObject, AsyncIterator[bytes]]:
         self._enter("get", (name, version))
         name = next(each for each in self.held if fnmatch.fnmatch(each, name)) if newest else name
         content = self._named(name)
@@ -132,11 +134,11 @@ class FakeDoor:
             content = bytes(len(content))
         for start in range(0, len(content), BLOCK_BYTES):
             if self.get_breaks_after is not None and start >= self.get_breaks_after:
-                raise DoorError("the file changed while it was read; it is being checked, try once more")
+                raise ApiError("the file changed while it was read; it is being checked, try once more")
             yield content[start : start + BLOCK_BYTES]
             await self.gate.wait()
 
-    async def ls(self, glob: str | None) -> AsyncIterator[Facts]:
+    async def ls(self, glob: str | None) -> AsyncIterator[JsonObject]:
         self._enter("ls", glob)
         for name, content in sorted(self.held.items()):
             if glob is None or fnmatch.fnmatch(name, glob):
@@ -152,28 +154,28 @@ class FakeDoor:
                     "folder": name in self.folders,
                 }
 
-    async def browse(self, glob: str | None, after: str, limit: int) -> list[Facts]:
+    async def browse(self, glob: str | None, after: str, limit: int) -> list[JsonObject]:
         self._enter("browse", (glob, after, limit))
         return [{"name": name} for name in sorted(self.held) if name > after][:limit]
 
-    async def page(self, close: bool, user: int) -> Facts:
+    async def page(self, close: bool, user: int) -> JsonObject:
         self._enter("page", (close, user))
         return {"closed": 0} if close else {"url": "http://127.0.0.1:1/#token=0", "port": 1, "expires_at": 0.0}
 
-    async def contents(self, name: str) -> AsyncIterator[Facts]:
+    async def contents(self, name: str) -> AsyncIterator[JsonObject]:
         self._enter("contents", name)
         if name not in self.folders:
-            raise DoorError(f"there is no artifact {name}")
+            raise ApiError(f"there is no artifact {name}")
         archive = self.held[name]
         for entry in read_listing(len(archive), lambda size, offset: archive[offset : offset + size]).entries:
             yield entry._asdict()
 
-    async def versions(self, name: str) -> list[Facts]:
+    async def versions(self, name: str) -> list[JsonObject]:
         self._enter("versions", name)
         digest, size = digest_of(self._named(name))[0].hex(), len(self.held[name])
         return [{"name": name, "digest": digest, "size": size, "origin": NODE, "modified_at": 5.0, "copies": 1}]
 
-    async def where(self, name: str) -> Facts:
+    async def where(self, name: str) -> JsonObject:
         self._enter("where", name)
         content = self._named(name)
         digest, plain = digest_of(content)
@@ -198,33 +200,33 @@ class FakeDoor:
             "holders": [holder],
         }
 
-    async def here(self, name: str) -> Facts:
+    async def here(self, name: str) -> JsonObject:
         self._enter("here", name)
         self._named(name)
         return {"name": name, "digest": "00", "size": 1, "path": f"/data/{name}", "set_aside": ""}
 
-    async def rm(self, name: str, version: str) -> Facts:
+    async def rm(self, name: str, version: str) -> JsonObject:
         self._enter("rm", (name, version))
         self._named(name)
         del self.held[name]
         return {"name": name, "state": "deleted"}
 
-    async def rm_listed(self, artifacts: list[Any]) -> Facts:
+    async def rm_listed(self, artifacts: list[Any]) -> JsonObject:
         self._enter("rm_listed", artifacts)
         for name, _, _ in artifacts:
             del self.held[name]
         return {"removed": len(artifacts), "refused": []}
 
-    async def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[Facts]:
+    async def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[JsonObject]:
         self._enter("matching", (pattern, older_seconds))
         for name in fnmatch.filter(sorted(self.held), pattern):
             match = "name" if name == pattern else "glob"
             yield {"name": name, "digest": "00", "size": len(self.held[name]), "folder": False, "match": match}
 
-    async def status(self, cluster: bool) -> Facts:
+    async def status(self, cluster: bool) -> JsonObject:
         self._enter("status", cluster)
         size = sum(map(len, self.held.values()))
-        facts: Facts = {
+        facts: JsonObject = {
             "node": NODE,
             "cluster": "fleet",
             "role": "worker",
@@ -244,7 +246,7 @@ class FakeDoor:
             facts["cluster_members"] = await self.peers()
         return facts
 
-    async def peers(self) -> list[Facts]:
+    async def peers(self) -> list[JsonObject]:
         self._enter("peers")
         return [
             {
@@ -264,7 +266,7 @@ class FakeDoor:
             }
         ]
 
-    async def events(self, follow: bool) -> AsyncIterator[Facts]:
+    async def events(self, follow: bool) -> AsyncIterator[JsonObject]:
         self._enter("events", follow)
         for number in range(2):
             yield {
@@ -276,11 +278,11 @@ class FakeDoor:
         if follow:
             await asyncio.Event().wait()
 
-    async def missing(self, records: list[Any], left_ms: int) -> list[Facts]:
+    async def missing(self, records: list[Any], left_ms: int) -> list[JsonObject]:
         self._enter("missing", (records, left_ms))
         return [{"standing": "missing", "why": ""} for _ in records]
 
-    async def risk(self, cluster: bool) -> list[Facts]:
+    async def risk(self, cluster: bool) -> list[JsonObject]:
         self._enter("risk", cluster)
         return [
             {
@@ -295,27 +297,27 @@ class FakeDoor:
             for name, content in sorted(self.held.items())
         ]
 
-    async def unprotected(self) -> Facts:
+    async def unprotected(self) -> JsonObject:
         self._enter("unprotected")
         size = sum(group["bytes"] for group in self.unprotected_groups)
         files = sum(group["files"] for group in self.unprotected_groups)
         return {"files": files, "bytes": size, "complete": self.looked_at_all, "groups": self.unprotected_groups}
 
-    async def wait(self, request: WaitRequest) -> Facts:
+    async def wait(self, request: WaitRequest) -> JsonObject:
         self._enter("wait", request)
         content = self._named(request.name)
         await self._wait_at_gate(request.name)
         if self.copies[request.name] < request.copies:
-            raise DoorError(f"{request.name} has {self.copies[request.name]} of {request.copies} copies in time")
+            raise ApiError(f"{request.name} has {self.copies[request.name]} of {request.copies} copies in time")
         digest = digest_of(content)[0].hex()
         return {"name": request.name, "digest": digest, "copies": self.copies[request.name], "durable": True}
 
-    async def flush(self, deadline_seconds: float) -> Facts:
+    async def flush(self, deadline_seconds: float) -> JsonObject:
         self._enter("flush", deadline_seconds)
         await self._wait_at_gate("flush")
         return {"durable": not self.held, "at_risk": {"artifacts": len(self.held), "bytes": 10}, "why": ""}
 
-    async def outside(self, name: str, timeout_seconds: float) -> Facts:
+    async def outside(self, name: str, timeout_seconds: float) -> JsonObject:
         self._enter("outside", name)
         return {"name": name, "digest": digest_of(self._named(name))[0].hex(), "outside": [f"s3://bucket/{name}"]}
 
@@ -327,38 +329,38 @@ class FakeDoor:
         ending: list[Any] | None = None,
         local: bool = False,
         brief: bool = False,
-    ) -> Facts:
+    ) -> JsonObject:
         self._enter("safe", deadline_seconds)
         lost = [{"name": name, "size": 10, "why": "no peer has it"} for name in sorted(self.held)]
         return {"safe": not lost, "lost": lost, "unprotected": [], "complete": True, "seconds": 0.1}
 
-    async def verify(self, rebuild: bool) -> AsyncIterator[Facts]:
+    async def verify(self, rebuild: bool) -> AsyncIterator[JsonObject]:
         self._enter("verify", rebuild)
         for row in self.verify_rows:
             yield row
 
-    async def token(self, ttl_seconds: float, uses: int, ephemeral: bool) -> Facts:
+    async def token(self, ttl_seconds: float, uses: int, ephemeral: bool) -> JsonObject:
         self._enter("token", (ttl_seconds, uses, ephemeral))
         return {"token": "spore1-word", "expires_at": 1_700_000_000.0, "uses": uses, "ephemeral": ephemeral}
 
-    async def revoke(self, node: str) -> Facts:
+    async def revoke(self, node: str) -> JsonObject:
         self._enter("revoke", node)
         return {"node": node, "revoked_at": 1_700_000_000}
 
-    async def renew(self) -> Facts:
+    async def renew(self) -> JsonObject:
         self._enter("renew")
         return {"node": NODE, "not_after": 1_700_000_000, "signing": "ab", "certificate": "ab", "authorities": []}
 
-    async def remove(self, node: str) -> Facts:
+    async def remove(self, node: str) -> JsonObject:
         self._enter("remove", node)
         return {"node": node, "removed": True, "revoked_at": 1_700_000_000}
 
-    async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> Facts:
+    async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> JsonObject:
         self._enter("drain", (copies, deadline_seconds, undo))
         why = "" if self.drained else "3 artifacts or more depend on this node"
         return {"safe": self.drained, "draining": not undo, "at_risk": {"artifacts": 0, "bytes": 0}, "why": why}
 
-    async def progress(self, name: str) -> Facts:
+    async def progress(self, name: str) -> JsonObject:
         self._enter("progress", name)
         self._named(name)
         return {
@@ -371,7 +373,7 @@ class FakeDoor:
             "transfers": [],
         }
 
-    async def plan(self, name: str) -> Facts:
+    async def plan(self, name: str) -> JsonObject:
         self._enter("plan", name)
         self._named(name)
         place = {"node": NODE, "store": "00" * 16, "domain": "x", "role": "worker"}
@@ -381,16 +383,16 @@ class FakeDoor:
             "holders": [holder], "others": [{"node": "node-b", "why": "it is down"}], "pinned": [],
         }  # fmt: skip
 
-    async def broadcast(self, name: str) -> Facts:
+    async def broadcast(self, name: str) -> JsonObject:
         self._enter("broadcast", name)
         return self._delivery(name)
 
-    async def delivery(self, name: str) -> Facts:
+    async def delivery(self, name: str) -> JsonObject:
         self._enter("delivery", name)
         self.delivered += 1
         return self._delivery(name)
 
-    def _delivery(self, name: str) -> Facts:
+    def _delivery(self, name: str) -> JsonObject:
         self._named(name)
         done = self.delivered >= 2
         rest = {"state": "delivered", "seconds": 2.0} if done else {"state": "fetching", "seconds": None}
@@ -405,24 +407,24 @@ class FakeDoor:
             ],
         }  # fmt: skip
 
-    async def pin(self, name: str, node: str, pinned: bool) -> Facts:
+    async def pin(self, name: str, node: str, pinned: bool) -> JsonObject:
         self._enter("pin", (name, node, pinned))
         return {"name": name, "node": node or NODE, "pinned": pinned}
 
-    async def age(self, glob: str | None) -> list[Facts]:
+    async def age(self, glob: str | None) -> list[JsonObject]:
         self._enter("age", glob)
         facts = {"kind": "model", "name": "model/a", "version_at": 5.0, "age_seconds": 60.0, "copies": 1, "needed": 2}
         return [{"prefix": "model/", **facts, "stale": ["node-b"]}]
 
-    async def targets(self) -> list[Facts]:
+    async def targets(self) -> list[JsonObject]:
         self._enter("targets")
         return []
 
-    async def recommend(self) -> list[Facts]:
+    async def recommend(self) -> list[JsonObject]:
         self._enter("recommend")
         return [{"action": "copy", "name": "model/a", "from": NODE, "to": "node-b", "why": "x", "by_itself": True}]
 
-    async def expire(self, glob: str, older_seconds: float) -> Facts:
+    async def expire(self, glob: str, older_seconds: float) -> JsonObject:
         self._enter("expire", (glob, older_seconds))
         names = [name for name in self.held if fnmatch.fnmatchcase(name, glob)]
         for name in names:

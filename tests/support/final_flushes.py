@@ -44,8 +44,8 @@ class Farewell:
 
     seconds: float
     code: int
-    debt_bytes: int
-    debts: dict[str, str]  # name → plain hash, of what was at risk when the signal was sent
+    backlog_bytes: int
+    backlog: dict[str, str]  # name → plain hash, of what was at risk when the signal was sent
     lost: list[str]  # names whose bytes nobody else has, by looking at their disks
     named: list[str]  # names that the log calls safe nowhere else
     log: list[str] = field(repr=False)
@@ -101,10 +101,10 @@ def end(fleet: LocalFleet, artifacts: Mapping[str, bytes], number: int, budget_s
     seconds = time.monotonic() - began
     log = node.log.read_text(errors="replace").splitlines()[before:]
     held = set().union(*(held_by(fleet, name) for name in fleet.nodes if name != GOING))
-    debts = {name: plain for name, plain in hashes.items() if name in risks}
+    backlog = {name: plain for name, plain in hashes.items() if name in risks}
     lost = sorted(name for name, plain in hashes.items() if plain not in held)
     named = sorted(name for name in hashes for line in log if f" {name} (" in line and "on this disk alone" in line)
-    return Farewell(seconds, code, sum(risks.values()), debts, lost, named, log)
+    return Farewell(seconds, code, sum(risks.values()), backlog, lost, named, log)
 
 
 @contextmanager

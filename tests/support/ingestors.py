@@ -12,7 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from node.ingest.ingestor import Intake
+from node.ingest.ingestor import Ingestor
 from protocol.effects import Answer, Report
 from protocol.events import Event, Put, RootKnown, Withdrawn
 from protocol.fleet import Fleet, Kind, Routing
@@ -41,7 +41,7 @@ class Memory:
     boot: int = 2
 
     @property
-    def shelf(self) -> Memory:
+    def thread_catalog(self) -> Memory:
         return self
 
     def sketch(self) -> SimpleNamespace:
@@ -94,11 +94,11 @@ class Node:
         self.root_known = 0
         self.without_folders: tuple[str, ...] = ()  # members that would refuse a folder
         self.is_durable: Callable[[Digest], bool] = lambda digest: True
-        self.intake: Intake | None = None  # of this life
+        self.ingestor: Ingestor | None = None  # of this life
 
     def lacks(self, folder: str) -> str:
         """What a folder still lacks, as its intake sees it."""
-        return self.intake.folders.incomplete().get(folder, "") if self.intake is not None else ""
+        return self.ingestor.folders.incomplete().get(folder, "") if self.ingestor is not None else ""
 
     def old(self, path: str, content: bytes = b"old") -> Path:
         written = self.bench.write(path, content)
@@ -115,24 +115,31 @@ class Node:
 
         async def story() -> None:
             with ThreadPoolExecutor(2) as threads:
-                intake = Intake(
-                    *(self.name, self.root, lambda: self.fleet, self.bench.depot, cast(Manifest, self.memory), threads),
+                ingestor = Ingestor(
+                    *(
+                        self.name,
+                        self.root,
+                        lambda: self.fleet,
+                        self.bench.blobstore,
+                        cast(Manifest, self.memory),
+                        threads,
+                    ),
                     *(self._post, self.reports.append, lambda: True, _never_answered, lambda: self.without_folders),
                     self.is_durable,
                 )
-                self.intake = intake
-                await intake.start()
+                self.ingestor = ingestor
+                await ingestor.start()
                 try:
                     await until(lambda: self.puts.keys() >= set(wanted), f"{wanted} to be put")
                     await until(self.memory.scanned, "the first scan to count as ended")
                     await until(lambda: self.root_known == 1 or not known, "the core to be told that the root is known")
                     await until(
-                        lambda: not trouble or trouble in intake.databases.troubles(), f"trouble with {trouble}"
+                        lambda: not trouble or trouble in ingestor.databases.troubles(), f"trouble with {trouble}"
                     )
                     await until(until_then, "what a test waits for")
                 finally:
-                    self.troubles = intake.databases.troubles()
-                    await intake.stop()
+                    self.troubles = ingestor.databases.troubles()
+                    await ingestor.stop()
 
         run(story)
 

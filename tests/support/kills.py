@@ -32,10 +32,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from blake3 import blake3
 
 from node.demo.game import SelfPlay
-from node.demo.local_fleet import FleetTrouble, LocalFleet
+from node.demo.local_fleet import LocalFleet, LocalFleetError
 from node.ingest.open_files import SIZE_BYTES_MIN
 from node.ipc.client import Client, request_line
-from node.ipc.errors import AgentRefused, CommandFailed
+from node.ipc.errors import AgentResponseError, CommandError
 from tests.support.promises import Attempt, Promises, broken_databases, broken_promises, recorded_versions
 from tests.support.tallies import (
     AIMED_CHUNKS_MAX,
@@ -138,9 +138,9 @@ class Putter(Writer):
                     sending.join()
         except TimeoutError as silent:
             raise AssertionError(f"{self.node} neither answered a put nor died in {SETTLE_SECONDS:g} s") from silent
-        except AgentRefused as refused:
+        except AgentResponseError as refused:
             raise AssertionError(f"{self.node} refused a put: {refused.sentence}") from refused
-        except (CommandFailed, OSError):
+        except (CommandError, OSError):
             self.promises.unanswered(what, len(waiting))
 
 
@@ -162,9 +162,9 @@ class Files(Writer):
         attempt = self.promises.attempt(self.node, name, blake3(content).hexdigest(), len(content))
         path.parent.mkdir(parents=True, exist_ok=True)
         if slot % 2:
-            draft = path.with_name(f".{path.name}.part")
-            draft.write_bytes(content)
-            draft.rename(path)
+            temp_file = path.with_name(f".{path.name}.part")
+            temp_file.write_bytes(content)
+            temp_file.rename(path)
         else:
             self._write_slowly(path, content)
         self._until_accepted(name, attempt.blake3)
@@ -180,7 +180,7 @@ class Files(Writer):
 
     def _until_accepted(self, name: str, wanted: str, copies: int = 0) -> None:
         while not self.ending.wait(0.05):
-            with suppress(CommandFailed, OSError):
+            with suppress(CommandError, OSError):
                 found = self.fleet.ask(self.node, "where", name=name)
                 if found["blake3"] == wanted and found["copies"] >= copies:
                     return
@@ -204,9 +204,9 @@ class Weights(Files):
             file.write(content[:PIECE_BYTES])
         self._until_everywhere(attempt)
         content = trained(content)
-        attempt, draft = self._attempt(content), path.with_name(f".{path.name}.part")
-        draft.write_bytes(content)
-        draft.rename(path)
+        attempt, temp_file = self._attempt(content), path.with_name(f".{path.name}.part")
+        temp_file.write_bytes(content)
+        temp_file.rename(path)
         self._until_everywhere(attempt)
         self.ending.wait(2 * self.random.random())
 
@@ -332,7 +332,7 @@ def run(kills: int, seed: int, folder: Path) -> tuple[list[str], dict[str, int]]
         problems += _unrecorded_copies(fleet)
     counts = killer.counts + promises.counts + Counter(fleet.counts())
     counts["games played"] = play.games
-    counts["names"] = len(promises.owed())
+    counts["names"] = len(promises.unreplicated())
     counts["WAL segments written"] = sum(killer.wal_segments.values())
     counts["torn WAL tails cut"] = sum(_lines(fleet, name, "wal_recovered:") for name in HOSTS)
     return problems, dict(sorted(counts.items()))
@@ -357,17 +357,17 @@ def settled(fleet: LocalFleet) -> Iterator[str]:
 def left_behind(fleet: LocalFleet) -> Iterator[str]:
     """Guesses go: at a start, at the word of their origin, or when their lease ends."""
 
-    def drafts() -> list[Path]:
+    def temp_files() -> list[Path]:
         return [path for node in fleet.nodes.values() for path in node.root.glob(".spore/staging/*/draft-*")]
 
-    if not _comes(fleet, lambda: not drafts()):
-        yield from (f"{path} is left behind" for path in drafts())
+    if not _comes(fleet, lambda: not temp_files()):
+        yield from (f"{path} is left behind" for path in temp_files())
 
 
 def _comes(fleet: LocalFleet, condition: Callable[[], bool]) -> bool:
     try:
         return bool(fleet.until(condition, "", SETTLE_SECONDS))
-    except FleetTrouble:
+    except LocalFleetError:
         return False
 
 

@@ -24,13 +24,13 @@ from node.network.web import Pace, Web
 from node.pki.identity import Identity, begin_join, init_identity, install_identity
 from node.pki.rejection_log import RefusalLog
 from node.pki.tls import IdentityContexts, client_context
-from node.pki.tokens import BOOK_FILE, TokenBook
+from node.pki.tokens import BOOK_FILE, TokenStore
 from protocol.chunks import Hasher
 from protocol.effects import Report
 from protocol.events import Challenged, Event
 from protocol.messages import Hello
 from protocol.values import Digest, Member
-from storage.errors import BlobChanged
+from storage.errors import BlobChangedError
 
 WEB = ["http/1.1"]
 NOW = int(time.time())
@@ -68,7 +68,7 @@ class MemoryBlob:
 
     def check(self) -> None:
         if self._changed:
-            raise BlobChanged("the file no longer holds what it did")
+            raise BlobChangedError("the file no longer holds what it did")
 
     def fileno(self) -> int:
         return -1
@@ -146,7 +146,7 @@ class Node:
             limits=session_limits,
             behind=lambda: self.is_behind,
         )
-        self.book = TokenBook(identity.folder / BOOK_FILE)
+        self.book = TokenStore(identity.folder / BOOK_FILE)
         self.issuer = Issuer(
             lambda: self.contexts.identity,
             self.book,

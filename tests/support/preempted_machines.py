@@ -19,7 +19,7 @@ from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client, request_line
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from tests.support.final_flushes import held_by
 from tests.support.vanishing import newcomer
 
@@ -75,7 +75,7 @@ def _until(
     made: Written,
 ) -> None:
     number = 0
-    with suppress(CommandFailed, OSError, sqlite3.Error):  # its machine is gone
+    with suppress(CommandError, OSError, sqlite3.Error):  # its machine is gone
         while not stop.is_set():
             use(fleet, name, made, number)
             number += 1

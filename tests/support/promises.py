@@ -65,7 +65,7 @@ class Promises:
     def ever(self, name: str) -> set[str]:
         return {attempt.blake3 for attempt in self.attempts.get(name, ())}
 
-    def owed(self) -> list[str]:
+    def unreplicated(self) -> list[str]:
         """The names of which a version was accepted."""
         return sorted(name for name in self.attempts if self.current(name))
 
@@ -74,7 +74,7 @@ def broken_promises(fleet: LocalFleet, promises: Promises, hashes: dict[str, dic
     """One sentence for each promise that does not hold. `hashes`: node → file below its root → plain BLAKE3."""
     risks = {row["name"]: row["why"] for node in fleet.nodes for row in fleet.ask(node, "risk")}
     held = {node: set(files.values()) for node, files in hashes.items()}
-    for name in promises.owed():
+    for name in promises.unreplicated():
         yield from _name_promises(fleet, promises, name, held, risks)
     for name in {row["name"] for node in fleet.nodes for row in fleet.rows(node, "ls")}:
         if name not in promises.attempts and not name.endswith(".db"):

@@ -75,7 +75,7 @@ class World:
         """Artifacts of these sizes are accepted."""
         made = []
         for size in sizes:
-            number = len(self.alpha.replica.debts.open) + 10
+            number = len(self.alpha.core.backlog.open) + 10
             put = e.Put(0, f"{kind}/training/{number}", digest(number), digest(number + 10**6), size, 0o644,
                         f.Inline(b""), None)  # fmt: skip
             before = len(self.alpha.effects)

@@ -78,7 +78,7 @@ class Life:
     swim: Swim
     sessions: dict[str, Life] = field(default_factory=dict)
     dialling: dict[str, None] = field(default_factory=dict)
-    doors: dict[tuple[str, int], Callable[[bool], None]] = field(default_factory=dict)  # who waits for a verdict
+    apis: dict[tuple[str, int], Callable[[bool], None]] = field(default_factory=dict)  # who waits for a verdict
     side: int | None = None  # of a cut; None: as the world says of this name
     up: bool = True
     stalled: bool = False
@@ -253,14 +253,14 @@ class World:
                             self._session_ends(peer, life)
                 case Verdict():
                     life.verdicts.append(output)
-                    life.doors.pop((output.peer, output.instance))(output.admitted)
+                    life.apis.pop((output.peer, output.instance))(output.admitted)
                 case Wake():
                     at_ms = output.at_ms
                     self.after(at_ms - self.now_ms, lambda: self.do(life, lambda: self._wake(life)))
 
     def _enrol(self, life: Life, node: str) -> None:
         """A node outside the hosts file is given its places, as its row would have the driver do."""
-        rings = life.swim.circle.rings
+        rings = life.swim.swim_state.rings
         if node not in rings:
             life.swim.enrol(Rings.build([*((n, domain_of(n)) for n in rings.a.order), (node, domain_of(node))]))
 
@@ -323,9 +323,9 @@ class World:
                 self.do(dialler, lambda: self._dial_failed(dialler, acceptor.name))
 
         key = (dialler.name, dialler.instance)
-        if not dialler.up or key in acceptor.doors:
+        if not dialler.up or key in acceptor.apis:
             return
-        acceptor.doors[key] = verdict
+        acceptor.apis[key] = verdict
         asked = acceptor.swim.on_challenge(dialler.name, dialler.swim.incarnation, dialler.instance, self.now_ms)
         self.perform(acceptor, asked)
 

@@ -14,7 +14,7 @@ from typing import Any
 from protocol import effects as f
 from protocol import events as e
 from protocol import messages as m
-from protocol.core import Replica
+from protocol.core import NodeCore
 from protocol.fleet import Fleet
 from protocol.values import Batch, Rows
 from protocol.wire.codec import decode, encode
@@ -61,8 +61,8 @@ def manifest_of(folder: Path, node: str) -> Iterator[AtOnce]:
 
 def bench_on(manifest: AtOnce, of: Fleet | None = None) -> Bench:
     alpha = Bench(of=of)
-    alpha.catalogue = manifest  # type: ignore[assignment]
-    alpha.replica = Replica("alpha", alpha.store, alpha.fleet, manifest.manifest, Random(0), 1)
+    alpha.catalog = manifest  # type: ignore[assignment]
+    alpha.core = NodeCore("alpha", alpha.store, alpha.fleet, manifest.manifest, Random(0), 1)
     return alpha
 
 

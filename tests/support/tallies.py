@@ -136,11 +136,11 @@ def _count(owner: type, method: str, letters: Callable[[Any], bytes]) -> None:
 if __name__ == "__main__":
     from node.bulk.xor_delta import DifferenceReader
     from node.cli import main
-    from storage.blobstore.speculative import Guesses
+    from storage.blobstore.speculative import SpeculativeStaging
 
     die_with_the_parent()
     _write_small_files_directly()
-    _count(Guesses, "write", lambda _: GUESSED)
-    _count(Guesses, "fill", lambda size_bytes: USED * (size_bytes // CHUNK_BYTES))
+    _count(SpeculativeStaging, "write", lambda _: GUESSED)
+    _count(SpeculativeStaging, "fill", lambda size_bytes: USED * (size_bytes // CHUNK_BYTES))
     _count(DifferenceReader, "read_chunk", lambda made: MADE * made)
     main()

@@ -12,8 +12,8 @@ import pytest
 
 from node.bulk.client import Job
 from node.bulk.progress import Meter
-from node.transports.base import Kit
-from node.transports.failover import Carrier
+from node.transports.base import TransportContext
+from node.transports.failover import Failover
 from protocol.effects import Fetch
 from protocol.fleet import Fleet, Host
 from protocol.values import Record
@@ -44,10 +44,10 @@ class Fetcher:
         self.fleet = Fleet("fleet", hosts=hosts or {})
         self.reserved: dict[bytes, int] = {}
         self.refusal = ""
-        self.workshop = node.shelf.bench.store.own / "transports"
-        self.kit = Kit(
+        self.workshop = node.thread_catalog.bench.store.own / "transports"
+        self.kit = TransportContext(
             node.name,
-            node.shelf,
+            node.thread_catalog,
             node.transfers.connections,
             self.workshop,
             self._reserve,
@@ -57,7 +57,7 @@ class Fetcher:
             node.addresses.get,
             lambda *told: node.heard.add(node.heard.wrong, told),
         )
-        self.carrier = Carrier(
+        self.carrier = Failover(
             self.kit,
             lambda: relays,
             lambda peer: node.guards.shut(peer, "p2p_http"),
@@ -78,7 +78,7 @@ class Fetcher:
 
     def has(self, record: Record, content: bytes) -> bool:
         left = list(self.workshop.glob("*")) if self.workshop.exists() else []
-        return self.node.shelf.arrived_bytes(record) == content and not left and not self.reserved
+        return self.node.thread_catalog.arrived_bytes(record) == content and not left and not self.reserved
 
 
 def lender(folder: Path, path: Path, content: bytes, size: int | None = None, rate: int | None = None) -> str:

@@ -19,7 +19,7 @@ from blake3 import blake3
 from node.config import HOSTS_FILE_NAME
 from node.demo.local_fleet import LocalFleet, Node, free_ports
 from node.ipc.client import Client, request_line
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.pki.identity import Identity
 from tests.support.agents import started
 from tests.support.final_flushes import held_by
@@ -99,7 +99,7 @@ def _use(
 ) -> None:
     """Put, one after the other, until the node is gone; the next life's replace them, so that disks do not fill up."""
     number = 0
-    with suppress(CommandFailed, OSError), Client(fleet.nodes[name].folder) as client:
+    with suppress(CommandError, OSError), Client(fleet.nodes[name].folder) as client:
         while not stop.is_set():
             content = os.urandom(8) + random.randbytes(SIZE_BYTES - 8)
             put = Put(blake3(content).hexdigest())

@@ -11,7 +11,7 @@ from protocol import messages as m
 from protocol.sketch.fingerprints import PREFIXES
 from protocol.sketch.sketch import Sketch
 from protocol.swim import claims as c
-from protocol.values import ChunkRange, Holding, Member, Parcel, Presence, Record, Rows, State
+from protocol.values import ChunkRange, Holding, Member, OfferItem, Presence, Record, Rows, State
 from protocol.wire import codec as wire
 from protocol.wire.claims import INCARNATION_MAX
 from protocol.wire.codec import encode
@@ -51,17 +51,17 @@ MESSAGES: dict[str, m.Message] = {
     "nack": c.Nack(6),
     "claims": c.Claims((CLAIM, c.Claim("gamma", c.Standing.LEFT, 3))),
     "questions": c.Questions((CLAIM,)),
-    "view fold": c.ViewFold(1 << 63),
+    "view fold": c.ViewChecksum(1 << 63),
     "view buckets": c.ViewBuckets(tuple(range(c.BUCKETS))),
     "view page": c.ViewPage((CLAIM,), (0, 63)),
-    "offer": m.Offer(11, (Parcel(RECORD, (ChunkRange(0, 1),)), Parcel(replace(RECORD, hlc=1))), 4),
+    "offer": m.Offer(11, (OfferItem(RECORD, (ChunkRange(0, 1),)), OfferItem(replace(RECORD, hlc=1))), 4),
     "take": m.Take(11, ("", m.BUSY), ((ChunkRange(2, 3), ChunkRange(9, 1)), ())),
     "receipt": m.Receipt(11, (HOLDING,), ((D2, "the disk is full"),)),
     "ask": m.UploadRequest(12, (D1, D2)),
     "unreachable": m.Unreachable(7),
-    "inquiry": m.Inquiry("alpha", "beta", (RECORD.key,), answer=True),
+    "inquiry": m.IndirectQuery("alpha", "beta", (RECORD.key,), answer=True),
     "confirm": m.Confirm((D1, D2)),
-    "shares": m.MateHello(b"\1" * 16, b"\2" * 16),
+    "shares": m.RootPeerHello(b"\1" * 16, b"\2" * 16),
     "confirmed": m.Confirmed((D1, D2), (D2,)),
     "farewell": m.Farewell(
         3, 900, (m.Saved("beta", 2, 600),), 1, 300, 1, 300, (m.Unsafe(RECORD.key, D1, 300, 0, "the time was over"),)
@@ -163,11 +163,11 @@ messages = st.one_of(
     st.builds(c.Nack, numbers),
     st.builds(c.Claims, few(claims)),
     st.builds(c.Questions, few(claims)),
-    st.builds(c.ViewFold, prints),
+    st.builds(c.ViewChecksum, prints),
     st.builds(c.ViewBuckets, st.lists(prints, min_size=c.BUCKETS, max_size=c.BUCKETS).map(tuple)),
     st.builds(c.ViewPage, few(claims), few(st.integers(0, c.BUCKETS - 1))),
     st.builds(m.Prints, st.integers(0, PREFIXES - 1), st.just(PREFIXES), few(prints)),
-    st.builds(m.Offer, numbers, few(st.builds(Parcel, records, stripes)), numbers),
+    st.builds(m.Offer, numbers, few(st.builds(OfferItem, records, stripes)), numbers),
     st.lists(st.tuples(sentences, stripes), max_size=3).flatmap(
         lambda pairs: st.builds(
             m.Take, numbers, st.just(tuple(why for why, _ in pairs)), st.just(tuple(gaps for _, gaps in pairs))
@@ -176,7 +176,7 @@ messages = st.one_of(
     st.builds(m.Receipt, numbers, few(holdings), few(st.tuples(digests, sentences))),
     st.builds(m.UploadRequest, numbers, few(digests)),
     st.builds(m.Unreachable, numbers),
-    st.builds(m.Inquiry, nodes, nodes, few(records.map(lambda r: r.key)), st.booleans()),
+    st.builds(m.IndirectQuery, nodes, nodes, few(records.map(lambda r: r.key)), st.booleans()),
     st.builds(
         m.Farewell,
         *[st.integers(0, 9)] * 2,

@@ -18,7 +18,7 @@ from spore.connection import Connection, Limit, Location, call
 from spore.errors import NotFound
 from spore.getting import Incoming
 from spore.looking import listed
-from spore.values import Facts
+from spore.values import JsonObject
 
 
 class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
@@ -46,7 +46,7 @@ class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         rows = [found.get(name) or _folder(name) for name in ([path] if is_file else names)]
         return rows if detail else [row["name"] for row in rows]
 
-    def info(self, path: str, **_: Any) -> Facts:
+    def info(self, path: str, **_: Any) -> JsonObject:
         path = self._strip_protocol(path)
         found = call(self.directory, lambda agent: _known(agent, path)) if path else {}
         if path and path not in found and not any(name.startswith(f"{path}/") for name in found):
@@ -83,7 +83,7 @@ class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     mkdir = makedirs = rmdir = rm_file = _rm = cp_file = _refuse
 
 
-def _known(agent: Connection, path: str) -> dict[str, Facts]:
+def _known(agent: Connection, path: str) -> dict[str, JsonObject]:
     """What is known at and below a path, by name; also of the folder that it is, or lies in."""
     rows = [*listed(agent, escape(path)), *listed(agent, f"{escape(path)}/*")] if path else listed(agent, None)
     found = {row["name"]: _folder(row["name"]) if row.get("folder") else _file(row["name"], row) for row in rows}
@@ -98,14 +98,14 @@ def _known(agent: Connection, path: str) -> dict[str, Facts]:
     return found
 
 
-def _file(name: str, row: Facts) -> Facts:
-    said: Facts = {
+def _file(name: str, row: JsonObject) -> JsonObject:
+    said: JsonObject = {
         key: row[key] for key in ("digest", "modified_at") if key in row
     }  # caches see by them that it is another
     return {"name": name, "size": row["size"], "type": row.get("type", "file"), **said}
 
 
-def _folder(name: str) -> Facts:
+def _folder(name: str) -> JsonObject:
     return {"name": name, "size": 0, "type": "directory"}
 
 

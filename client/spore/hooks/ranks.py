@@ -97,7 +97,7 @@ class Ranks:
         finally:
             for path, _, _ in () if self.rank else lacking:
                 with suppress(OSError):
-                    _draft(folder / path).unlink()
+                    _temp_file(folder / path).unlink()
 
     def _carry(self, path: Path, sender: int, file: File) -> OSError | None:
         """One file into its draft at the first rank. Whatever a disk says, all pieces travel: both stay in step."""
@@ -109,7 +109,7 @@ class Ranks:
             if piece and not self.rank:
                 self._dist.recv(torch.frombuffer(piece, dtype=torch.uint8), sender, group=self._group)
             try:
-                _read_into(piece, path, at) if self.rank else _write(piece, _draft(path), at)
+                _read_into(piece, path, at) if self.rank else _write(piece, _temp_file(path), at)
             except OSError as problem:
                 failure = problem
             if piece and self.rank:
@@ -139,7 +139,7 @@ def _files(folder: Path) -> dict[str, File]:
     return found
 
 
-def _draft(path: Path) -> Path:
+def _temp_file(path: Path) -> Path:
     return path.with_name(f".{path.name}.part")
 
 
@@ -150,19 +150,19 @@ def _read_into(piece: bytearray, path: Path, at: int) -> None:
             raise OSError(f"{path} was cut off while it was sent to the first rank")
 
 
-def _write(piece: bytearray, draft: Path, at: int) -> None:
-    draft.parent.mkdir(parents=True, exist_ok=True)
-    with draft.open("ab" if at else "wb") as file:
+def _write(piece: bytearray, temp_file: Path, at: int) -> None:
+    temp_file.parent.mkdir(parents=True, exist_ok=True)
+    with temp_file.open("ab" if at else "wb") as file:
         file.write(piece)
 
 
 def _publish(files: dict[Path, File]) -> None:
     """Each with its writer's time: by that, the next save into this folder is known to be newer."""
     for path, file in files.items():
-        draft = _draft(path)
-        draft.chmod(file.mode)
-        os.utime(draft, ns=(file.mtime_ns, file.mtime_ns))
-        draft.rename(path)
+        temp_file = _temp_file(path)
+        temp_file.chmod(file.mode)
+        os.utime(temp_file, ns=(file.mtime_ns, file.mtime_ns))
+        temp_file.rename(path)
 
 
 def _raise_any(failures: list[OSError | None]) -> None:

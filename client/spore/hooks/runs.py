@@ -118,7 +118,7 @@ class Run:
             self.saved = None
             ranks.assemble(path)
             self.saved = saved = ranks.first(lambda: self._put(path))
-            self.fits_bytes = ranks.first(lambda: self._room(saved))
+            self.fits_bytes = ranks.first(lambda: self._space(saved))
             if self.wait:
                 self.saved = ranks.first(lambda: self._waited_for(saved))
         except (api.SporeError, OSError) as problem:
@@ -152,7 +152,7 @@ class Run:
                 "it stays accepted here"
             )
 
-    def _room(self, saved: api.Saved) -> int | None:
+    def _space(self, saved: api.Saved) -> int | None:
         status = api.status(directory=self.directory)
         at_risk = status.facts["survival"]["lost_bytes"]
         if status.fits_bytes is not None and not self.wait and status.fits_bytes + at_risk < saved.size:

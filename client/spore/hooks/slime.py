@@ -82,15 +82,15 @@ def _is_here(folder: Path, prefix: str) -> bool:
 
 def _fetch(name: str, folder: Path) -> None:
     """What lies under its name is of another run, or the trainer's own of this one: it goes once ours is whole."""
-    draft, until = folder.with_name(MARKS) / "coming", time.monotonic() + HEARD_SECONDS
-    shutil.rmtree(draft, ignore_errors=True)
+    temp_file, until = folder.with_name(MARKS) / "coming", time.monotonic() + HEARD_SECONDS
+    shutil.rmtree(temp_file, ignore_errors=True)
     while not api.ls(escape(name)):
         if time.monotonic() > until:
             raise api.NotFound(f"there is no {name}; do the trainers have the same ${VARIABLE}, and a node that is up?")
         pause(LOOK_SECONDS)
-    api.get(name, draft)
+    api.get(name, temp_file)
     shutil.rmtree(folder, ignore_errors=True)
-    draft.rename(folder)
+    temp_file.rename(folder)
 
 
 def _is_delta(folder: Path) -> bool:

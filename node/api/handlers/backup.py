@@ -7,7 +7,7 @@ import time
 from typing import TYPE_CHECKING
 
 from node.backup.buckets import Fate
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 from node.safety.backups import verify
 from protocol.clock import SCANNED_MAX
 from protocol.names import called, folder_name
@@ -26,28 +26,28 @@ HINT = "name one in `allowed_external_storage` of the hosts file, as {url: s3://
 
 
 class OutsideAnswers:
-    """The part of `node.ipc.interface.Door` that speaks of them, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that speaks of them, for one running agent."""
 
     agent: Agent
 
-    async def verified_outside(self, record: Record, timeout_seconds: float) -> Facts:
-        """Every bucket that takes this version is asked, whatever was seen there before. Raises DoorError."""
+    async def verified_outside(self, record: Record, timeout_seconds: float) -> JsonObject:
+        """Every bucket that takes this version is asked, whatever was seen there before. Raises ApiError."""
         buckets = self.agent.external.buckets
         if not (taking := buckets.taking(record)):
-            raise DoorError(f"no bucket of this node takes {called(record.name)}; {HINT}", EXIT_USAGE)
+            raise ApiError(f"no bucket of this node takes {called(record.name)}; {HINT}", EXIT_USAGE)
         until = time.monotonic() + (timeout_seconds or math.inf)
         fates = await buckets.bring({uploads: [record] for uploads in taking}, until)
         if len(fates) < len(taking):
-            raise DoorError(f"{called(record.name)} was deleted before it was in every bucket")
+            raise ApiError(f"{called(record.name)} was deleted before it was in every bucket")
         if missing := [fate for fate in fates if not fate.url]:
-            raise DoorError(f"{called(record.name)} is not in {missing[0].bucket}: {missing[0].why}")
+            raise ApiError(f"{called(record.name)} is not in {missing[0].bucket}: {missing[0].why}")
         return {"name": record.name, "digest": fates[0].record.digest.hex(), "outside": [fate.url for fate in fates]}
 
     def require_bucket(self) -> None:
         if not self.agent.external.buckets.each:
-            raise DoorError(f"this node has no bucket; {HINT}", EXIT_USAGE)
+            raise ApiError(f"this node has no bucket; {HINT}", EXIT_USAGE)
 
-    async def all_outside(self, until: float) -> Facts:
+    async def all_outside(self, until: float) -> JsonObject:
         """Bring all that was written here to the buckets that take it, until a monotonic time."""
         buckets, written = self.agent.external.buckets, await self._written()
         taken = {each: [record for record in written if self._is_due(each, record)] for each in buckets.each.values()}
@@ -70,21 +70,21 @@ class OutsideAnswers:
         """A bucket with a schedule gets older versions only where nobody else has them."""
         if uploads.path_of(record) is None:
             return False
-        older_too = OPEN_MARK not in record.meta and (uploads.live or record.key in self.agent.replica.debts.open)
+        older_too = OPEN_MARK not in record.meta and (uploads.live or record.key in self.agent.core.backlog.open)
         return older_too or uploads.is_newest(record)
 
     async def _written(self) -> list[Record]:
         """What this node or a mate of it has accepted, and what its users have here under another's record. Not what is
         lost already."""
-        agent, ctx = self.agent, self.agent.replica.ctx
+        agent, ctx = self.agent, self.agent.core.ctx
         writers = {agent.node, *(node for node in agent.fleet.hosts if ctx.writer(node) == ctx.writer(agent.node))}
-        writers |= {node for node, mate in agent.replica.mates.mates.items() if mate.seen}
+        writers |= {node for node, root_peer in agent.core.root_peers.root_peers.items() if root_peer.seen}
         found = []
         async for page in agent.manifest.queries.written_by(writers):
             found += [record for record, is_kept in page if is_kept or agent.pending.protects(record.digest)]
         return found
 
-    def with_outside(self, rows: list[Facts], cluster: bool = False) -> list[Facts]:
+    def with_outside(self, rows: list[JsonObject], cluster: bool = False) -> list[JsonObject]:
         """Rows of `risk`; where a bucket is known to have one, it says so."""
         buckets = self.agent.external.buckets
         for row in rows if buckets.each else ():
@@ -99,5 +99,5 @@ class OutsideAnswers:
         return rows
 
 
-def _missing_row(fate: Fate) -> Facts:
+def _missing_row(fate: Fate) -> JsonObject:
     return {"name": fate.record.name, "size": fate.record.size, "bucket": fate.bucket, "why": fate.why}

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import DoorError, Facts
+from node.ipc.interface import ApiError, JsonObject
 from protocol import effects as f
 from protocol import events as e
 from protocol.clock import stamp_ms
@@ -21,25 +21,25 @@ if TYPE_CHECKING:
 
 
 class BroadcastAnswers:
-    """The part of `node.ipc.interface.Door` that speaks of one to many, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that speaks of one to many, for one running agent."""
 
     agent: Agent
     asked: Callable[[Callable[[int], e.Event]], Awaitable[f.Answer]]  # see `PolicyAnswers`
     newest: Callable[[str], Record]
     plan_of: Callable[[Record, Kind], Plan]
 
-    async def broadcast(self, name: str) -> Facts:
+    async def broadcast(self, name: str) -> JsonObject:
         """Every eligible node is to hold the newest version of this name, from now on."""
         record = self.newest(name)
         await self.asked(lambda number: e.Declare(number, broadcast_name(name), version_meta(record)))
         return await self.delivery(name)
 
-    async def delivery(self, name: str) -> Facts:
+    async def delivery(self, name: str) -> JsonObject:
         """Where the newest version of a name has arrived, is on its way, or does not go, and why not."""
         record = self.newest(name)
         kind = self.agent.fleet.kind_of(name)
         if kind is None:
-            raise DoorError(f"the hosts file of this node has no kind {record.kind}, so {name} goes nowhere")
+            raise ApiError(f"the hosts file of this node has no kind {record.kind}, so {name} goes nowhere")
         plan = self.plan_of(record, replace(kind, strategy="broadcast"))
         began_ms = self._began_ms(record, kind)
         held = {holding.node: holding for holding in self.agent.manifest.holdings(record.digest) if holding.present}
@@ -57,7 +57,7 @@ class BroadcastAnswers:
         delivered = [row for row in rows if row["state"] == "delivered"]
         nodes = [record.origin, *(row["node"] for row in rows)]
         dialled = [node for node in nodes if self.agent.address_of(node)]
-        uplinks = {node: self.agent.replica.ctx.fleet.egress_bytes_per_second(node) for node in dialled}
+        uplinks = {node: self.agent.core.ctx.fleet.egress_bytes_per_second(node) for node in dialled}
         least = bound(record.size, uplinks, record.origin, len(rows), self._downlinks(rows))
         done = len(delivered) == len(rows)
         spent = max((row["seconds"] for row in delivered), default=0.0)
@@ -75,16 +75,16 @@ class BroadcastAnswers:
             "nodes": [*rows, *skipped],
         }
 
-    def _downlinks(self, rows: list[Facts]) -> dict[NodeId, int]:
+    def _downlinks(self, rows: list[JsonObject]) -> dict[NodeId, int]:
         """Of the receivers whose entry states one."""
         stated = {row["node"]: self.agent.fleet.host(row["node"]).downlink for row in rows}
         return {node: rate.bytes_per_second for node, rate in stated.items() if rate and rate.bytes_per_second}
 
-    def _row(self, record: Record, node: NodeId, holding: Holding | None, began_ms: int) -> Facts:
+    def _row(self, record: Record, node: NodeId, holding: Holding | None, began_ms: int) -> JsonObject:
         if holding is not None:
             seconds = max(0.0, round((stamp_ms(holding.seq) - began_ms) / 1000, 3))
             return {"node": node, "state": "delivered", "bytes_done": record.size, "seconds": seconds, "why": ""}
-        swarms = self.agent.replica.swarms
+        swarms = self.agent.core.swarms
         done = swarms.bytes_of(record.digest, node, record.size)
         fetching = node in swarms.audiences.get(record.digest, {})
         state = "fetching" if fetching else "waiting"

@@ -13,10 +13,10 @@ from node.api.handlers.folder import FolderAnswers
 from node.api.handlers.safety import LOOK_SECONDS_MAX
 from node.ingest.barrier import POLL_SECONDS, look
 from node.ingest.patterns import reserved
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 from protocol.clock import modified_ns
 from protocol.fleet import Kind
-from protocol.names import NameRefused, folder_name, is_folder, name_of
+from protocol.names import InvalidNameError, folder_name, is_folder, name_of
 from protocol.values import OPEN_MARK, Record, State, stores_of
 from storage.archive.tree import read_tree
 
@@ -25,20 +25,20 @@ COMMIT_LOOKS = 500  # until what was taken in is on the disk; a slower one is se
 
 
 class ProgramAnswers(FolderAnswers):
-    """The part of `node.ipc.interface.Door` for programs, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` for programs, for one running agent."""
 
-    async def latest(self, glob: str) -> Facts:
+    async def latest(self, glob: str) -> JsonObject:
         record = self.newest(await self.newest_of(glob))
         return row_of(record, len(stores_of(self.agent.manifest.holdings(record.digest))))
 
     async def take(
         self, path: str, inode: int, inside: list[Any] | None, kind: str, name: str, timeout_seconds: float
-    ) -> Facts:
+    ) -> JsonObject:
         """What a put of this path is called. Where it is watched under this very name it is taken in now, in place:
         a checkpoint needs neither the disk twice nor the way through the socket."""
         inside = inside or []
         if not path.startswith("/") or "\0" in path or not all(isinstance(each, str) for each in inside):
-            raise DoorError("take: 'path' must be absolute, and 'inside' a list of paths", EXIT_USAGE)
+            raise ApiError("take: 'path' must be absolute, and 'inside' a list of paths", EXIT_USAGE)
         fleet = self.agent.fleet
         below, is_dir = await asyncio.to_thread(self._below_root, Path(path), inode)
         watched = await self._watched_as(below, is_dir) if below else None
@@ -46,14 +46,14 @@ class ProgramAnswers(FolderAnswers):
         kind, name = kind or (found.name if found else ""), name or below or Path(path).name
         taken = None
         if watched is not None and (kind, name) == (watched.name, below):
-            with suppress(NameRefused):  # the put says why
+            with suppress(InvalidNameError):  # the put says why
                 taken = await self._in_place(watched, below, is_dir, timeout_seconds or LOOK_SECONDS_MAX)
         kinds = [each.name for each in fleet.kinds]
         return {"kind": kind, "name": name, "kinds": kinds, "taken": taken}
 
     def _below_root(self, path: Path, inode: int) -> tuple[str, bool]:
         """Its path there, and whether it is a folder; none where the client, in a container, sees another thing."""
-        root = Path(os.path.realpath(self.agent.intake.root))
+        root = Path(os.path.realpath(self.agent.ingestor.root))
         if path == root or not path.is_relative_to(root) or ".." in path.parts:
             return "", False
         below = path.relative_to(root).as_posix()
@@ -64,7 +64,7 @@ class ProgramAnswers(FolderAnswers):
         return "", False
 
     async def _watched_as(self, below: str, is_dir: bool) -> Kind | None:
-        fleet, watcher = self.agent.fleet, self.agent.intake.watcher
+        fleet, watcher = self.agent.fleet, self.agent.ingestor.watcher
         if watcher is None or await asyncio.to_thread(watcher.units.find, below) is not None:
             return None
         if is_dir:
@@ -80,32 +80,32 @@ class ProgramAnswers(FolderAnswers):
         of_files = {found.name: found for each in inside if (found := fleet.kind_of_end(f"{path}/{each}"))}
         return kind or (of_files.popitem()[1] if len(of_files) == 1 else None)
 
-    async def _in_place(self, kind: Kind, below: str, is_dir: bool, seconds: float) -> Facts | None:
+    async def _in_place(self, kind: Kind, below: str, is_dir: bool, seconds: float) -> JsonObject | None:
         agent = self.agent
         name = name_of(kind.name, below, agent.node, kind.namespace == "node")
         name = folder_name(name) if is_dir else name
-        late = await look(agent.intake, agent.loop.time() + seconds, below)
-        database = below in agent.intake.databases
+        late = await look(agent.ingestor, agent.loop.time() + seconds, below)
+        database = below in agent.ingestor.databases
         if late and database:  # a put would pass by the watcher, which alone sees that one was begun anew
-            raise DoorError("; ".join(f"{what}: {why}" for what, why in late.items()))
-        record = next(iter(agent.replica.ctx.versions(name)), None)
+            raise ApiError("; ".join(f"{what}: {why}" for what, why in late.items()))
+        record = next(iter(agent.core.ctx.versions(name)), None)
         if late or record is None or record.state is not State.LIVE or OPEN_MARK in record.meta:
             return None
         if not (database or await self._lies_at(record, below)):
             return None
         for _ in range(COMMIT_LOOKS):
             if any(known.key == record.key for known in agent.manifest.versions(name)):
-                held = int(not agent.replica.ctx.excluded)
+                held = int(not agent.core.ctx.excluded)
                 facts = {"name": name, "digest": record.digest.hex(), "size": record.size, "kind": record.kind}
-                copies, needed = len(agent.replica.debts.receipts(record)) + held, agent.replica.ctx.min_copies(record)
+                copies, needed = len(agent.core.backlog.receipts(record)) + held, agent.core.ctx.min_copies(record)
                 return {**facts, "copies": copies, "held": held, "needed": needed, "database": database}
             await asyncio.sleep(POLL_SECONDS)
         return None
 
     async def _lies_at(self, record: Record, below: str) -> bool:
         """Whether what lies at a path right now is this version."""
-        is_dir, path = is_folder(record.name), self.agent.intake.root / below
-        place = self.agent.replica.ctx.place(below + "/" * is_dir)
+        is_dir, path = is_folder(record.name), self.agent.ingestor.root / below
+        place = self.agent.core.ctx.place(below + "/" * is_dir)
         if place is None or place.digest != record.digest:
             return False
         with suppress(OSError):
@@ -116,7 +116,7 @@ class ProgramAnswers(FolderAnswers):
         return False
 
 
-def row_of(record: Record, copies: int) -> Facts:
+def row_of(record: Record, copies: int) -> JsonObject:
     """A row of `ls`."""
     return {
         "name": record.name,
@@ -126,7 +126,7 @@ def row_of(record: Record, copies: int) -> Facts:
         "origin": record.origin,
         "state": record.state.name.lower(),
         "copies": copies,
-        "set_apart_from": record.sibling_of,
+        "set_apart_from": record.conflict_of,
         "folder": is_folder(record.name),
         "modified_at": modified_ns(record) / 1e9,
     }

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.ingest.stability import has_log, look
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 from protocol import effects as f
 from protocol import events as e
 from protocol.names import PEERS_FOLDER, is_folder_path, is_hidden, name_apart
-from protocol.values import SIBLING_OF, Place, Record
+from protocol.values import CONFLICT_OF, Place, Record
 from storage.blobstore.leases import OpenState
 from storage.blobstore.safe_paths import same_file, stamp_of
 from storage.errors import StoreError
@@ -26,23 +26,23 @@ LISTED_MAX = 20  # paths that `status` names; of the others it says how many
 LOOKED_AT_MAX = 1_000  # files below `peers/` of each kind: a look-up and a stat each
 
 
-class SiblingAnswers:
-    """The part of `node.ipc.interface.Door` that speaks of names with several writers, for one running agent."""
+class ConflictAnswers:
+    """The part of `node.ipc.interface.AgentApi` that speaks of names with several writers, for one running agent."""
 
     agent: Agent
     asked: Callable[[Callable[[int], e.Event]], Awaitable[f.Answer]]  # see `PolicyAnswers`
     newest: Callable[[str], Record]
 
-    async def siblings(self, name: str) -> list[Facts]:
+    async def siblings(self, name: str) -> list[JsonObject]:
         """The versions of a name that stay under names of their own."""
         found = await self.agent.manifest.queries.beginning(f"{name}~")
         return [
             {"name": record.name, "size": record.size, "origin": record.origin}
             for record in found
-            if record.sibling_of == name
+            if record.conflict_of == name
         ]
 
-    async def sibling_facts(self) -> Facts:
+    async def sibling_facts(self) -> JsonObject:
         """For `status`: how much is kept so in the cluster, and which paths here are behind."""
         count, size_bytes = await self.agent.manifest.queries.siblings()
         behind = await self._behind()
@@ -72,22 +72,22 @@ class SiblingAnswers:
     def _is_newest(self, place: Place) -> bool:
         """Whether what lies below `peers/` is the newest version of its name, and its path shows another."""
         name = place.path.removeprefix(f"{PEERS_FOLDER}/")
-        known = self.agent.manifest.shelf  # for threads
+        known = self.agent.manifest.thread_catalog  # for threads
         newest, shown = next(iter(known.versions(name)), None), known.place(name.partition("/")[2])
         return newest is not None and newest.digest == place.digest != (shown.digest if shown else b"")
 
-    async def here(self, name: str) -> Facts:
+    async def here(self, name: str) -> JsonObject:
         """Put the newest version under the path of its name; what its user has there is set aside first."""
         record = self.newest(name)
-        path = self.agent.replica.policy.wished_path(record)
-        if path is None or self.agent.replica.ctx.excluded:
-            raise DoorError(
+        path = self.agent.core.policy.wished_path(record)
+        if path is None or self.agent.core.ctx.excluded:
+            raise ApiError(
                 f"{name} has no path in the root of this node; `spore get -o` writes it anywhere", EXIT_USAGE
             )
         aside = await self._set_aside(record, path)
-        if not self.agent.replica.ctx.holds(record.digest):
+        if not self.agent.core.ctx.holds(record.digest):
             await self.asked(lambda number: e.Want(number, record))
-        await self.agent.in_thread(self.agent.depot.recognition.links.allow, path, record.digest)
+        await self.agent.in_thread(self.agent.blobstore.recognition.links.allow, path, record.digest)
         await self.asked(lambda number: e.Follow(number, name))
         return {
             "name": name,
@@ -105,25 +105,25 @@ class SiblingAnswers:
             return ""
         folder = is_folder_path(path)
         if not folder and await asyncio.to_thread(_is_in_use, self.agent.store.root / path):
-            raise DoorError(f"a program has {path} open, or left a log beside it: end it, or close the database, first")
-        apart = name_apart(record.name, self.agent.replica.ctx.writer(self.agent.node))
+            raise ApiError(f"a program has {path} open, or left a log beside it: end it, or close the database, first")
+        apart = name_apart(record.name, self.agent.core.ctx.writer(self.agent.node))
         kept = next(iter(self.agent.manifest.versions(apart)), None)  # or its delete
         known = place if place is not None and not folder and same_file(place, stamp_of(status)) else None
         if known is not None and kept is not None and kept.digest == known.digest:
             return apart
         try:
-            accept = self.agent.depot.accept_folder if folder else self.agent.depot.accept_file
+            accept = self.agent.blobstore.accept_folder if folder else self.agent.blobstore.accept_file
             accepted = await self.agent.in_thread(accept, path)
         except StoreError as problem:
-            raise DoorError(f"your own file stays where it is, since it cannot be set aside: {problem}") from problem
+            raise ApiError(f"your own file stays where it is, since it cannot be set aside: {problem}") from problem
         same = accepted.digest == record.digest
         put = (accepted.digest, accepted.blake3, accepted.size, accepted.mode, accepted.source, accepted.place)
-        meta: tuple[tuple[str, str | int], ...] = () if same else ((SIBLING_OF, record.name),)
+        meta: tuple[tuple[str, str | int], ...] = () if same else ((CONFLICT_OF, record.name),)
         try:
             await self.asked(lambda number: e.Put(number, record.name if same else apart, *put, meta=meta))
         finally:
             if isinstance(accepted.source, f.PrivateCopy):
-                self.agent.depot.unpin(accepted.source.place)
+                self.agent.blobstore.unpin(accepted.source.place)
         return "" if same else apart
 
 

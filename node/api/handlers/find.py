@@ -13,11 +13,11 @@ from node.api.permissions import require_readable
 from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Looked, Question
 from node.dbsearch.queries import is_usable
 from node.dbsearch.search import Database, Search
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 from protocol.clock import modified_ns
 from protocol.names import called, is_folder, kind_in
 from protocol.values import Record
-from storage.manifest.queries import QueryRefused
+from storage.manifest.queries import InvalidQueryError
 
 PAGE = 500  # databases in memory at a time; their holders are looked up in one turn of the event loop
 LISTED_MAX = 1_000  # of those that have the key, and of those that were not searched; the others are counted
@@ -30,7 +30,7 @@ class _Sums:
     found: list[Database] = field(default_factory=list)
     found_count: int = 0
     searched: int = 0
-    unsearched: list[Facts] = field(default_factory=list)
+    unsearched: list[JsonObject] = field(default_factory=list)
     unsearched_count: int = 0
     skipped_count: int = 0
     skipped_why: str = ""  # of one of them
@@ -48,19 +48,19 @@ class _Sums:
             else:
                 self.searched += 1
 
-    def leave_out(self, databases: list[Facts]) -> None:
+    def leave_out(self, databases: list[JsonObject]) -> None:
         self.unsearched_count += len(databases)
         self.unsearched += databases[: LISTED_MAX - len(self.unsearched)]
 
 
 class FindAnswers(FolderAnswers):
-    """The part of `node.ipc.interface.Door` that looks into databases, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that looks into databases, for one running agent."""
 
     async def find(
         self, key: str, glob: str | None, rows: str, fetch: bool, timeout_seconds: float, user: int
-    ) -> Facts:
+    ) -> JsonObject:
         if not is_usable(key):
-            raise DoorError(f"an id has 1 to {KEY_CHARACTERS_MAX} characters, all of them text", EXIT_USAGE)
+            raise ApiError(f"an id has 1 to {KEY_CHARACTERS_MAX} characters, all of them text", EXIT_USAGE)
         search, sums = self._search(fetch, timeout_seconds), _Sums()
         questions = self._questions(rows, key)
         new = await self._without_version(questions, glob)  # first: one that gets its snapshot meanwhile is not missed
@@ -69,7 +69,7 @@ class FindAnswers(FolderAnswers):
         sums.leave_out(new)
         if sums.skipped_count and not (sums.searched or sums.unsearched_count):
             where = "check --rows" if rows else "check `rows` of its kind in the hosts file"
-            raise DoorError(f"no database has such rows ({sums.skipped_why}); {where}", EXIT_USAGE)
+            raise ApiError(f"no database has such rows ({sums.skipped_why}); {where}", EXIT_USAGE)
         return {
             "key": key,
             "found": [_facts(search, database) for database in sums.found],
@@ -84,7 +84,7 @@ class FindAnswers(FolderAnswers):
 
     async def counts(
         self, glob: str | None, rows: str, fetch: bool, timeout_seconds: float, user: int
-    ) -> AsyncIterator[Facts]:
+    ) -> AsyncIterator[JsonObject]:
         search = self._search(fetch, timeout_seconds)
         async for page in self._searched(search, self._questions(rows, None), glob, user):
             for database in page:
@@ -95,11 +95,11 @@ class FindAnswers(FolderAnswers):
         return Search(self.agent, self.agent.copies, timeout_seconds, self._fetch if fetch else None)
 
     def _questions(self, rows: str, key: str | None) -> dict[str, Question]:
-        """By kind. Raises DoorError where nothing says which table and column are meant."""
+        """By kind. Raises ApiError where nothing says which table and column are meant."""
         kinds = self.agent.fleet.kinds
         named = {kind.name: rows or kind.rows or "" for kind in kinds if kind.rows or (rows and kind.snapshot)}
         if not named:
-            raise DoorError(
+            raise ApiError(
                 "no kind says where the ids of its databases stand; add `game: {rows: games.id}` below `kinds:` in the "
                 "hosts file, with your table and column, or give --rows games.id",
                 EXIT_USAGE,
@@ -116,14 +116,14 @@ class FindAnswers(FolderAnswers):
                     page = [Database(e.record, questions[e.record.kind]) for e in listed if e.record.kind in questions]
                     await search.through([database for database in page if await self._may_read(database, user)])
                     yield page
-            except QueryRefused as refused:
-                raise DoorError(str(refused), EXIT_USAGE) from refused
+            except InvalidQueryError as refused:
+                raise ApiError(str(refused), EXIT_USAGE) from refused
 
-    async def _without_version(self, questions: dict[str, Question], glob: str | None) -> list[Facts]:
+    async def _without_version(self, questions: dict[str, Question], glob: str | None) -> list[JsonObject]:
         """This node's databases that are meant and have never had a snapshot; of those on others nothing is known."""
         return [
             {"name": name, "why": why}
-            for name, why in sorted((await self.agent.intake.databases.unsaved()).items())
+            for name, why in sorted((await self.agent.ingestor.databases.unsaved()).items())
             if kind_in(name) in questions and fnmatchcase(name, glob or "*") and not self.agent.manifest.versions(name)
         ]
 
@@ -134,7 +134,7 @@ class FindAnswers(FolderAnswers):
                 database.why = "it is a folder, and only single databases are looked into"
             elif user:
                 await require_readable(self.agent, database.record, user)
-        except DoorError:
+        except ApiError:
             database.why = "it is a private file of another user here"
         return not database.why
 
@@ -148,18 +148,18 @@ class FindAnswers(FolderAnswers):
                     self.let_go(record, blob, staged)
         except TimeoutError:
             return Looked("failed", why=TIME_IS_UP)
-        except DoorError as problem:
+        except ApiError as problem:
             return Looked("failed", why=f"it cannot be fetched: {problem.sentence}")
 
 
 def _question(rows: str, key: str | None) -> Question:
     table, _, column = rows.rpartition(".")
     if not (is_usable(table) and is_usable(column)):
-        raise DoorError(f"{rows[:80]!r} names no table and column; write them as in games.id", EXIT_USAGE)
+        raise ApiError(f"{rows[:80]!r} names no table and column; write them as in games.id", EXIT_USAGE)
     return Question(table, column, key)
 
 
-def _facts(search: Search, database: Database) -> Facts:
+def _facts(search: Search, database: Database) -> JsonObject:
     record, looked = database.record, database.looked
     return {
         "name": called(record.name),

@@ -18,7 +18,7 @@ from node.api.verified_chunks import VerifiedChunks
 from node.bulk.range_reader import SourceFailed
 from node.bulk.remote_ranges import Elsewhere
 from node.ipc.folder_names import record_name
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 from protocol import events as e
 from protocol.chunks import CHUNK_BYTES
 from protocol.fleet import RESERVED_KIND
@@ -29,8 +29,8 @@ from storage.archive.headers import Entry
 from storage.archive.layout import Layout, read_listing
 from storage.blobstore.blobs import Blob, FileBlob
 from storage.blobstore.folder_blob import FolderBlob
-from storage.errors import BlobChanged, StoreError
-from storage.manifest.queries import QueryRefused
+from storage.errors import BlobChangedError, StoreError
+from storage.manifest.queries import InvalidQueryError
 
 PUBLISHED_LOOKS, PUBLISHED_LOOK_SECONDS = 100, 0.1  # a folder of many files takes seconds
 OTHER_COPIES_MAX = 4  # each may be given up while it is read
@@ -38,16 +38,16 @@ NEWEST_TRIED = 100  # artifacts that match, until one is found whose bytes are l
 
 
 class FolderAnswers(VersionAnswers):
-    """The part of `node.ipc.interface.Door` that looks into folders, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that looks into folders, for one running agent."""
 
     def record_name(self, name: str) -> str:
         return record_name(self.agent.manifest, name)
 
-    async def contents(self, name: str) -> AsyncIterator[Facts]:
+    async def contents(self, name: str) -> AsyncIterator[JsonObject]:
         """Each entry of a folder, by path."""
         record = self.newest(name)
         if not is_folder(record.name):
-            raise DoorError(f"{name} is a file; `spore where` tells of it")
+            raise ApiError(f"{name} is a file; `spore where` tells of it")
         away = await self._away(record)
         if away is not None:
             layout, _ = away
@@ -69,7 +69,7 @@ class FolderAnswers(VersionAnswers):
     async def _away(self, record: Record) -> tuple[Layout, Elsewhere] | None:
         """Of a folder that lies on other nodes only: its listing, and what reads parts of it there. None where it is
         small, or those nodes cannot be dialled: then all of it is fetched."""
-        if record.size <= CHUNK_BYTES or self.agent.replica.ctx.holds(record.digest):
+        if record.size <= CHUNK_BYTES or self.agent.core.ctx.holds(record.digest):
             return None
         elsewhere = self.other_holders(record)
         try:
@@ -80,16 +80,16 @@ class FolderAnswers(VersionAnswers):
     def other_holders(self, record: Record) -> Elsewhere:
         """Return a reader of verified ranges of an artifact from the other live nodes that hold it."""
         holders = {held.node for held in self.agent.manifest.holdings(record.digest) if held.present}
-        sources = sorted(filter(self.agent.replica.members.is_alive, holders - {self.agent.node}))
+        sources = sorted(filter(self.agent.core.members.is_alive, holders - {self.agent.node}))
         return self.agent.transfers.elsewhere(record, sources)
 
     def _bring(self, elsewhere: Elsewhere, size: int, offset: int) -> Brought:
-        """In a thread: one file of a folder, into one that has no name here. Raises DoorError."""
+        """In a thread: one file of a folder, into one that has no name here. Raises ApiError."""
         try:
-            draft = self.agent.depot.draft(size)
-            brought = Brought(draft.open("x+b"))
+            temp_file = self.agent.blobstore.temp_file(size)
+            brought = Brought(temp_file.open("x+b"))
             try:
-                draft.unlink()
+                temp_file.unlink()
                 for block in elsewhere.blocks(size, offset):
                     brought.file.write(block)
                 brought.file.flush()
@@ -97,7 +97,7 @@ class FolderAnswers(VersionAnswers):
                 brought.close()
                 raise
         except (SourceFailed, StoreError, OSError) as problem:
-            raise DoorError(f"the file cannot be fetched: {problem}") from problem
+            raise ApiError(f"the file cannot be fetched: {problem}") from problem
         return brought
 
     async def copy_of(self, record: Record) -> Copy:
@@ -106,39 +106,39 @@ class FolderAnswers(VersionAnswers):
 
     async def blob_of(self, record: Record) -> tuple[Blob, bool]:
         """For a `Copy`: the bytes, and whether they stand in staging for this alone."""
-        depot = self.agent.depot
+        blobstore = self.agent.blobstore
         try:
             for _ in range(PUBLISHED_LOOKS):
-                if (blob := await asyncio.to_thread(depot.open_blob, record.digest)) is not None:
+                if (blob := await asyncio.to_thread(blobstore.open_blob, record.digest)) is not None:
                     return blob, False
                 await self.asked(partial(e.Want, record=record))
-                if (blob := await asyncio.to_thread(depot.open_staged, record)) is not None:
+                if (blob := await asyncio.to_thread(blobstore.open_staged, record)) is not None:
                     return blob, True
                 await asyncio.sleep(PUBLISHED_LOOK_SECONDS)  # we are to hold it as well, and it is being published
         except StoreError as problem:
-            raise DoorError(str(problem)) from problem
-        raise DoorError(f"the bytes of {called(record.name)} came and went again; try once more")
+            raise ApiError(str(problem)) from problem
+        raise ApiError(f"the bytes of {called(record.name)} came and went again; try once more")
 
     async def newest_of(self, glob: str) -> str:
         """The name of the folder that was written last among those that match, else of the file; with a "/" at the end
         of the glob no file counts. What was set apart, or was never completed, is none of them, nor is what died with
-        its machine, unless there is nothing else. Raises DoorError."""
+        its machine, unless there is nothing else. Raises ApiError."""
         newest: list[Record] = []
         try:
             async for page in self.agent.manifest.queries.all_artifacts(glob.rstrip("/")):
                 fit = (listed.record for listed in page if _is_whole(listed.record))
                 among = (record for record in fit if is_folder(record.name) or not glob.endswith("/"))
                 newest = nlargest(NEWEST_TRIED, [*newest, *among], key=_rank)
-        except QueryRefused as refused:
-            raise DoorError(str(refused), EXIT_USAGE) from refused
+        except InvalidQueryError as refused:
+            raise ApiError(str(refused), EXIT_USAGE) from refused
         if not newest:
-            raise DoorError(f"no artifact matches {glob}; `spore ls` shows what there is")
+            raise ApiError(f"no artifact matches {glob}; `spore ls` shows what there is")
         return next(filter(self._is_within_reach, newest), newest[0]).name
 
     def _is_within_reach(self, record: Record) -> bool:
         """Whether a node that is alive has its bytes, or wrote them."""
         holders = (held.node for held in self.agent.manifest.holdings(record.digest) if held.present)
-        return any(map(self.agent.replica.members.is_alive, (record.origin, *holders)))
+        return any(map(self.agent.core.members.is_alive, (record.origin, *holders)))
 
     def let_go(self, record: Record, blob: Blob, staged: bool) -> None:
         """What `blob_of` gave is read, or an answer was broken off, which can wait for nothing."""
@@ -148,7 +148,7 @@ class FolderAnswers(VersionAnswers):
 
     async def _forget_staged(self, record: Record) -> None:
         with suppress(StoreError):  # what cannot be removed now is swept within a week
-            await asyncio.to_thread(self.agent.depot.forget_staged, record)
+            await asyncio.to_thread(self.agent.blobstore.forget_staged, record)
 
     def folder_around(self, name: str) -> tuple[Record, str] | None:
         """The folder that has a file of this name in it, and the file's path there."""
@@ -159,7 +159,7 @@ class FolderAnswers(VersionAnswers):
                 return known[0], "/".join(parts[count:])
         return None
 
-    async def get_from_folder(self, record: Record, path: str) -> tuple[Facts, AsyncIterator[bytes]]:
+    async def get_from_folder(self, record: Record, path: str) -> tuple[JsonObject, AsyncIterator[bytes]]:
         """One file of a folder: its facts, and its bytes."""
         if (away := await self._away(record)) is not None:
             entry, offset = _file_in(away[0], record, path)
@@ -175,7 +175,7 @@ class FolderAnswers(VersionAnswers):
 
     async def _file_facts(
         self, record: Record, entry: Entry, source: Copy | Brought, offset: int
-    ) -> tuple[Facts, AsyncIterator[bytes]]:
+    ) -> tuple[JsonObject, AsyncIterator[bytes]]:
         hasher = blake3()
         try:
             async for piece in _blocks(source, entry.size, offset):
@@ -210,10 +210,10 @@ class Copy:
 
     def _use(self, blob: Blob, staged: bool) -> None:
         self.blob, self._staged, self._is_suspect = blob, staged, False
-        self._chunks = VerifiedChunks(self._answers.agent.depot, self._record, blob, staged)
+        self._chunks = VerifiedChunks(self._answers.agent.blobstore, self._record, blob, staged)
 
     async def read_into(self, view: memoryview, offset: int) -> int:
-        """Fill the view, up to the end of the artifact, and return the byte count. Raises DoorError."""
+        """Fill the view, up to the end of the artifact, and return the byte count. Raises ApiError."""
         wanted, done = min(len(view), self._record.size - offset), 0
         while done < wanted:
             index, start = divmod(offset + done, CHUNK_BYTES)
@@ -228,7 +228,7 @@ class Copy:
         while True:
             try:
                 return await asyncio.to_thread(self._chunks.read, index)
-            except BlobChanged as problem:
+            except BlobChangedError as problem:
                 await self._replace(str(problem))
             except StoreError as problem:
                 self._is_suspect = True
@@ -240,13 +240,13 @@ class Copy:
                 why = f"the bytes of {name} came wrong ({problem}), and no other holder sent them; see `spore where`"
                 try:
                     await self._replace(why)
-                except DoorError as failure:
-                    raise DoorError(why) from failure
+                except ApiError as failure:
+                    raise ApiError(why) from failure
 
     async def _replace(self, why: str) -> None:
-        """Continue with another copy, fetched if necessary. Raises DoorError, with `why` after too many attempts."""
+        """Continue with another copy, fetched if necessary. Raises ApiError, with `why` after too many attempts."""
         if not self._others:
-            raise DoorError(why)
+            raise ApiError(why)
         another = await self._answers.blob_of(self._record)
         self._answers.let_go(self._record, self.blob, self._staged)
         self._use(*another)
@@ -255,7 +255,7 @@ class Copy:
     async def _verify(self, blob: Blob) -> None:
         self._is_suspect = False
         if isinstance(blob, FileBlob | FolderBlob) and not self._staged:
-            await asyncio.to_thread(self._answers.agent.depot.verify, blob.place)
+            await asyncio.to_thread(self._answers.agent.blobstore.verify, blob.place)
 
     def close(self) -> None:
         if self._is_suspect:
@@ -277,11 +277,11 @@ class Brought:
 
 
 def _file_in(layout: Layout, record: Record, path: str) -> tuple[Entry, int]:
-    """A file of a folder, and where it begins in the archive. Raises DoorError."""
+    """A file of a folder, and where it begins in the archive. Raises ApiError."""
     for index, entry in enumerate(layout.listing.entries):
         if entry.path == path and entry.type == "file":
             return entry, layout.contents[index]
-    raise DoorError(f"{called(record.name)} has no file {path}; `spore ls {called(record.name)}/` lists it")
+    raise ApiError(f"{called(record.name)} has no file {path}; `spore ls {called(record.name)}/` lists it")
 
 
 def _rank(record: Record) -> tuple[bool, object, object]:
@@ -290,7 +290,7 @@ def _rank(record: Record) -> tuple[bool, object, object]:
 
 
 def _is_whole(record: Record) -> bool:
-    return not (record.sibling_of or is_incomplete(record.name) or record.kind == RESERVED_KIND)
+    return not (record.conflict_of or is_incomplete(record.name) or record.kind == RESERVED_KIND)
 
 
 def _layout(blob: Blob) -> Layout:
@@ -301,7 +301,7 @@ def _layout(blob: Blob) -> Layout:
     try:
         return Layout(read_listing(blob.size, read))
     except StoreError as problem:
-        raise DoorError(str(problem)) from problem
+        raise ApiError(str(problem)) from problem
 
 
 async def _blocks(source: Copy | Brought, size: int, offset: int) -> AsyncIterator[memoryview]:

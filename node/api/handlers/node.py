@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from node.config import few_issuers
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 from node.pki.identity import IdentityError
 from node.pki.rotation import renewed_name, state
 from node.pki.tokens import TokenError
@@ -16,24 +16,24 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.removed_nodes import removed_name
-from protocol.names import NameRefused, check_node
+from protocol.names import InvalidNameError, check_node
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
 
 class NodeAnswers:
-    """The part of `node.ipc.interface.Door` that speaks of nodes, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that speaks of nodes, for one running agent."""
 
     agent: Agent
     asked: Callable[[Callable[[int], e.Event]], Awaitable[f.Answer]]  # see `PolicyAnswers`
 
-    async def token(self, ttl_seconds: float, uses: int, ephemeral: bool) -> Facts:
+    async def token(self, ttl_seconds: float, uses: int, ephemeral: bool) -> JsonObject:
         agent = self.agent
         if not agent.contexts.identity.issuer:
             issuers = [name for name, host in sorted(agent.fleet.hosts.items()) if host.issuer]
             where = f"; run this on {', '.join(issuers)}" if issuers else ""
-            raise DoorError(f"{agent.node} does not hold the cluster's key{where}", EXIT_USAGE)
+            raise ApiError(f"{agent.node} does not hold the cluster's key{where}", EXIT_USAGE)
         address = agent.fleet.host(agent.node).dial_address or f"127.0.0.1:{agent.listener.port}"
         now = time.time()
         try:
@@ -50,7 +50,7 @@ class NodeAnswers:
                 )
             )
         except TokenError as problem:
-            raise DoorError(str(problem), EXIT_USAGE) from problem
+            raise ApiError(str(problem), EXIT_USAGE) from problem
         return {"token": token, "expires_at": now + ttl_seconds, "uses": uses, "ephemeral": ephemeral}
 
     def issuers(self) -> str:
@@ -65,34 +65,34 @@ class NodeAnswers:
 
     def authorities_of(self, node: str) -> str:
         """Which authorities of the cluster a node has, by its own word at its last renewal; "" if it gave none."""
-        said = self.agent.replica.ctx.current(renewed_name(node))
+        said = self.agent.core.ctx.current(renewed_name(node))
         return str(dict(said.meta).get("authorities", "")) if said is not None else ""
 
-    async def revoke(self, node: str) -> Facts:
+    async def revoke(self, node: str) -> JsonObject:
         self._check_other(node)
         since = int(time.time())
         await self._declare(f"{RESERVED_KIND}/revoked/{node}", "since", since)
         return {"node": node, "revoked_at": since}
 
-    async def renew(self) -> Facts:
+    async def renew(self) -> JsonObject:
         """Take up what `spore rotate` has changed on the disk of an issuer, then get the next certificate."""
         agent = self.agent
         try:
             await asyncio.to_thread(agent.contexts.reload)
         except IdentityError as problem:
-            raise DoorError(str(problem)) from problem
+            raise ApiError(str(problem)) from problem
         problem_found = await agent.renew()
         if problem_found:
-            raise DoorError(problem_found)
+            raise ApiError(problem_found)
         return {"node": agent.node, "not_after": agent.contexts.identity.facts.not_after} | state(
             agent.contexts.identity
         )
 
-    async def remove(self, node: str) -> Facts:
+    async def remove(self, node: str) -> JsonObject:
         """Its certificates are refused first: whoever still runs there must not go on as if nothing had happened."""
         self._check_other(node)
-        if self.agent.replica.members.is_alive(node):
-            raise DoorError(f"{node} is alive; drain and stop it first, or shut it out with `spore revoke {node}`")
+        if self.agent.core.members.is_alive(node):
+            raise ApiError(f"{node} is alive; drain and stop it first, or shut it out with `spore revoke {node}`")
         revoked = await self.revoke(node)
         await self._declare(removed_name(node), "removed", 1)
         return {"node": node, "removed": True, "revoked_at": revoked["revoked_at"]}
@@ -100,10 +100,10 @@ class NodeAnswers:
     def _check_other(self, node: str) -> None:
         try:
             check_node(node)
-        except NameRefused as refused:
-            raise DoorError(str(refused), EXIT_USAGE) from refused
+        except InvalidNameError as refused:
+            raise ApiError(str(refused), EXIT_USAGE) from refused
         if node == self.agent.node:
-            raise DoorError("a node cannot do this to itself; run it on another node", EXIT_USAGE)
+            raise ApiError("a node cannot do this to itself; run it on another node", EXIT_USAGE)
 
     async def _declare(self, name: str, key: str, value: int) -> None:
         await self.asked(lambda number: e.Declare(number, name, ((key, value),)))

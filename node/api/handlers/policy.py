@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING
 
 from node.backup.uploaders import price_between
 from node.config import few_issuers
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts, PutRequest
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest
 from protocol import effects as f
 from protocol import events as e
 from protocol.clock import age_ms
 from protocol.fleet import Kind
 from protocol.maintenance.recommendations import Advice, Newest, members_summary, recommend
-from protocol.names import NameRefused, check_name, check_node, kind_in
-from protocol.placement.explanation import Candidate, Plan, plan
+from protocol.names import InvalidNameError, check_name, check_node, kind_in
+from protocol.placement.explanation import NodeView, Plan, plan
 from protocol.placement.ranking import eligible
 from protocol.replication.control_records import pin_name
 from protocol.values import Member, NodeId, Record, State, StoreId, stores_of
-from storage.blobstore.disk_space import RoomState
+from storage.blobstore.disk_space import DiskState
 from storage.manifest.queries import check_glob
 
 if TYPE_CHECKING:
@@ -33,26 +33,26 @@ RISK_ROWS_MAX = 10_000  # of what waits for repair; the sums tell the rest
 
 
 class PolicyAnswers:
-    """The part of `node.ipc.interface.Door` that speaks of placement, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that speaks of placement, for one running agent."""
 
     agent: Agent
 
-    async def plan(self, name: str) -> Facts:
+    async def plan(self, name: str) -> JsonObject:
         record = self.newest(name)
         kind = self.agent.fleet.kind_of(name)
         if kind is None:
-            raise DoorError(f"the hosts file of this node has no kind {record.kind}, so no plan for {name}")
-        pinned = [node for node in self.nodes() if self.agent.replica.declarations.is_pinned(node, record.name)]
+            raise ApiError(f"the hosts file of this node has no kind {record.kind}, so no plan for {name}")
+        pinned = [node for node in self.nodes() if self.agent.core.declarations.is_pinned(node, record.name)]
         return {**plan_facts(name, kind, self.plan_of(record, kind)), "pinned": pinned}
 
     def plan_of(self, record: Record, kind: Kind) -> Plan:
         """The plan of a version, by all that this node knows now."""
-        replica = self.agent.replica
+        core = self.agent.core
         origin = self._member(record.origin)
         return plan(
             record.ranked_by,
             kind,
-            replica.ctx.min_copies(record),
+            core.ctx.min_copies(record),
             self.candidates(record, kind),
             record.origin,
             origin.store if origin else b"",
@@ -65,7 +65,7 @@ class PolicyAnswers:
         if not asked or asked <= self.agent.fleet.min_copies(kind, self.agent.node):
             return 0, ""
         could = [candidate.member for candidate in self._hopeful(None, kind) if candidate.eligible]
-        possible = len(eligible(could, self.agent.depot.store.uuid))
+        possible = len(eligible(could, self.agent.blobstore.store.uuid))
         if asked <= possible:
             return asked, ""
         return possible, f"{asked} copies elsewhere cannot be had: {possible} other stores may hold it, and all will"
@@ -76,12 +76,12 @@ class PolicyAnswers:
         if kind is None:
             return 0
         origin = self._member(record.origin)
-        store, copies = origin.store if origin else b"", self.agent.replica.ctx.min_copies(record)
+        store, copies = origin.store if origin else b"", self.agent.core.ctx.min_copies(record)
         made = plan(record.ranked_by, kind, copies, self._hopeful(record, kind), record.origin, store)
         stores = {holder.store for holder in made.holders} | stores_of(self.agent.manifest.holdings(record.digest))
         return len(stores - {store})
 
-    def _hopeful(self, record: Record | None, kind: Kind) -> list[Candidate]:
+    def _hopeful(self, record: Record | None, kind: Kind) -> list[NodeView]:
         """The candidates as they are when whoever is away comes back, and whoever is full has room."""
         there = [candidate for candidate in self.candidates(record, kind) if not candidate.left]
         return [replace(c, alive=True, member=replace(c.member, accepting=True)) for c in there]
@@ -90,72 +90,72 @@ class PolicyAnswers:
         """Every node known, this one included."""
         agent = self.agent
         heard = (member.node for member in agent.manifest.members())
-        return sorted({*agent.replica.members.peers, *agent.fleet.hosts, *heard, agent.node})
+        return sorted({*agent.core.members.peers, *agent.fleet.hosts, *heard, agent.node})
 
     def _member(self, node: NodeId) -> Member | None:
-        members = self.agent.replica.members
+        members = self.agent.core.members
         return members.own if node == self.agent.node else members.row(node)
 
-    def candidates(self, record: Record | None = None, kind: Kind | None = None) -> list[Candidate]:
+    def candidates(self, record: Record | None = None, kind: Kind | None = None) -> list[NodeView]:
         """Every node known as a candidate, for a version of a kind or (without) for nothing in particular."""
         held = stores_of(self.agent.manifest.holdings(record.digest)) if record else frozenset()
         return [self._candidate(node, record, kind, held) for node in self.nodes()]
 
-    def _candidate(self, node: NodeId, record: Record | None, kind: Kind | None, held: frozenset[StoreId]) -> Candidate:
+    def _candidate(self, node: NodeId, record: Record | None, kind: Kind | None, held: frozenset[StoreId]) -> NodeView:
         agent = self.agent
-        members, host = agent.replica.members, agent.fleet.host(node)
+        members, host = agent.core.members, agent.fleet.host(node)
         member = self._member(node) or Member(
             node, 0, role=host.role, domain=agent.fleet.domain(node), ephemeral=host.ephemeral, store=node.encode()
         )
-        return Candidate(
+        return NodeView(
             member,
             alive=members.is_alive(node),
             left=members.has_left(node),
             receives=kind is None or agent.fleet.receives(node, kind.name),
             priority=host.sync_priority,
-            pinned=record is not None and agent.replica.declarations.is_pinned(node, record.name),
+            pinned=record is not None and agent.core.declarations.is_pinned(node, record.name),
             holds=member.store in held,
         )
 
-    async def disk_facts(self, room: RoomState, brief: bool = False) -> Facts:
+    async def disk_facts(self, space: DiskState, brief: bool = False) -> JsonObject:
         """The disk, with our own share told apart: what we hold for others, what else is ours, what is not."""
         facts = {
-            "used_percent": round(room.used_percent, 1),
-            "cap_percent": room.cap_percent,
-            "accepting": room.accepting,
-            "capacity_bytes": room.capacity_bytes,
-            "held_bytes": room.held_bytes,
-            "max_bytes": room.max_bytes,
-            "excess_bytes": room.excess_bytes,
-            "trouble": room.trouble,
+            "used_percent": round(space.used_percent, 1),
+            "cap_percent": space.cap_percent,
+            "accepting": space.accepting,
+            "capacity_bytes": space.capacity_bytes,
+            "held_bytes": space.held_bytes,
+            "max_bytes": space.max_bytes,
+            "excess_bytes": space.excess_bytes,
+            "trouble": space.trouble,
         }
         if brief:
             return facts
         _, held_bytes = await self.agent.manifest.queries.held()
         return facts | {
-            "own_bytes": max(0, held_bytes - room.held_bytes),
-            "other_bytes": max(0, room.used_bytes - max(held_bytes, room.held_bytes)),
+            "own_bytes": max(0, held_bytes - space.held_bytes),
+            "other_bytes": max(0, space.used_bytes - max(held_bytes, space.held_bytes)),
         }
 
-    def store_facts(self) -> Facts:
+    def store_facts(self) -> JsonObject:
         """Our root, who shares it, and where the hosts file says something else."""
-        mates, store = self.agent.replica.mates, self.agent.depot.store
+        root_peers, store = self.agent.core.root_peers, self.agent.blobstore.store
         return {
             "uuid": store.uuid.hex(),
             "shared": store.shared,
-            "mates": sorted(node for node, mate in mates.mates.items() if mate.seen),
-            "contradictions": list(mates.contradictions().values()),
+            "mates": sorted(node for node, root_peer in root_peers.root_peers.items() if root_peer.seen),
+            "contradictions": list(root_peers.contradictions().values()),
         }
 
     # --- the cluster as a whole ---
 
-    def cluster_totals(self) -> Facts:
+    def cluster_totals(self) -> JsonObject:
         """All members in sums."""
-        return {**members_summary(self.candidates()), "repair_waiting": self.agent.replica.repair.waiting()}
+        return {**members_summary(self.candidates()), "repair_waiting": self.agent.core.repair.waiting()}
 
-    async def age(self, glob: str | None) -> list[Facts]:
+    async def age(self, glob: str | None) -> list[JsonObject]:
         """For each kind, and each first folder or origin below it, the newest version: how old, where, where not."""
-        rows: dict[str, Facts] = {}
+        rows: dict[str, JsonObject] = {}
         for newest in await self._newest():
             row = self._age_facts(newest)
             for prefix in (f"{newest.record.kind}/", f"{newest.prefix}/"):
@@ -173,7 +173,7 @@ class PolicyAnswers:
                 await asyncio.sleep(0)  # a plan among many nodes takes a millisecond
         return found
 
-    def _age_facts(self, newest: Newest) -> Facts:
+    def _age_facts(self, newest: Newest) -> JsonObject:
         record = newest.record
         age_seconds = max(0, age_ms(record.hlc, self.agent.now_ms())) / 1000
         held = self.agent.manifest.holdings(record.digest)
@@ -189,13 +189,13 @@ class PolicyAnswers:
             "stale": missing,
         }
 
-    async def recommend(self) -> list[Facts]:
+    async def recommend(self) -> list[JsonObject]:
         """What should move where, or be changed, and why."""
         agent = self.agent
         caps = {node: agent.fleet.routing_for(node).disk_cap_percent for node in self.nodes()}
-        worst = agent.replica.repair.worst(RECOMMENDED_REPAIRS)
+        worst = agent.core.repair.worst(RECOMMENDED_REPAIRS)
         newest, price = await self._newest(), partial(price_between, agent)
-        advice = recommend(self.candidates(), caps, agent.replica.members.own.policy_hash, newest, worst, price)
+        advice = recommend(self.candidates(), caps, agent.core.members.own.policy_hash, newest, worst, price)
         advice += agent.external.buckets.advice([each.record for each in newest])
         few = few_issuers(agent.fleet)
         missing = [Advice("issuer", "", "", "", ". ".join(few))] if few else []
@@ -213,61 +213,61 @@ class PolicyAnswers:
             for each in (*missing, *advice)
         ]
 
-    def waiting_for_repair(self) -> list[Facts]:
+    def waiting_for_repair(self) -> list[JsonObject]:
         """What was accepted here, was durable, and lost copies since: at risk until its turn comes."""
-        replica = self.agent.replica
+        core = self.agent.core
         rows = []
-        for danger, record in replica.repair.worst(RISK_ROWS_MAX):
+        for danger, record in core.repair.worst(RISK_ROWS_MAX):
             if record.origin == self.agent.node:
                 rows.append(
                     {
                         "name": record.name,
                         "digest": record.digest.hex(),
                         "size": record.size,
-                        "copies": len(replica.debts.receipts(record)),
-                        "needed": replica.ctx.min_copies(record),
+                        "copies": len(core.backlog.receipts(record)),
+                        "needed": core.ctx.min_copies(record),
                         "why": f"copies were lost, {danger.copies} are left; it waits for its turn behind fresh data",
                     }
                 )
         return rows
 
-    async def pin(self, name: str, node: str, pinned: bool) -> Facts:
+    async def pin(self, name: str, node: str, pinned: bool) -> JsonObject:
         node = node or self.agent.node
         try:
             check_node(node)
             check_name(name)
             pin = check_name(pin_name(node, name))
-        except NameRefused as refused:
-            raise DoorError(str(refused), EXIT_USAGE) from refused
+        except InvalidNameError as refused:
+            raise ApiError(str(refused), EXIT_USAGE) from refused
         known = node in self.nodes()
         if not known and pinned:
-            raise DoorError(f"there is no node {node}; `spore peers` shows who there is", EXIT_USAGE)
+            raise ApiError(f"there is no node {node}; `spore peers` shows who there is", EXIT_USAGE)
         if pinned and not self.agent.fleet.receives(node, kind_in(name)):
-            raise DoorError(f"{node} is excluded from sync, or from this kind; a pin does not change that", EXIT_USAGE)
+            raise ApiError(f"{node} is excluded from sync, or from this kind; a pin does not change that", EXIT_USAGE)
         if pinned:
             self.newest(name)
         await self.asked(lambda number: e.Declare(number, pin, (("pinned", int(pinned)),)))
         return {"name": name, "node": node, "pinned": pinned}
 
     def newest(self, name: str) -> Record:
-        """The newest version of a name. Raises DoorError when there is no live one."""
+        """The newest version of a name. Raises ApiError when there is no live one."""
         record = next(iter(self.agent.manifest.versions(name)), None)
         if record is None or record.state is not State.LIVE or self.agent.fleet.kind_of(name) is None:
-            raise DoorError(f"there is no artifact {name}; `spore ls` shows what there is")
+            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is")
         return record
 
     def deadline_ms(self, seconds: float) -> int:
         return self.agent.now_ms() + int(seconds * 1000) if seconds > 0 else 0
 
     async def asked(self, event: Callable[[int], e.Event]) -> f.Answer:
-        """The core's answer to an event, which gets the number of the request. Raises DoorError when it was refused."""
+        """The core's answer to an event, which gets the number of the request. Raises ApiError when it was refused."""
         answer = await self.agent.ask(event)
         if answer.error:
-            raise DoorError(answer.error)
+            raise ApiError(answer.error)
         return answer
 
 
-def plan_facts(name: str, kind: Kind, made: Plan) -> Facts:
+def plan_facts(name: str, kind: Kind, made: Plan) -> JsonObject:
     """A plan as `spore plan --json` prints it."""
     return {
         "name": name,

@@ -11,23 +11,23 @@ from typing import Any
 from node.agent.trash import glob_matches, is_glob
 from node.api.handlers.version import VersionAnswers
 from node.ipc.folder_names import record_names
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 from protocol import events as e
 from protocol.clock import age_ms
 from protocol.fleet import RESERVED_KIND
 from protocol.names import called, folder_name, is_folder
 from protocol.values import Record, State
 from storage.blobstore.trash import Dropped, Reason
-from storage.manifest.queries import QueryRefused
+from storage.manifest.queries import InvalidQueryError
 
 REFUSALS_MAX = 1_000  # listed in an answer; one reason usually holds for all
 REMOVALS_AT_ONCE = 200  # these share one commit
 
 
 class RemovalAnswers(VersionAnswers):
-    """The part of `node.ipc.interface.Door` that deletes, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that deletes, for one running agent."""
 
-    async def rm(self, name: str, version: str) -> Facts:
+    async def rm(self, name: str, version: str) -> JsonObject:
         names = record_names(self.agent.manifest, name)
         if version:
             await self.trash_logged([await self.version(names[0], version)], Reason.DELETED)
@@ -37,7 +37,7 @@ class RemovalAnswers(VersionAnswers):
         set_apart = [sibling for each in names for sibling in await self.siblings(each)]
         return {"name": names[0], "state": "deleted", "set_apart": set_apart}
 
-    async def expire(self, glob: str, older_seconds: float) -> Facts:
+    async def expire(self, glob: str, older_seconds: float) -> JsonObject:
         """Delete every name that matches and whose newest version is older; one that is written meanwhile stays."""
         before_ms = self.agent.now_ms() - int(older_seconds * 1000)
         rows = [row async for row in self.matching(glob, older_seconds)]
@@ -45,20 +45,20 @@ class RemovalAnswers(VersionAnswers):
         kept = [row["name"] for row in rows if row["match"] == "newest"]
         return {**facts, "kept": kept[:REFUSALS_MAX]} if kept else facts
 
-    async def rm_listed(self, artifacts: list[Any]) -> Facts:
+    async def rm_listed(self, artifacts: list[Any]) -> JsonObject:
         listed = []
         for artifact in artifacts:
             match artifact:
                 case [str(name), str(digest), bool(folder)] if digest:
                     listed.append((folder_name(name) if folder else name, digest))
                 case _:
-                    raise DoorError("rm_listed: each artifact must be a list of name, digest and folder", EXIT_USAGE)
+                    raise ApiError("rm_listed: each artifact must be a list of name, digest and folder", EXIT_USAGE)
         return await self._remove_all(listed)
 
-    async def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[Facts]:
+    async def matching(self, pattern: str, older_seconds: float | None) -> AsyncIterator[JsonObject]:
         if older_seconds is not None:
             async for record in self._older(pattern, self.agent.now_ms() - int(older_seconds * 1000)):
-                yield _row(record, "newest" if self.agent.replica.policy.series.outlives_expiry(record) else "glob")
+                yield _row(record, "newest" if self.agent.core.policy.series.outlives_expiry(record) else "glob")
             return
         manifest = self.agent.manifest
         named = [record for name in record_names(manifest, pattern) for record in manifest.versions(name)[:1]]
@@ -78,7 +78,7 @@ class RemovalAnswers(VersionAnswers):
         """Copy the versions that exist only in the WAL to the trash, since dropping them moves no file."""
         for record in versions:
             if self.agent.pending.protects(record.digest) and not self.agent.manifest.places(record.digest):
-                await asyncio.to_thread(self.agent.depot.trash_logged, Dropped(record, reason))
+                await asyncio.to_thread(self.agent.blobstore.trash_logged, Dropped(record, reason))
 
     async def _listed(self, glob: str) -> AsyncIterator[Record]:
         """The newest version of each name that matches as users see it: `s*` must not match `spore-folder/…`."""
@@ -87,14 +87,14 @@ class RemovalAnswers(VersionAnswers):
                 for each in page:
                     if each.record.kind != RESERVED_KIND and glob_matches(glob or "*", each.record.name):
                         yield each.record
-        except QueryRefused as refused:
-            raise DoorError(str(refused), EXIT_USAGE) from refused
+        except InvalidQueryError as refused:
+            raise ApiError(str(refused), EXIT_USAGE) from refused
 
     def _older(self, glob: str, before_ms: int) -> AsyncIterator[Record]:
         return (record async for record in self._listed(glob) if age_ms(record.hlc, before_ms) >= 0)
 
-    async def _remove_all(self, listed: list[tuple[str, str]], before_ms: int = 0) -> Facts:
-        refused: list[Facts] = []
+    async def _remove_all(self, listed: list[tuple[str, str]], before_ms: int = 0) -> JsonObject:
+        refused: list[JsonObject] = []
         for first in range(0, len(listed), REMOVALS_AT_ONCE):
             batch = listed[first : first + REMOVALS_AT_ONCE]
             reasons = await asyncio.gather(*(_refusal(self._remove(*each, before_ms)) for each in batch))
@@ -102,23 +102,23 @@ class RemovalAnswers(VersionAnswers):
         return {"removed": len(listed) - len(refused), "refused": refused[:REFUSALS_MAX]}
 
     async def _remove(self, name: str, digest: str = "", before_ms: int = 0) -> None:
-        """Delete one name. With `digest`, do so only if that is still its newest version. Raises DoorError."""
+        """Delete one name. With `digest`, do so only if that is still its newest version. Raises ApiError."""
         await self.trash_logged(self.live_versions(name), Reason.DELETED)
-        current = self.agent.replica.ctx.current(name)
+        current = self.agent.core.ctx.current(name)
         if digest and current is not None and current.state is State.LIVE and current.digest.hex() != digest:
-            raise DoorError(f"{called(name)} has a newer version than the one that was listed; it was not deleted")
+            raise ApiError(f"{called(name)} has a newer version than the one that was listed; it was not deleted")
         await self.asked(partial(e.Remove, name=name, before_ms=before_ms))
 
 
 async def _refusal(removal: Awaitable[None]) -> str:
     try:
         await removal
-    except DoorError as problem:
+    except ApiError as problem:
         return problem.sentence
     return ""
 
 
-def _row(record: Record, match: str) -> Facts:
+def _row(record: Record, match: str) -> JsonObject:
     return {
         "name": record.name,
         "digest": record.digest.hex(),

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from node.ipc.address import CLUSTER_RISKS_MAX
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts, PutRequest
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest
 from protocol.catalog import HOLDERS_MAX
 from protocol.clock import HLC_MAX, age_ms
 from protocol.effects import PrivateCopy
@@ -32,15 +32,15 @@ PRESSURE_LOOK_SECONDS = 0.05
 
 
 class SpotAnswers:
-    """The part of `node.ipc.interface.Door` that speaks of loss, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that speaks of loss, for one running agent."""
 
     agent: Agent
-    notices: Callable[[], Facts]
+    notices: Callable[[], JsonObject]
 
-    def survival(self) -> Facts:
+    def survival(self) -> JsonObject:
         """What would be lost if this node died now, and what the notice could save of it."""
         buckets = self.agent.external.buckets
-        meter = self.agent.replica.outbound.survival(lambda record: bool(buckets.having(record)))
+        meter = self.agent.core.outbound.survival(lambda record: bool(buckets.having(record)))
         return {**asdict(meter), "lost_kinds": list(meter.lost_kinds)}
 
     async def ease(self, timeout_seconds: float) -> None:
@@ -50,52 +50,52 @@ class SpotAnswers:
         """
         limit = min(timeout_seconds or PRESSURE_SECONDS_MAX, PRESSURE_SECONDS_MAX)
         until = time.monotonic() + limit
-        replica = self.agent.replica
-        while replica.members.own.ephemeral and replica.members.sessions and time.monotonic() < until:
-            if not is_too_much(replica.debts.own_bytes(), replica.ctx.notice_seconds, replica.outbound.uplink_rate()):
+        core = self.agent.core
+        while core.members.own.ephemeral and core.members.sessions and time.monotonic() < until:
+            if not is_too_much(core.backlog.own_bytes(), core.ctx.notice_seconds, core.outbound.uplink_rate()):
                 return
             await asyncio.sleep(PRESSURE_LOOK_SECONDS)
 
-    async def adopt(self, request: PutRequest, accepted: Accepted) -> Facts:
+    async def adopt(self, request: PutRequest, accepted: Accepted) -> JsonObject:
         """Take over an artifact from a disk; its bytes are safe here already."""
         try:
             record = _adopted(request, accepted)
             answer = await self.agent.ask(lambda number: Adopt(number, record, accepted.source))
         except (WireError, ValueError, TypeError) as problem:
-            raise DoorError(f"this is no record to adopt: {problem}", EXIT_USAGE) from problem
+            raise ApiError(f"this is no record to adopt: {problem}", EXIT_USAGE) from problem
         finally:
             if isinstance(accepted.source, PrivateCopy):
                 await self._end_intake(accepted.source.place)
         if answer.error:
-            raise DoorError(answer.error)
+            raise ApiError(answer.error)
         facts = {"name": record.name, "digest": record.digest.hex(), "size": record.size, "kind": record.kind}
-        return {**facts, "copies": answer.copies or int(not self.agent.replica.ctx.excluded)}
+        return {**facts, "copies": answer.copies or int(not self.agent.core.ctx.excluded)}
 
     async def _end_intake(self, place: Place) -> None:
         """Bytes that nothing here came to need go again."""
-        self.agent.depot.unpin(place)
-        if self.agent.replica.ctx.place(place.path) is None:
-            await asyncio.to_thread(self.agent.depot.unlink, (place,))
+        self.agent.blobstore.unpin(place)
+        if self.agent.core.ctx.place(place.path) is None:
+            await asyncio.to_thread(self.agent.blobstore.unlink, (place,))
 
-    async def missing(self, records: list[Any], left_ms: int) -> list[Facts]:
+    async def missing(self, records: list[Any], left_ms: int) -> list[JsonObject]:
         try:
             known = [_described(row) for row in records]
         except (WireError, ValueError, TypeError) as problem:
-            raise DoorError(f"this is no record to adopt: {problem}", EXIT_USAGE) from problem
-        replica = self.agent.replica
-        replica.ctx.catalogue.expect([record.name for record in known], [record.digest for record in known])
-        verdicts = [replica.adoption.judge(record, left_ms) for record in known]
+            raise ApiError(f"this is no record to adopt: {problem}", EXIT_USAGE) from problem
+        core = self.agent.core
+        core.ctx.catalog.expect([record.name for record in known], [record.digest for record in known])
+        verdicts = [core.adoption.judge(record, left_ms) for record in known]
         return [{"standing": str(verdict.standing), "why": verdict.why} for verdict in verdicts]
 
-    async def cluster_risk(self) -> list[Facts]:
+    async def cluster_risk(self) -> list[JsonObject]:
         """Live versions of the whole cluster that nobody who is there holds, then those with too few copies.
 
         All are looked at, and where there are very many the most endangered are kept: once these are enough, the
         manifest is asked for worse ones only.
         """
-        rows: list[Facts] = []
+        rows: list[JsonObject] = []
         few, asked = self._most_needed(), HOLDERS_MAX
-        there = {*self.agent.replica.members.alive, self.agent.node}
+        there = {*self.agent.core.members.alive, self.agent.node}
         after: int | None = 0
         while after is not None:
             found, after = await self.agent.manifest.queries.held_by_few(after, there, few, asked)
@@ -114,25 +114,25 @@ class SpotAnswers:
         nodes = (*fleet.hosts, self.agent.node)
         return max(fleet.min_copies(kind, node) for kind in fleet.kinds for node in nodes)
 
-    def _endangered_among(self, records: list[Record]) -> list[Facts]:
+    def _endangered_among(self, records: list[Record]) -> list[JsonObject]:
         digests = [record.digest for record in records]
-        self.agent.replica.ctx.catalogue.expect([record.name for record in records], digests, placed=digests)
+        self.agent.core.ctx.catalog.expect([record.name for record in records], digests, placed=digests)
         return [row for record in records if (row := self._endangered(record)) is not None]
 
-    def _endangered(self, record: Record) -> Facts | None:
-        replica = self.agent.replica
-        if record.kind == RESERVED_KIND or replica.retention.beyond(record):
+    def _endangered(self, record: Record) -> JsonObject | None:
+        core = self.agent.core
+        if record.kind == RESERVED_KIND or core.retention.beyond(record):
             return None
-        holdings = replica.ctx.catalogue.holdings(record.digest)
-        there = {h.store for h in holdings if replica.members.is_alive(h.node)}
+        holdings = core.ctx.catalog.holdings(record.digest)
+        there = {h.store for h in holdings if core.members.is_alive(h.node)}
         if self._lies_here(record):
-            there.add(replica.ctx.store)
-        needed = replica.policy.copies_needed(record)
-        if there and (len(there) > needed or replica.debts.durable_by(record, holdings, needed)):
+            there.add(core.ctx.store)
+        needed = core.policy.copies_needed(record)
+        if there and (len(there) > needed or core.backlog.durable_by(record, holdings, needed)):
             return None
         at_origin = not there and self._may_be_on_its_way(record)
-        away = {h.node for h in holdings if not replica.members.is_alive(h.node)}
-        if not there and not replica.members.is_alive(record.origin):
+        away = {h.node for h in holdings if not core.members.is_alive(h.node)}
+        if not there and not core.members.is_alive(record.origin):
             away.add(record.origin)
         return {
             "name": record.name,
@@ -147,18 +147,18 @@ class SpotAnswers:
 
     def _lies_here(self, record: Record) -> bool:
         """Whether this node has the bytes, said or not: what was just accepted stands in its log alone."""
-        return self.agent.pending.protects(record.digest) or bool(self.agent.replica.ctx.places(record.digest))
+        return self.agent.pending.protects(record.digest) or bool(self.agent.core.ctx.places(record.digest))
 
     def _may_be_on_its_way(self, record: Record) -> bool:
         """Whether its origin is there and may have it in its log: it is new, or that node says that it owes some."""
-        members = self.agent.replica.members
+        members = self.agent.core.members
         said = members.row(record.origin)
         if record.origin == self.agent.node or said is None or not members.is_alive(record.origin):
             return False
         return said.at_risk_count > 0 or age_ms(record.hlc, self.agent.now_ms()) < REPAIR_GRACE_MS
 
 
-def _by_danger(row: Facts) -> tuple[bool, int, str]:
+def _by_danger(row: JsonObject) -> tuple[bool, int, str]:
     return not row["lost"], row["copies"], row["name"]
 
 

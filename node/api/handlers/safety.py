@@ -14,7 +14,7 @@ from node.api.handlers.policy import PolicyAnswers
 from node.api.handlers.unprotected import ROWS_MAX, UnprotectedAnswers
 from node.ingest.barrier import look
 from node.ipc.folder_names import record_name
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts, WaitRequest
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, WaitRequest
 from node.safety.group import ask_members
 from node.safety.inspection import OVERTIME_SECONDS, Inspection, within
 from protocol import events as e
@@ -33,14 +33,14 @@ PATTERNS_MAX = 1_000  # each is matched against every node or group of files
 
 
 class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
-    """The part of `node.ipc.interface.Door` that says what is safe, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that says what is safe, for one running agent."""
 
-    async def wait(self, request: WaitRequest) -> Facts:
+    async def wait(self, request: WaitRequest) -> JsonObject:
         record, late = await self._just_written(request.name, request.timeout_seconds)
         name = record.name
         asked = max(request.copies, request.domains)
-        if asked > (expected := self.expected_copies(record)) and asked > self.agent.replica.ctx.min_copies(record):
-            raise DoorError(
+        if asked > (expected := self.expected_copies(record)) and asked > self.agent.core.ctx.min_copies(record):
+            raise ApiError(
                 f"{record.name} is to lie in {expected} stores beside its origin's, so {asked} copies will never come: "
                 f"`spore put --wait {asked}` it again, `spore pin` it to more nodes, or raise min_copies"
             )
@@ -48,7 +48,7 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         answer = await self.asked(lambda number: e.Await(number, name, request.copies, request.domains, deadline_ms))
         record = answer.record or record
         if late:
-            raise DoorError(f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet")
+            raise ApiError(f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet")
         return {
             "name": record.name,
             "digest": record.digest.hex(),
@@ -56,30 +56,30 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
             "durable": answer.durable,
         }
 
-    async def outside(self, name: str, timeout_seconds: float) -> Facts:
+    async def outside(self, name: str, timeout_seconds: float) -> JsonObject:
         began = time.monotonic()
         record, late = await self._just_written(name, timeout_seconds)
         if late:
-            raise DoorError(f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet")
-        own = self.agent.replica.acceptance.own_debt(record.name)
+            raise ApiError(f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet")
+        own = self.agent.core.acceptance.own_pending(record.name)
         left_seconds = timeout_seconds and max(SURVEY_SECONDS_MIN, began + timeout_seconds - time.monotonic())
         return await self.verified_outside(own or record, left_seconds)
 
     async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, str]]:
-        """The newest version, and why a newer one is not taken in yet. Raises DoorError."""
+        """The newest version, and why a newer one is not taken in yet. Raises ApiError."""
         late = await self._look_at(name, seconds)
         try:
             return self.newest(record_name(self.agent.manifest, called(name))), late  # it may be taken in just now
-        except DoorError:
+        except ApiError:
             if late:
-                raise DoorError("; ".join(f"{what} {why}" for what, why in late.items())) from None
+                raise ApiError("; ".join(f"{what} {why}" for what, why in late.items())) from None
             raise
 
-    async def flush(self, deadline_seconds: float) -> Facts:
+    async def flush(self, deadline_seconds: float) -> JsonObject:
         late, answer = await self._flush(deadline_seconds)
         return {"durable": answer.durable and not late, **self._at_risk(late, answer, counted=not answer.durable)}
 
-    async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> Facts:
+    async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> JsonObject:
         """The disk survives a drain, so files that no kind matches do not prevent it. Nor do refused files prevent a
         short stop, for which `copies` is given."""
         agent, inspection = self.agent, Inspection(self.agent, ignore=[EVERYTHING] if copies else [])
@@ -97,7 +97,7 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         verdict = inspection.verdict()
         return {
             "safe": answer.durable and verdict.safe,
-            "draining": agent.replica.drain.active,
+            "draining": agent.core.drain.active,
             "at_risk": self._at_risk({}, answer)["at_risk"],
             "why": verdict.why if answer.durable else answer.error,
         }
@@ -110,7 +110,7 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         ending: list[Any] | None = None,
         local: bool = False,
         brief: bool = False,
-    ) -> Facts:
+    ) -> JsonObject:
         """Whether this machine may end now, together with the nodes that match `ending`. `brief`: see `Audit`.
 
         Released clients derive their answer from `lost`, `unprotected`, `complete` and `outside`, so every reason for a
@@ -128,7 +128,7 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         verdict = inspection.verdict(group=members, required_backups=required)
         left = set(verdict.unprotected)
         groups = [g for g in inspection.files.groups if (g.folder, g.example, g.files) in left]
-        ctx = agent.replica.ctx
+        ctx = agent.core.ctx
         return {
             "safe": verdict.safe,
             "lost": [self._lost_row(obstacle, inspection.files.sizes) for obstacle in verdict.obstacles],
@@ -147,13 +147,13 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
 
     def _group_patterns(self, ending: list[Any] | None) -> list[str]:
         """A pattern that matches no node is probably a typing error, and would make a yes too weak."""
-        patterns, nodes = _patterns("ending", ending), (self.agent.node, *self.agent.replica.members.peers)
+        patterns, nodes = _patterns("ending", ending), (self.agent.node, *self.agent.core.members.peers)
         for pattern in patterns:
             if not any(matches_any((pattern,), node) for node in nodes):
-                raise DoorError(f"no node matches {pattern!r}; `spore peers` lists the nodes", EXIT_USAGE)
+                raise ApiError(f"no node matches {pattern!r}; `spore peers` lists the nodes", EXIT_USAGE)
         return patterns
 
-    async def _outside_until(self, until: float) -> Facts:
+    async def _outside_until(self, until: float) -> JsonObject:
         """Like `all_outside`, but it also returns while the root hangs."""
         found = await self.agent.store_monitor.unless_hanging(lambda: self.all_outside(until), None)
         urls = [storage.url for storage in self.agent.external.buckets.each]
@@ -161,7 +161,7 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         unchecked = {"artifacts": 0, "missing": [row], "missing_count": 1, "unconfirmed": 0, "replaced": []}
         return found or {"buckets": urls, **unchecked}
 
-    def _lost_row(self, obstacle: Obstacle, sizes: dict[str, int]) -> Facts:
+    def _lost_row(self, obstacle: Obstacle, sizes: dict[str, int]) -> JsonObject:
         size = obstacle.size or sizes.get(obstacle.name, 0)
         row = {"name": obstacle.name or str(self.agent.store.root), "size": size, "why": obstacle.why}
         return row | {"general": True} if obstacle.general else row
@@ -172,23 +172,23 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         late = await self._look(seconds)
         return late, await self.agent.ask(lambda number: e.Flush(number, deadline_ms, leave=False))
 
-    def _at_risk(self, late: dict[str, str], answer: Answer, counted: bool = True) -> Facts:
-        own = self.agent.replica.debts.own_open() if counted else []
+    def _at_risk(self, late: dict[str, str], answer: Answer, counted: bool = True) -> JsonObject:
+        own = self.agent.core.backlog.own_open() if counted else []
         return {
-            "at_risk": {"artifacts": len(own), "bytes": sum(debt.record.size for debt in own)},
+            "at_risk": {"artifacts": len(own), "bytes": sum(pending.record.size for pending in own)},
             "why": answer.error or "; ".join(f"{what}: {why}" for what, why in late.items()),
         }
 
     async def _look(self, seconds: float, path: str = "") -> dict[str, str]:
         """Why something is not taken in, by path or by the name of a database."""
-        late = await look(self.agent.intake, self.agent.loop.time() + seconds * LOOK_SHARE, path)
+        late = await look(self.agent.ingestor, self.agent.loop.time() + seconds * LOOK_SHARE, path)
         if not await self.agent.external.buckets.recorded(max(SURVEY_SECONDS_MIN, seconds * RECORD_SHARE)):
-            late[path or str(self.agent.intake.root)] = "the disk has not recorded what was written last"
+            late[path or str(self.agent.ingestor.root)] = "the disk has not recorded what was written last"
         return late
 
     async def _look_at(self, name: str, seconds: float) -> dict[str, str]:
         """The newest version may just have been written: its file is looked at, and no other. Returns as `_look`."""
-        fleet, watcher = self.agent.fleet, self.agent.intake.watcher
+        fleet, watcher = self.agent.fleet, self.agent.ingestor.watcher
         kind, path = fleet.kind_of(name), called(name).partition("/")[2]
         if kind is not None and kind.namespace == "node":
             path = path.removeprefix(f"{self.agent.node}/")
@@ -199,5 +199,5 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
 
 def _patterns(argument: str, given: list[Any] | None) -> list[str]:
     if given and (len(given) > PATTERNS_MAX or not all(isinstance(each, str) for each in given)):
-        raise DoorError(f"safe: {argument!r} must be a list of at most {PATTERNS_MAX} texts", EXIT_USAGE)
+        raise ApiError(f"safe: {argument!r} must be a list of at most {PATTERNS_MAX} texts", EXIT_USAGE)
     return given or []

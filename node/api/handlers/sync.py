@@ -7,14 +7,14 @@ import time
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
 from protocol import events as e
 from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import WEIGHTS
-from protocol.names import NameRefused, check_node
+from protocol.names import InvalidNameError, check_node
 from protocol.transfers.sync_requests import ITEMS_MAX, Item, SyncRequest
 from protocol.values import Record
-from storage.manifest.queries import QueryRefused
+from storage.manifest.queries import InvalidQueryError
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
@@ -24,16 +24,16 @@ LEFT_MAX = 1_000  # artifacts named that were not done; the count has all
 
 
 class SyncAnswers:
-    """The part of `node.ipc.interface.Door` that moves what a user wants moved, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that moves what a user wants moved, for one running agent."""
 
     agent: Agent
 
-    async def sync(self, glob: str | None, to: str, priority: str, timeout_seconds: float) -> AsyncIterator[Facts]:
+    async def sync(self, glob: str | None, to: str, priority: str, timeout_seconds: float) -> AsyncIterator[JsonObject]:
         """Progress (`done`, `total`, `bytes`, `bytes_total`, `why`), then one result."""
         self._check(to, priority)
         total, total_bytes = await self._count(glob)
         if glob and not total:
-            raise DoorError(f"no artifact is named like {glob}; `spore ls` lists them")
+            raise ApiError(f"no artifact is named like {glob}; `spore ls` lists them")
         account = _Account(total, total_bytes)
         until = time.monotonic() + timeout_seconds if timeout_seconds else float("inf")
         async for records in self._pages(glob):
@@ -44,13 +44,13 @@ class SyncAnswers:
 
     def _check(self, to: str, priority: str) -> None:
         try:
-            known = not to or check_node(to) in (self.agent.node, *self.agent.replica.members.peers)
-        except NameRefused as refused:
-            raise DoorError(str(refused), EXIT_USAGE) from refused
+            known = not to or check_node(to) in (self.agent.node, *self.agent.core.members.peers)
+        except InvalidNameError as refused:
+            raise ApiError(str(refused), EXIT_USAGE) from refused
         if not known:
-            raise DoorError(f"no node {to} is known here; `spore peers` lists them", EXIT_USAGE)
+            raise ApiError(f"no node {to} is known here; `spore peers` lists them", EXIT_USAGE)
         if priority and priority not in WEIGHTS:
-            raise DoorError(f"there is no priority {priority!r}; use one of {', '.join(WEIGHTS)}", EXIT_USAGE)
+            raise ApiError(f"there is no priority {priority!r}; use one of {', '.join(WEIGHTS)}", EXIT_USAGE)
 
     async def _count(self, glob: str | None) -> tuple[int, int]:
         total = total_bytes = 0
@@ -65,15 +65,15 @@ class SyncAnswers:
             async for page in self.agent.manifest.queries.all_artifacts(glob, ITEMS_MAX):
                 if records := [listed.record for listed in page if listed.record.kind != RESERVED_KIND]:
                     yield records
-        except QueryRefused as refused:
-            raise DoorError(str(refused), EXIT_USAGE) from refused
+        except InvalidQueryError as refused:
+            raise ApiError(str(refused), EXIT_USAGE) from refused
 
-    async def _page(self, records: list[Record], to: str, account: _Account, until: float) -> AsyncIterator[Facts]:
+    async def _page(self, records: list[Record], to: str, account: _Account, until: float) -> AsyncIterator[JsonObject]:
         number, future = self.agent.request()
         future.cancel()  # nothing is answered: how far it is stands in the core
         self.agent.post(e.Sync(number, tuple(records), to))
         try:
-            sync = self.agent.replica.sync_requests.requests[number]
+            sync = self.agent.core.sync_requests.requests[number]
             while not sync.ended and time.monotonic() < until:
                 yield account.row(sync)
                 await asyncio.sleep(TOLD_SECONDS)
@@ -90,10 +90,10 @@ class _Account:
     def __init__(self, total: int, total_bytes: int) -> None:
         self.total, self.total_bytes = total, total_bytes
         self.done = self.done_bytes = self.there = self.there_bytes = 0
-        self.left: list[Facts] = []
+        self.left: list[JsonObject] = []
         self.left_count = 0
 
-    def row(self, sync: SyncRequest | None) -> Facts:
+    def row(self, sync: SyncRequest | None) -> JsonObject:
         """Progress; with what has ended of a page under way."""
         items = list(sync.items.values()) if sync else []
         ended = [item for item in items if item.ended]
@@ -121,7 +121,7 @@ class _Account:
             why = item.why if item.ended else f"not done in time: {item.why}"
             self.left += [{"name": item.record.name, "size": size, "why": why}] if len(self.left) < LEFT_MAX else []
 
-    def result(self) -> Facts:
+    def result(self) -> JsonObject:
         return {
             "result": True,
             "moved": self.done,

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from node.api.permissions import require_readable
 from node.ipc.address import peer_user, user_name
-from node.ipc.interface import EXIT_USAGE, DoorError
+from node.ipc.interface import EXIT_USAGE, ApiError
 from node.mirror.endpoint.channel import Broken, Channel, Head, Refused
 from node.objectstore.locations import read_location
 from node.transfer import job_records
@@ -28,7 +28,7 @@ from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import UNLIMITED, Flow, budgets_of
 from protocol.names import called, is_folder
 from protocol.placement.prices import price, price_from, site_of
-from storage.manifest.queries import Listed, QueryRefused
+from storage.manifest.queries import InvalidQueryError, Listed
 
 if TYPE_CHECKING:
     from node.api.handlers.folder import Copy, FolderAnswers
@@ -43,9 +43,9 @@ _ordering = asyncio.Lock()  # a place looks free until its order is committed
 
 
 def serve(answers: FolderAnswers, user: int, sock: socket.socket) -> None:
-    """From now on a duplicate of `sock` is a line. Raises DoorError."""
+    """From now on a duplicate of `sock` is a line. Raises ApiError."""
     if not _lines.acquire(blocking=False):
-        raise DoorError(f"this node has {LINES_MAX} connections of transfers already")
+        raise ApiError(f"this node has {LINES_MAX} connections of transfers already")
     threading.Thread(target=Desk(answers, user, sock.dup()).serve, name="transfer", daemon=True).start()
 
 
@@ -53,7 +53,7 @@ class Desk:
     """Of one line. `user` is 0 for root and the agent's."""
 
     def __init__(self, answers: FolderAnswers, user: int, sock: socket.socket) -> None:
-        self._answers, self._core, self._user, self._sock = answers, answers.agent, user, sock
+        self._answers, self._context, self._user, self._sock = answers, answers.agent, user, sock
         self._pages: AsyncIterator[tuple[Listed, ...]] | None = None
         self._copy: Copy | None = None
         self._flow: Flow | None = None
@@ -65,7 +65,7 @@ class Desk:
         finally:
             if self._copy is not None:
                 with suppress(RuntimeError):
-                    self._core.loop.call_soon_threadsafe(self._copy.close)
+                    self._context.loop.call_soon_threadsafe(self._copy.close)
             _lines.release()
 
     def _converse(self) -> None:
@@ -79,12 +79,12 @@ class Desk:
                 asked = channel.receive()[0]
                 try:
                     channel.send(*self._answer(asked.pop("do", ""), asked))
-                except (DoorError, QueryRefused, Refusal, ValueError, TypeError, KeyError) as problem:
+                except (ApiError, InvalidQueryError, Refusal, ValueError, TypeError, KeyError) as problem:
                     channel.send({"error": str(problem)})
 
     def _answer(self, what: str, asked: Head) -> tuple[Head, bytes]:
         if self._user and what in OWNERS_ONLY:
-            raise DoorError("only the agent's user and root may set nodes to work; use sudo", EXIT_USAGE)
+            raise ApiError("only the agent's user and root may set nodes to work; use sudo", EXIT_USAGE)
         if what == "allow":
             return self._allow(**asked), b""
         if what == "read":
@@ -94,15 +94,15 @@ class Desk:
         return self._on_loop(work(**asked)), b""
 
     def _on_loop(self, work: Coroutine[Any, Any, Result]) -> Result:
-        return asyncio.run_coroutine_threadsafe(work, self._core.loop).result()
+        return asyncio.run_coroutine_threadsafe(work, self._context.loop).result()
 
     # --- budgets ---
 
     def _allow(self, size: int, url: str) -> Head:
         """As mirrors, it comes after artifacts."""
-        throttle = self._core.throttle
+        throttle = self._context.throttle
         if self._flow is None:
-            routing = self._core.fleet.routing_for(self._core.node)
+            routing = self._context.fleet.routing_for(self._context.node)
             site = site_of_bucket(routing, with_settings(routing, read_location(url)))
             self._flow = Flow("", site.provider, "low", id(self))
         rate = throttle.budgets.slowest(self._flow)
@@ -111,32 +111,32 @@ class Desk:
 
     async def _facts(self, url: str, down: bool, endpoint: str, region: str) -> Head:
         """The settings that the hosts file has for a bucket, and of each node its rate and its price."""
-        core, fleet, members = self._core, self._core.fleet, self._core.replica.members
-        routing = fleet.routing_for(core.node)
+        context, fleet, members = self._context, self._context.fleet, self._context.core.members
+        routing = fleet.routing_for(context.node)
         known = with_settings(routing, read_location(url))
         site = site_of_bucket(
             routing, replace(known, endpoint=endpoint or known.endpoint, region=region or known.region)
         )
         nodes = {}
-        for node in sorted({core.node, *fleet.hosts, *members.alive} - set(members.removed)):
+        for node in sorted({context.node, *fleet.hosts, *members.alive} - set(members.removed)):
             host, member = fleet.host(node), members.alive.get(node)
             if member is not None and not host.provider:
                 host = replace(host, provider=member.provider)
-            budgets = core.throttle.budgets if node == core.node else budgets_of(fleet, node)
+            budgets = context.throttle.budgets if node == context.node else budgets_of(fleet, node)
             rate = UNLIMITED if down else budgets.slowest(Flow("", site.provider))
             nodes[node] = {
-                "alive": node == core.node or member is not None,
+                "alive": node == context.node or member is not None,
                 "rate": 0 if rate == UNLIMITED else int(rate),
                 "price": price_from(fleet, site, site_of(host)) if down else price(fleet, host, site),
             }
-        mates = sorted({*fleet.nfs_members(core.node), *members.mates()})
-        return {"location": asdict(known), "nodes": nodes, "mates": mates, "root": str(core.store.root)}
+        root_peers = sorted({*fleet.nfs_members(context.node), *members.root_peers()})
+        return {"location": asdict(known), "nodes": nodes, "mates": root_peers, "root": str(context.store.root)}
 
     # --- artifacts ---
 
     async def _artifacts(self, glob: str) -> Head:
         """The next page; an empty one at the end. A folder goes as its archive."""
-        manifest, rows = self._core.manifest, list[list[Any]]()
+        manifest, rows = self._context.manifest, list[list[Any]]()
         self._pages = self._pages or manifest.queries.all_artifacts(glob)
         while not rows and (page := await anext(self._pages, None)) is not None:
             for record in (listed.record for listed in page if listed.record.kind != RESERVED_KIND):
@@ -148,11 +148,11 @@ class Desk:
     async def _read(self, record: str, digest: str, offset: int, size: int) -> bytes:
         """A line reads one artifact."""
         if self._copy is None:
-            found = [each for each in self._core.manifest.versions(record) if each.digest.hex() == digest]
+            found = [each for each in self._context.manifest.versions(record) if each.digest.hex() == digest]
             if not found:
-                raise DoorError(f"{called(record)} was replaced or deleted meanwhile")
+                raise ApiError(f"{called(record)} was replaced or deleted meanwhile")
             if self._user:
-                await require_readable(self._core, found[0], self._user)
+                await require_readable(self._context, found[0], self._user)
             self._copy = await self._answers.copy_of(found[0])
         buffer = bytearray(min(size, READ_BYTES_MAX))
         return bytes(buffer[: await self._copy.read_into(memoryview(buffer), offset)])
@@ -165,28 +165,30 @@ class Desk:
             return await self._place(Order.read(order))
 
     async def _place(self, wanted: Order) -> Head:
-        core = self._core
-        names = dict.fromkeys(record.name for record in core.manifest.below(job_records.ORDERS, job_records.ORDERS_MAX))
+        context = self._context
+        names = dict.fromkeys(
+            record.name for record in context.manifest.below(job_records.ORDERS, job_records.ORDERS_MAX)
+        )
         standings = {place: self._standing(place) for name in names if (place := name[len(job_records.ORDERS) + 1 :])}
         running = {place: each for place, each in standings.items() if each is not None and _runs(each)}
         for place, standing in running.items():
             if wanted.does_the_same(standing.order):
                 return {"place": place, "new": False}
-        free = [place for number in range(job_records.PLACES) if (place := f"{core.node}/{number}") not in running]
+        free = [place for number in range(job_records.PLACES) if (place := f"{context.node}/{number}") not in running]
         if not free:
-            raise DoorError(f"{job_records.PLACES} transfers that were ordered here still run; wait for one of them")
+            raise ApiError(f"{job_records.PLACES} transfers that were ordered here still run; wait for one of them")
         place = min(free, key=lambda place: each.order.at if (each := standings.get(place)) else 0)
-        who = f"{user_name(peer_user(self._sock))}@{core.node}"
+        who = f"{user_name(peer_user(self._sock))}@{context.node}"
         wanted = replace(wanted, run=os.urandom(8).hex(), who=who, at=int(time.time()))
         if len(pages := job_records.pages_of(wanted.plain())) > job_records.PAGES_MAX:
             pages = job_records.pages_of(replace(wanted, only=()).plain())  # all is gone through, and those are moved
-        await job_records.write(core, f"{job_records.ORDERS}/{place}", pages)
+        await job_records.write(context, f"{job_records.ORDERS}/{place}", pages)
         return {"place": place, "new": True}
 
     async def _end(self, place: str, run: str) -> Head:
         if (standing := self._standing(place)) is not None and standing.order.run == run:
             ended = replace(standing.order, ended=True, only=())
-            await job_records.write(self._core, f"{job_records.ORDERS}/{place}", job_records.pages_of(ended.plain()))
+            await job_records.write(self._context, f"{job_records.ORDERS}/{place}", job_records.pages_of(ended.plain()))
         return {}
 
     async def _look(self, place: str) -> Head:
@@ -194,22 +196,22 @@ class Desk:
         if standing is not None and earlier is not None and standing.order.run == earlier.order.run:
             standing = replace(standing, states={**earlier.states, **standing.states})
         if (standing := standing or earlier) is None:
-            raise DoorError("this transfer is no longer known")
+            raise ApiError("this transfer is no longer known")
         self._seen = {place: standing}
         states = {node: state.plain() for node, state in standing.states.items()}
         return {"order": standing.order.plain(), "states": states, "alive": sorted(standing.alive)}
 
     async def _tell(self, place: str, state: Head) -> Head:
-        await tell(self._core, place, State.read(state))
+        await tell(self._context, place, State.read(state))
         return {}
 
     def _standing(self, place: str) -> Standing | None:
-        core = self._core
+        context = self._context
         try:
-            order = Order.read(job_records.read(core, f"{job_records.ORDERS}/{place}"))
+            order = Order.read(job_records.read(context, f"{job_records.ORDERS}/{place}"))
         except ValueError:
             return None
-        return Standing(order, states_of(core, place, order), {core.node, *core.replica.members.alive})
+        return Standing(order, states_of(context, place, order), {context.node, *context.core.members.alive})
 
 
 def _runs(standing: Standing) -> bool:

@@ -7,8 +7,8 @@ import re
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts
-from node.transports.rsync_export import SHARES, NothingToLend
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.transports.rsync_export import SHARES, NothingToExportError
 from node.transports.selection import P2P_HTTP
 from protocol.effects import Report
 from protocol.values import Digest
@@ -18,34 +18,34 @@ if TYPE_CHECKING:
 
 
 class TransportAnswers:
-    """The part of `node.ipc.interface.Door` that speaks of transfers and budgets, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that speaks of transfers and budgets, for one running agent."""
 
     agent: Agent
 
-    async def limit(self, node: str, rate: str) -> list[Facts]:
+    async def limit(self, node: str, rate: str) -> list[JsonObject]:
         return self.agent.limits.asked(node, rate)
 
-    async def lend(self, digest: str, to: str, priority: str) -> AsyncIterator[Facts]:
+    async def lend(self, digest: str, to: str, priority: str) -> AsyncIterator[JsonObject]:
         if not re.fullmatch(r"[0-9a-f]{64}", digest):
-            raise DoorError("a digest is 64 hexadecimal digits in lower case", EXIT_USAGE)
+            raise ApiError("a digest is 64 hexadecimal digits in lower case", EXIT_USAGE)
         if priority not in SHARES:
-            raise DoorError(f"there is no priority {priority!r}; use one of {', '.join(SHARES)}", EXIT_USAGE)
-        lender = self.agent.carriage.lender
+            raise ApiError(f"there is no priority {priority!r}; use one of {', '.join(SHARES)}", EXIT_USAGE)
+        lender = self.agent.transport_setup.lender
         try:
             rows = await asyncio.to_thread(lambda: list(lender.lend(bytes.fromhex(digest), priority)))
-        except NothingToLend as problem:
-            raise DoorError(str(problem)) from problem
+        except NothingToExportError as problem:
+            raise ApiError(str(problem)) from problem
         self.agent.report(Report("info", "lent", f"{digest[:12]} ({rows[0]['size']} bytes) is lent to {to} over SSH"))
         for row in rows:
             yield row
 
-    def transports(self) -> Facts:
+    def transports(self) -> JsonObject:
         """Each transport, and why it cannot be used on this machine ("" when it can)."""
-        carrier = self.agent.carriage.carrier
+        carrier = self.agent.transport_setup.carrier
         missing = carrier.missing()
         return {name: missing.get(name, "") for name in carrier.transports}
 
-    def choices(self, digest: Digest) -> list[Facts]:
+    def choices(self, digest: Digest) -> list[JsonObject]:
         """The ways that were tried lately for an artifact, and what is on its way now."""
         tried = [
             {
@@ -56,7 +56,7 @@ class TransportAnswers:
                 "at": round(choice.at_seconds, 3),
                 "outcome": choice.outcome,
             }
-            for choice in self.agent.carriage.carrier.choices(digest)
+            for choice in self.agent.transport_setup.carrier.choices(digest)
         ]
         return tried + [
             {

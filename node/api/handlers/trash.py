@@ -14,7 +14,7 @@ from node.agent.trash import Found
 from node.dbsearch.queries import NotAsked
 from node.ipc.address import INLINE_BYTES_MAX
 from node.ipc.folder_names import record_names
-from node.ipc.interface import EXIT_USAGE, DoorError, Facts, PutRequest
+from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest
 from protocol.chunks import Hasher
 from protocol.clock import modified_ns
 from protocol.names import called, is_folder
@@ -23,7 +23,7 @@ from protocol.replication.undeletion import is_restored, restored_record
 from protocol.values import NodeId, Record
 from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Reason, Trashed
 from storage.errors import StoreError
-from storage.manifest.queries import QueryRefused, check_glob
+from storage.manifest.queries import InvalidQueryError, check_glob
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
@@ -35,28 +35,28 @@ NODES_NAMED_MAX = 3  # in an error message
 
 
 class TrashAnswers:
-    """The part of `node.ipc.interface.Door` that uses the trash, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that uses the trash, for one running agent."""
 
     agent: Agent
-    put: Callable[[PutRequest, bytes | AsyncIterator[bytes]], Awaitable[Facts]]  # see `Service`
+    put: Callable[[PutRequest, bytes | AsyncIterator[bytes]], Awaitable[JsonObject]]  # see `Service`
 
-    async def trash(self, pattern: str) -> AsyncIterator[Facts]:
+    async def trash(self, pattern: str) -> AsyncIterator[JsonObject]:
         found, not_asked = await self._search_trash(pattern)
         for each in sorted(found, key=lambda each: (called(each.trashed.record.name), each.trashed.record.order)):
-            if not is_restored(self.agent.replica.ctx, each.trashed.record):
+            if not is_restored(self.agent.core.ctx, each.trashed.record):
                 yield _row(each)
         yield _result(not_asked)
 
-    async def undelete(self, pattern: str, version: str, replace: bool) -> AsyncIterator[Facts]:
+    async def undelete(self, pattern: str, version: str, replace: bool) -> AsyncIterator[JsonObject]:
         if not pattern:
-            raise DoorError("undelete needs a name or a pattern; '*' selects every deleted name", EXIT_USAGE)
+            raise ApiError("undelete needs a name or a pattern; '*' selects every deleted name", EXIT_USAGE)
         found, not_asked = await self._search_trash(pattern)
         if not (chosen := self._choose(found, pattern, version.lower(), replace)):
             await asyncio.sleep(RETRY_SECONDS)
             found, not_asked = await self._search_trash(pattern)
             chosen = self._choose(found, pattern, version.lower(), replace)
         if not chosen:
-            raise DoorError(_nothing_found(pattern, version, not_asked))
+            raise ApiError(_nothing_found(pattern, version, not_asked))
         for batch in _batches(chosen):
             for row in await asyncio.gather(*(self._restore(each, replace) for each in batch)):
                 yield row
@@ -65,15 +65,15 @@ class TrashAnswers:
     async def _search_trash(self, pattern: str) -> tuple[list[Found], dict[NodeId, str]]:
         try:
             check_glob(pattern)
-        except QueryRefused as refused:
-            raise DoorError(str(refused), EXIT_USAGE) from refused
+        except InvalidQueryError as refused:
+            raise ApiError(str(refused), EXIT_USAGE) from refused
         return await trash.search(self.agent, pattern)
 
     # --- choosing ---
 
     def _choose(self, found: list[Found], pattern: str, version: str, replace: bool) -> list[Found]:
         """The version to restore for each selected name, the oldest first, which is the order of eviction."""
-        ctx = self.agent.replica.ctx
+        ctx = self.agent.core.ctx
         by_name: defaultdict[str, list[Found]] = defaultdict(list)
         for each in [*found, *self._still_kept(pattern, version)]:
             if each.trashed.record.digest.hex().startswith(version):
@@ -82,10 +82,10 @@ class TrashAnswers:
         if pattern.endswith("/") and any(map(is_folder, exact)):
             exact = [name for name in exact if is_folder(name)]
         if replace and by_name and not (exact or version):
-            raise DoorError("--replace needs one exact name, or --version", EXIT_USAGE)
+            raise ApiError("--replace needs one exact name, or --version", EXIT_USAGE)
         names = exact or [name for name in by_name if version or not standing(ctx.versions(name))]
         if version and len({each.trashed.record.digest for name in names for each in by_name[name]}) > 1:
-            raise DoorError(f"several versions begin with {version}; give more digits of the digest", EXIT_USAGE)
+            raise ApiError(f"several versions begin with {version}; give more digits of the digest", EXIT_USAGE)
         chosen = [max(by_name[name], key=lambda each: each.trashed.record.order) for name in names]
         return sorted(chosen, key=lambda each: each.trashed.at_ns)
 
@@ -105,9 +105,9 @@ class TrashAnswers:
 
     # --- restoring ---
 
-    async def _restore(self, found: Found, replace: bool) -> Facts:
+    async def _restore(self, found: Found, replace: bool) -> JsonObject:
         """Restore one version from the first node whose copy is intact. A failure is reported in `error`."""
-        ctx, version = self.agent.replica.ctx, found.trashed.record
+        ctx, version = self.agent.core.ctx, found.trashed.record
         live = standing(ctx.versions(version.name))[:1]
         is_newest = any(each.digest == version.digest for each in live)
         record = live[0] if is_newest else restored_record(ctx, version, replace)
@@ -127,7 +127,7 @@ class TrashAnswers:
             try:
                 await self._submit(record, node)
                 return row
-            except (DoorError, NotAsked, StoreError) as problem:
+            except (ApiError, NotAsked, StoreError) as problem:
                 failures.append(f"from {node}: {problem}")
         return {**row, "restored_as": "", "error": "; ".join(failures[:NODES_NAMED_MAX])}
 
@@ -143,7 +143,7 @@ class TrashAnswers:
             meta=json.dumps(record.meta),
             folder=is_folder(record.name),
         )
-        own = self.agent.depot.trash
+        own = self.agent.blobstore.trash
         with own.protected(record.digest):
             async with aclosing(_verified(record, trash.content(self.agent, node, record.digest))) as blocks:
                 small = record.size <= INLINE_BYTES_MAX
@@ -164,7 +164,7 @@ def _batches(chosen: list[Found]) -> Iterator[list[Found]]:
 
 
 async def _verified(record: Record, blocks: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
-    """Pass the blocks on. Raises DoorError before the end of the stream unless they have the record's digest."""
+    """Pass the blocks on. Raises ApiError before the end of the stream unless they have the record's digest."""
     hasher = Hasher()
     async with aclosing(blocks):
         async for block in blocks:
@@ -173,10 +173,10 @@ async def _verified(record: Record, blocks: AsyncGenerator[bytes]) -> AsyncGener
                 break
             yield block
     if hasher.finish()[0] != record.digest:
-        raise DoorError("the copy in the trash is damaged or incomplete")
+        raise ApiError("the copy in the trash is damaged or incomplete")
 
 
-def _row(found: Found) -> Facts:
+def _row(found: Found) -> JsonObject:
     record, reason, at_ns = found.trashed
     return {
         "name": record.name,
@@ -192,7 +192,7 @@ def _row(found: Found) -> Facts:
     }
 
 
-def _result(not_asked: dict[NodeId, str]) -> Facts:
+def _result(not_asked: dict[NodeId, str]) -> JsonObject:
     return {"result": True, "not_asked": [{"node": node, "why": why} for node, why in sorted(not_asked.items())]}
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from node.ingest.unprotected import WAITING, Group
-from node.ipc.interface import Facts
+from node.ipc.interface import JsonObject
 from protocol.fleet import RESERVED_KIND
 
 if TYPE_CHECKING:
@@ -19,30 +19,30 @@ KIND_CHARACTERS_MAX = 28  # of a kind's name, which has 32 and may need a number
 
 
 class UnprotectedAnswers:
-    """The part of `node.ipc.interface.Door` that speaks of it, for one running agent."""
+    """The part of `node.ipc.interface.AgentApi` that speaks of it, for one running agent."""
 
     agent: Agent
 
-    async def unprotected(self) -> Facts:
+    async def unprotected(self) -> JsonObject:
         return self.with_groups(*await self._looked(scan=True))
 
-    def with_groups(self, sums: Facts, groups: list[Group]) -> Facts:
+    def with_groups(self, sums: JsonObject, groups: list[Group]) -> JsonObject:
         lines = kind_lines(groups, [kind.name for kind in self.agent.fleet.kinds])
         return {**sums, "groups": [self._group(*each) for each in zip(groups, lines, strict=True)]}
 
-    async def unprotected_sum(self) -> Facts:
+    async def unprotected_sum(self) -> JsonObject:
         """For `status`."""
         return (await self._looked(scan=False))[0]
 
-    async def _looked(self, *, scan: bool) -> tuple[Facts, list[Group]]:
-        watcher = self.agent.intake.watcher
+    async def _looked(self, *, scan: bool) -> tuple[JsonObject, list[Group]]:
+        watcher = self.agent.ingestor.watcher
         if watcher is None:  # the agent is starting
             return {"files": 0, "bytes": 0, "complete": False}, []
         found = await watcher.unprotected.now(watcher.rescan if scan else None)
         sums = {"files": found.files, "bytes": found.size_bytes, "complete": found.complete}
         return sums, found.groups[:ROWS_MAX]
 
-    def _group(self, group: Group, line: str) -> Facts:
+    def _group(self, group: Group, line: str) -> JsonObject:
         return {
             "folder": group.folder,
             "whole": group.whole,

@@ -17,7 +17,7 @@ import click
 
 from node.cli.options import UserPath, folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
 from node.workflows.adopt.from_ssh_copy import is_copy, missed
 
@@ -46,7 +46,7 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
     from node.workflows.adopt.submit import Attempt, Delivery
 
     if isinstance(left, Path) and left.resolve() == directory.resolve():
-        raise CommandFailed(f"{left} is this node's own folder; start its agent instead", EXIT_USAGE)
+        raise CommandError(f"{left} is this node's own folder; start its agent instead", EXIT_USAGE)
     troubles: list[str] = []
     with Client(directory) as client:
         delivery = Delivery(client)
@@ -69,7 +69,7 @@ def adopt(left: Path | str, root: Path | None, directory: Path, as_json: bool) -
     if failed:
         troubles.append(f"{counted(len(failed), 'artifact')} not taken over: {failed[0]}")
     if troubles:
-        raise CommandFailed("; ".join(troubles), EXIT_NOT_ACHIEVED)
+        raise CommandError("; ".join(troubles), EXIT_NOT_ACHIEVED)
 
 
 def _tell(delivery: Delivery, *, complete: bool) -> None:
@@ -103,9 +103,9 @@ def _bring_back(delivery: Delivery, left: Path, root: Path) -> list[str]:
         try:
             disk = LeftDisk(left, root, Path(scratch))
         except OSError as problem:
-            raise CommandFailed(f"the log of {left} cannot be read: {problem}", EXIT_NOT_ACHIEVED) from problem
+            raise CommandError(f"the log of {left} cannot be read: {problem}", EXIT_NOT_ACHIEVED) from problem
         with closing(disk):
-            delivery.bring(disk.owed(), disk.contents)
+            delivery.bring(disk.unreplicated(), disk.contents)
             delivery.bring(disk.held(), disk.contents, disk.heard_ms())
         if not root.is_dir() and any(row["why"] for row in delivery.rows):
             disk.troubles.append(f"{root} is not there; name the root of that node with --root")
@@ -116,7 +116,7 @@ def _bring_back(delivery: Delivery, left: Path, root: Path) -> list[str]:
 def _stopped(left: Path) -> Iterator[None]:
     """No agent runs there; of a disk that cannot be written there is nothing to lock."""
     if not (left / "wal").is_dir():
-        raise CommandFailed(f"{left} is no node's folder: it has no log (wal/)", EXIT_USAGE)
+        raise CommandError(f"{left} is no node's folder: it has no log (wal/)", EXIT_USAGE)
     from node.host.atomic_files import open_lock
 
     try:
@@ -128,9 +128,7 @@ def _stopped(left: Path) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise CommandFailed(
-                f"an agent runs on {left}: what it accepted it delivers by itself", EXIT_USAGE
-            ) from None
+            raise CommandError(f"an agent runs on {left}: what it accepted it delivers by itself", EXIT_USAGE) from None
         yield
 
 
@@ -140,10 +138,10 @@ def _same_cluster(left: Path, cluster: str) -> None:
     try:
         found = load_fleet(left / HOSTS_FILE_NAME).cluster
     except ConfigError as problem:
-        raise CommandFailed(
+        raise CommandError(
             f"the hosts file of {left} cannot be read, so its cluster is unknown", EXIT_USAGE
         ) from problem
     if found != cluster:
-        raise CommandFailed(
+        raise CommandError(
             f"{left} is of cluster {found}, this node is of {cluster}; run this on a node of {found}", EXIT_USAGE
         )

@@ -10,7 +10,7 @@ import click
 
 from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.render.text import in_bytes, in_time, plain, print_json, print_table
 from node.workflows.progress import POLL_SECONDS, Position, ProgressLine
 
@@ -41,7 +41,7 @@ def broadcast(name: str, timeout: float, detach: bool, directory: Path, as_json:
     else:
         _print(facts)
     if not facts["done"] and not detach:
-        raise CommandFailed(f"{facts['delivered']} of {facts['receivers']} nodes have {name}; it goes on by itself")
+        raise CommandError(f"{facts['delivered']} of {facts['receivers']} nodes have {name}; it goes on by itself")
 
 
 def _position(facts: dict[str, Any]) -> Position:

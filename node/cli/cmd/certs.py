@@ -11,7 +11,7 @@ import click
 
 from node.cli.options import folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import plain, print_json
 
 
@@ -50,14 +50,14 @@ def issuer(node: str, directory: Path, as_json: bool) -> None:
         host = load_fleet(directory / HOSTS_FILE_NAME).host(node)
         if not host.issuer or not host.dial_address:
             marks = "`issuer: true` and an address"
-            raise CommandFailed(
+            raise CommandError(
                 f"{node} needs {marks} in {directory / HOSTS_FILE_NAME}: others ask it there", EXIT_USAGE
             )
         send_key(Identity.load(directory, now=time.time()), node, host.dial_address, clock=time.time)
     except (ConfigError, IdentityError) as problem:
-        raise CommandFailed(str(problem), EXIT_USAGE) from problem
+        raise CommandError(str(problem), EXIT_USAGE) from problem
     except (AskError, OSError) as problem:
-        raise CommandFailed(f"{node} has not got the key: {problem}", EXIT_NOT_ACHIEVED) from problem
+        raise CommandError(f"{node} has not got the key: {problem}", EXIT_NOT_ACHIEVED) from problem
     if as_json:
         print_json({"node": node, "issuer": True})
     else:
@@ -81,9 +81,9 @@ def rotate(step: str | None, directory: Path, as_json: bool) -> None:
     try:
         identity = STEPS[step](directory, now=time.time()) if step else Identity.load(directory, now=time.time())
     except IdentityError as problem:
-        raise CommandFailed(str(problem), EXIT_USAGE) from problem
+        raise CommandError(str(problem), EXIT_USAGE) from problem
     except OSError as problem:
-        raise CommandFailed(
+        raise CommandError(
             f"{directory} cannot be written ({problem.strerror or problem}); run this as the agent's user", EXIT_USAGE
         ) from problem
     facts = state(identity)
@@ -119,7 +119,7 @@ def _behind(directory: Path) -> list[str]:
     from node.pki.identity import Identity, IdentityError
     from node.pki.rotation import behind
 
-    with suppress(CommandFailed, IdentityError, OSError), Client(directory) as client:
+    with suppress(CommandError, IdentityError, OSError), Client(directory) as client:
         rows = [row for row in client.ask("peers") if row["state"] != "removed"]
         return behind(
             Identity.load(directory, now=time.time()), {row["node"]: row.get("authorities", "") for row in rows}

@@ -13,7 +13,7 @@ import click
 
 from node.cli.options import default_folder
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -40,9 +40,9 @@ def completion(ctx: click.Context, shell: str | None, install: bool, remove: boo
     """
     shell = shell or login_shell()
     if shell is None:
-        raise CommandFailed("$SHELL names none of bash, zsh and fish; say which one is meant", EXIT_USAGE)
+        raise CommandError("$SHELL names none of bash, zsh and fish; say which one is meant", EXIT_USAGE)
     if install and remove:
-        raise CommandFailed("give either --install or --remove", EXIT_USAGE)
+        raise CommandError("give either --install or --remove", EXIT_USAGE)
     try:
         if install:
             _install(shell, _script(ctx, shell))
@@ -51,7 +51,7 @@ def completion(ctx: click.Context, shell: str | None, install: bool, remove: boo
         else:
             print(_script(ctx, shell))
     except OSError as problem:
-        raise CommandFailed(
+        raise CommandError(
             f"{problem.filename} cannot be written ({problem.strerror}); have your shell load what `spore completion "
             f"{shell}` prints"
         ) from problem
@@ -120,14 +120,14 @@ def _remove(shell: str) -> None:
 
 def _replace(path: Path, content: bytes) -> None:
     """A full disk must not leave half of a user's own file."""
-    draft = path.with_name(f"{path.name}.spore")
+    temp_file = path.with_name(f"{path.name}.spore")
     try:
-        draft.touch(0o600)
-        draft.write_bytes(content)
-        draft.chmod(path.stat().st_mode & 0o777)
-        draft.replace(path)
+        temp_file.touch(0o600)
+        temp_file.write_bytes(content)
+        temp_file.chmod(path.stat().st_mode & 0o777)
+        temp_file.replace(path)
     finally:
-        draft.unlink(missing_ok=True)
+        temp_file.unlink(missing_ok=True)
 
 
 class Known(click.types.StringParamType):
@@ -145,7 +145,7 @@ class Known(click.types.StringParamType):
         try:
             with Client(Path(directory).expanduser(), ANSWER_SECONDS) as client:
                 names = list(islice(self._names(client, incomplete), NAMES_MAX))
-        except (CommandFailed, OSError, ValueError):
+        except (CommandError, OSError, ValueError):
             return []
         if len(names) == NAMES_MAX:  # else the shell would go on with what only the first ones have in common
             names.append(incomplete)

@@ -9,7 +9,7 @@ import click
 from node.cli.cmd.ls import amount
 from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client, patient
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.render.text import in_time, plain, print_json
 from node.workflows.progress import Position, ProgressLine, watching
 
@@ -51,9 +51,9 @@ def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_j
     elif facts["safe"]:
         _say(as_json, f"nothing depends on this node; it may be stopped{_news(facts['at_risk'])}")
     elif facts["draining"]:
-        raise CommandFailed(f"not safe to stop after {in_time(deadline)}: {facts['why']}; it goes on meanwhile")
+        raise CommandError(f"not safe to stop after {in_time(deadline)}: {facts['why']}; it goes on meanwhile")
     else:
-        raise CommandFailed(f"this node cannot be drained, and takes copies as before: {facts['why']}")
+        raise CommandError(f"this node cannot be drained, and takes copies as before: {facts['why']}")
 
 
 def _news(risk: dict[str, int]) -> str:

@@ -10,7 +10,7 @@ import click
 
 from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_DONE, EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_DONE, EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import (
     LISTED_MAX,
     Fields,
@@ -50,7 +50,7 @@ def find(
     holds it, and names what it could not look into. Exit 1 if the id was not found.
     """
     if count == (key is not None):
-        raise CommandFailed("give either an ID or --count; see `spore find --help`", EXIT_USAGE)
+        raise CommandError("give either an ID or --count; see `spore find --help`", EXIT_USAGE)
     which = {"glob": glob, "rows": rows, "fetch": fetch, "timeout_seconds": timeout}
     with Client(directory) as client:
         if count:

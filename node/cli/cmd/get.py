@@ -9,7 +9,7 @@ import click
 
 from node.cli.options import folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentRefused, CommandFailed
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import counted, in_bytes, plain, print_json
 
 
@@ -33,10 +33,10 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
     from node.workflows.get.folders import is_folder
 
     if newest and (here or version):
-        raise CommandFailed("--newest finds a name by itself; leave out --here and --version", EXIT_USAGE)
+        raise CommandError("--newest finds a name by itself; leave out --here and --version", EXIT_USAGE)
     if here:
         if version:
-            raise CommandFailed("--here follows the newest version; take an older one with -o", EXIT_USAGE)
+            raise CommandError("--here follows the newest version; take an older one with -o", EXIT_USAGE)
         _take_path(name, output, directory, as_json)
         return
     # What is not asked for is left out: an older agent does not know it.
@@ -47,12 +47,12 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
     }
     try:
         facts, target = (fetch_newest if newest else fetch)(asked, output, directory)
-    except AgentRefused:
+    except AgentResponseError:
         with Client(directory) as client:
             if version or newest or not is_folder(client, f"{name.rstrip('/')}/"):
                 raise
         if not name.endswith("/"):
-            raise CommandFailed(f"{name} is a folder; `spore get {name}/` fetches all that lies in it") from None
+            raise CommandError(f"{name} is a folder; `spore get {name}/` fetches all that lies in it") from None
         facts, target = fetch_below(name, output, directory)
     if output == "-":
         return
@@ -66,7 +66,7 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
 
 def _take_path(name: str, output: str | None, directory: Path, as_json: bool) -> None:
     if output:
-        raise CommandFailed("--here has a path of its own: the one that the name stands for; leave -o out", EXIT_USAGE)
+        raise CommandError("--here has a path of its own: the one that the name stands for; leave -o out", EXIT_USAGE)
     with Client(directory) as client:
         facts = client.ask("here", name=name)
     if as_json:

@@ -14,7 +14,7 @@ import click
 from node.cli.options import folder_option, json_option
 from node.ipc.address import CLUSTER_RISKS_MAX
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentRefused, CommandFailed
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import counted, in_bytes, in_time, moment, plain, print_json, print_json_rows, print_table, short
 
 
@@ -30,7 +30,7 @@ def ls(glob: str | None, directory: Path, as_json: bool) -> None:
     """
     with Client(directory) as client:
         if glob is not None and glob.endswith("/"):
-            with suppress(AgentRefused):  # no folder: what lies below the name is listed
+            with suppress(AgentResponseError):  # no folder: what lies below the name is listed
                 _print_contents(client, glob, as_json)
                 return
             glob += "*"
@@ -140,7 +140,7 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
     from node.cli.views.unprotected import print_unprotected
 
     if cluster and unprotected:
-        raise CommandFailed("each node knows its own root alone; leave out --cluster", EXIT_USAGE)
+        raise CommandError("each node knows its own root alone; leave out --cluster", EXIT_USAGE)
     with Client(directory) as client:
         if unprotected:
             facts = client.ask("unprotected")
@@ -153,7 +153,7 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
             _print_cluster_risk(rows)
         else:
             _print_risk(rows, client.ask("status").get("survival", {}))
-            with suppress(AgentRefused):  # an older agent does not know
+            with suppress(AgentResponseError):  # an older agent does not know
                 print_unprotected(client.ask("unprotected"))
 
 

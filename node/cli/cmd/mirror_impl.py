@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 from node.mirror.addresses import Address, read_address
 from node.mirror.connection import connect, paced
 from node.mirror.destination import Lane, listed
@@ -45,13 +45,13 @@ def _sentences() -> Iterator[None]:
     try:
         yield
     except Refused as problem:
-        raise CommandFailed(plain(problem), EXIT_USAGE) from None
+        raise CommandError(plain(problem), EXIT_USAGE) from None
     except Broken as problem:
-        raise CommandFailed(plain(f"{problem}; run it again, and it goes on where it was")) from None
+        raise CommandError(plain(f"{problem}; run it again, and it goes on where it was")) from None
     except BrokenPipeError:
         raise
     except OSError as problem:
-        raise CommandFailed(plain(f"{problem.filename or 'a file'} cannot be used: {reason(problem)}")) from None
+        raise CommandError(plain(f"{problem.filename or 'a file'} cannot be used: {reason(problem)}")) from None
 
 
 # --- mirror ---
@@ -72,7 +72,7 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
         _begin(plan, take_over, as_json)
         return
     if unmatched := mirror.unmatched():
-        raise CommandFailed(f"no node matches {unmatched[0]}; `spore peers` lists them")
+        raise CommandError(f"no node matches {unmatched[0]}; `spore peers` lists them")
     for source in mirror.sources if dry and not options["task"] else ():
         if not source.tree.only:
             how = "with a slash at its end, what is in" if source.typed.endswith("/") else "without a slash, the folder"
@@ -80,7 +80,7 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
     _run_once([[lane] for lane in lanes], "mirror")
     finish([lane.facts(None) for lane in lanes], dry, as_json)
     if left:
-        raise CommandFailed(f"all is {'listed' if dry else 'equal'} but for {counted(left, 'mount')} of the task")
+        raise CommandError(f"all is {'listed' if dry else 'equal'} but for {counted(left, 'mount')} of the task")
 
 
 def _plan(
@@ -140,9 +140,9 @@ def _begin(plan: Plan, take_over: bool, as_json: bool) -> None:
         while not _has_begun(status := mirror.status()):
             line.show(Position(sum(row["bytes"] for row in status.get("destinations", ()))))
             if not mirror.is_running():
-                raise CommandFailed(f"the mirror has ended at its start: {plain(mirror.log.read_text()[-300:])}")
+                raise CommandError(f"the mirror has ended at its start: {plain(mirror.log.read_text()[-300:])}")
             time.sleep(REDRAW_SECONDS)
-    except CommandFailed:
+    except CommandError:
         _stop(mirror)
         raise
     except KeyboardInterrupt:
@@ -153,10 +153,10 @@ def _begin(plan: Plan, take_over: bool, as_json: bool) -> None:
 
 
 def _has_begun(status: Fields) -> bool:
-    """Whether every destination was tried. Raises CommandFailed if all of them refuse."""
+    """Whether every destination was tried. Raises CommandError if all of them refuse."""
     states = {row["state"] for row in status.get("destinations", ())}
     if states == {"refused"}:
-        raise CommandFailed(plain("{host}: {why}".format(**status["destinations"][0])), EXIT_USAGE)
+        raise CommandError(plain("{host}: {why}".format(**status["destinations"][0])), EXIT_USAGE)
     return bool(status) and not states & {"connecting", "sending"}
 
 
@@ -167,7 +167,7 @@ def _has_begun(status: Fields) -> bool:
 def run_mirrors(action: str | None, names: Sequence[str], directory: Path, as_json: bool) -> None:
     known = {mirror.name: mirror for mirror in registered(*folders_of(directory))}
     if unknown := [name for name in names if name not in known]:
-        raise CommandFailed(plain(f"there is no mirror {unknown[0]}; there are: {', '.join(known) or 'none'}"))
+        raise CommandError(plain(f"there is no mirror {unknown[0]}; there are: {', '.join(known) or 'none'}"))
     if action == "stop" and not names and len(known) > 1:
         raise Refused(f"say which to stop: {', '.join(known)}")
     if action == "resume" and is_laptop(directory):
@@ -178,7 +178,7 @@ def run_mirrors(action: str | None, names: Sequence[str], directory: Path, as_js
         else:
             _pause(mirror, action == "pause")
     targets = []
-    with suppress(CommandFailed), Client(directory) as client:
+    with suppress(CommandError), Client(directory) as client:
         targets = client.ask("targets")
     _show(registered(*folders_of(directory)), targets, as_json)
 
@@ -203,7 +203,7 @@ def _await(mirror: Registered, state: str) -> None:
     until = time.monotonic() + HEEDED_SECONDS
     while mirror.is_running() and mirror.status().get("state") != state:
         if time.monotonic() > until:
-            raise CommandFailed(f"the process {mirror.status().get('pid')} of {mirror.name} does not react")
+            raise CommandError(f"the process {mirror.status().get('pid')} of {mirror.name} does not react")
         time.sleep(REDRAW_SECONDS)
 
 
@@ -291,7 +291,7 @@ def run_send(
             if parts[load.is_metadata]
         ]
         if not lanes[target.name]:
-            raise CommandFailed(plain(f"with these options nothing is left to send to {target.name}"))
+            raise CommandError(plain(f"with these options nothing is left to send to {target.name}"))
     _run_once([each[at::AT_ONCE_MAX] for each in lanes.values() for at in range(AT_ONCE_MAX)], "send")
     if links := sorted({path for each in lanes.values() for lane in each for path in _links_out(lane.tree)}):
         note(f"{counted(len(links), 'link')} such as {links[0]} point outside; what they point to is not sent")

@@ -9,7 +9,7 @@ import click
 
 from node.cli.options import UserPath, folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 from node.render.text import counted, in_time, plain, print_json, print_json_rows, print_table, yes
 
 
@@ -32,7 +32,7 @@ def plan(name: str, hosts_file: Path | None, origin: str | None, directory: Path
     if hosts_file is not None:
         facts = _plan_offline(name, hosts_file, origin)
     elif origin is not None:
-        raise CommandFailed("--origin goes with --hosts; a running fleet knows who wrote it", EXIT_USAGE)
+        raise CommandError("--origin goes with --hosts; a running fleet knows who wrote it", EXIT_USAGE)
     else:
         with Client(directory) as client:
             facts = client.ask("plan", name=name)

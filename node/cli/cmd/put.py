@@ -13,7 +13,7 @@ import click
 
 from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentRefused, CommandFailed
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table, short
 from node.workflows.progress import Position, ProgressLine, watching
 
@@ -55,9 +55,9 @@ def put(
     from node.workflows.put.pipeline import Terms
 
     if (domains or timeout) and not copies:
-        raise CommandFailed("--domains and --timeout say how to wait; give --wait K with them", EXIT_USAGE)
+        raise CommandError("--domains and --timeout say how to wait; give --wait K with them", EXIT_USAGE)
     if folder and files != ("-",):
-        raise CommandFailed("--folder is for standard input; a folder on the disk is known as one", EXIT_USAGE)
+        raise CommandError("--folder is for standard input; a folder on the disk is known as one", EXIT_USAGE)
     sources = [replace(source, folder=folder) for source in _sources(files, kind, name, directory)]
     started = time.monotonic()
     pipeline = _put_all(directory, Terms(copies, domains, timeout), sources)
@@ -67,10 +67,10 @@ def put(
     else:
         _print(answers, time.monotonic() - started)
     _print_replaced([answer["replaced"] for answer in answers if answer.get("replaced")])
-    _fail([(s, o) for s, o in zip(sources, _in_order(pipeline), strict=True) if isinstance(o, CommandFailed)])
+    _fail([(s, o) for s, o in zip(sources, _in_order(pipeline), strict=True) if isinstance(o, CommandError)])
 
 
-def _in_order(pipeline: Pipeline) -> list[dict[str, Any] | CommandFailed]:
+def _in_order(pipeline: Pipeline) -> list[dict[str, Any] | CommandError]:
     return [pipeline.outcomes[index] for index in range(pipeline.tally.files)]
 
 
@@ -119,7 +119,7 @@ class _Display:
         for name in (f"{source.kind}/{source.name}", f"{source.kind}/{status['node']}/{source.name}"):
             try:
                 facts = client.ask("progress", name=name)
-            except AgentRefused:
+            except AgentResponseError:
                 continue  # not accepted yet, or its kind has another form of name
             return f"{source.name}: {facts['copies']} of {self._terms.wait_copies} copies, {facts['why'] or 'waiting'}"
         return ""
@@ -148,7 +148,7 @@ def _print_replaced(replaced: list[dict[str, Any]]) -> None:
         click.echo(f"spore: {more} replaced a version from another source path; --json lists all", err=True)
 
 
-def _fail(failed: list[tuple[Source, CommandFailed]]) -> None:
+def _fail(failed: list[tuple[Source, CommandError]]) -> None:
     """Tell what failed, each once: ten thousand files may share one reason."""
     reasons: dict[str, list[Source]] = {}
     for source, problem in failed:
@@ -161,7 +161,7 @@ def _fail(failed: list[tuple[Source, CommandFailed]]) -> None:
     for sentence in sentences[:-1]:
         click.echo(f"spore: {sentence}", err=True)
     if sentences:
-        raise CommandFailed(sentences[-1], max(problem.exit_code for _, problem in failed))
+        raise CommandError(sentences[-1], max(problem.exit_code for _, problem in failed))
 
 
 # --- which kind and name ---
@@ -171,9 +171,9 @@ def _sources(files: tuple[str, ...], kind: str | None, name: str | None, directo
     from node.workflows.put.sources import Source
 
     if name is not None and len(files) > 1:
-        raise CommandFailed("--name names one file; put the files one at a time, or leave it out", EXIT_USAGE)
+        raise CommandError("--name names one file; put the files one at a time, or leave it out", EXIT_USAGE)
     if "-" in files and name is None:
-        raise CommandFailed("standard input has no name; give one with --name", EXIT_USAGE)
+        raise CommandError("standard input has no name; give one with --name", EXIT_USAGE)
     fleet = None if kind is not None else _fleet(directory)
     sources = []
     for file in files:
@@ -191,7 +191,7 @@ def _fleet(directory: Path) -> Fleet:
         return load_fleet(directory / HOSTS_FILE)
     except ConfigError as problem:
         first = str(problem).splitlines()[0]
-        raise CommandFailed(f"the kinds cannot be read ({first}); say which with --kind", EXIT_USAGE) from problem
+        raise CommandError(f"the kinds cannot be read ({first}); say which with --kind", EXIT_USAGE) from problem
 
 
 def _kind_of(path: Path, fleet: Fleet | None) -> str:
@@ -206,7 +206,7 @@ def _kind_of(path: Path, fleet: Fleet | None) -> str:
     if kind is not None:
         return kind
     kinds = ", ".join(kind.name for kind in fleet.kinds)
-    raise CommandFailed(f"no kind's globs match {path}; say which with --kind ({kinds})", EXIT_USAGE)
+    raise CommandError(f"no kind's globs match {path}; say which with --kind ({kinds})", EXIT_USAGE)
 
 
 def _matching(path: Path, fleet: Fleet) -> str | None:
@@ -220,7 +220,7 @@ def _refuse_namesakes(sources: list[Source]) -> None:
     for source in sources:
         other = seen.setdefault((source.kind, source.name), source)
         if other is not source:
-            raise CommandFailed(
+            raise CommandError(
                 f"{other} and {source} would both be named {source.kind}/{source.name}; put them one at a time with "
                 "--name",
                 EXIT_USAGE,

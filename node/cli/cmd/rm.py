@@ -15,7 +15,7 @@ from node.cli.cmd.ls import print_set_apart
 from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.address import LINE_BYTES_MAX
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentRefused, CommandFailed
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import LISTED_MAX, Fields, counted, in_bytes, in_time, plain, print_json, print_table, short
 
 SHOWN_MAX = 10  # names in the confirmation prompt
@@ -50,7 +50,7 @@ def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, 
     and names with a version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours.
     """
     if version and expire is not None:
-        raise CommandFailed("--expire deletes whole names; leave it out, or --version", EXIT_USAGE)
+        raise CommandError("--expire deletes whole names; leave it out, or --version", EXIT_USAGE)
     options = _Options(dry_run, yes, as_json)
     with Client(directory) as client:
         if version:
@@ -65,12 +65,12 @@ def _remove(client: Client, name: str, options: _Options) -> None:
     """An exact name takes precedence over a glob or a prefix, and works with an agent of any release."""
     if options.dry_run:
         if not (selected := list(client.rows("matching", pattern=name))):
-            raise CommandFailed(f"no artifact matches {name}; `spore ls` shows what there is")
+            raise CommandError(f"no artifact matches {name}; `spore ls` shows what there is")
         _print_dry_run(selected, options)
         return
     try:
         facts = client.ask("rm", name=name)
-    except AgentRefused as refusal:
+    except AgentResponseError as refusal:
         _remove_selected(client, name, refusal, options)
         return
     if options.as_json:
@@ -81,22 +81,22 @@ def _remove(client: Client, name: str, options: _Options) -> None:
         _print_way_back(name)
 
 
-def _remove_selected(client: Client, pattern: str, refusal: AgentRefused, options: _Options) -> None:
+def _remove_selected(client: Client, pattern: str, refusal: AgentResponseError, options: _Options) -> None:
     """Delete what a glob or a prefix selects. Raises `refusal`, the answer to the exact name, if that is nothing."""
     try:
         selected = [row for row in client.rows("matching", pattern=pattern) if row["match"] != "name"]
-    except AgentRefused:
+    except AgentResponseError:
         selected = []  # an older agent, or no valid pattern
     if not selected:
         raise refusal
     whole_kind = not pattern.partition("/")[2].strip("*?/")  # also what "model/$UNSET" expands to
     if whole_kind and not (options.yes or options.asks):
         count = counted(len(selected), "artifact")
-        raise CommandFailed(f"{pattern} selects a whole kind or more; to delete {count}, add --yes")
+        raise CommandError(f"{pattern} selects a whole kind or more; to delete {count}, add --yes")
     bare_prefix = selected[0]["match"] == "prefix" and not pattern.endswith("/")
     if bare_prefix and not (options.yes or options.asks):
         below = f"{counted(len(selected), 'artifact')} below it"
-        raise CommandFailed(f"there is no artifact {pattern}; to delete the {below}, add a slash or --yes")
+        raise CommandError(f"there is no artifact {pattern}; to delete the {below}, add a slash or --yes")
     if options.asks and (whole_kind or bare_prefix or len(selected) > 1):
         _confirm(selected, "")
     _report(_remove_listed(client, selected), "", pattern, options)
@@ -124,7 +124,7 @@ def _remove_version(client: Client, name: str, version: str, options: _Options) 
         kept = client.ask("versions", name=name)
         meant = [row for row in kept if row["digest"].startswith(version.lower())]
         if len({row["digest"] for row in meant}) != 1:
-            raise CommandFailed(f"{version} does not identify one version; see `spore versions {name}`", EXIT_USAGE)
+            raise CommandError(f"{version} does not identify one version; see `spore versions {name}`", EXIT_USAGE)
         _print_dry_run([{**meant[0], "folder": False}], options)
         return
     facts = client.ask("rm", name=name, version=version)
@@ -173,7 +173,7 @@ def _confirm(selected: list[Fields], age: str) -> None:
     question = f"Delete {_summary(selected)}{age} on every node, including the original files? [y/N] "
     click.echo("\n".join([*lines, question]), err=True, nl=False)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise CommandFailed("nothing was deleted")
+        raise CommandError("nothing was deleted")
 
 
 def _print_dry_run(selected: list[Fields], options: _Options) -> None:
@@ -197,7 +197,7 @@ def _report(facts: Fields, age: str, pattern: str, options: _Options) -> None:
         if facts["refused"]:
             print_table(["kept", "why"], [(kept["name"], kept["why"]) for kept in facts["refused"][:LISTED_MAX]])
     if facts["refused"]:
-        raise CommandFailed(f"{counted(len(facts['refused']), 'artifact')} could not be deleted")
+        raise CommandError(f"{counted(len(facts['refused']), 'artifact')} could not be deleted")
 
 
 def _print_kept(names: list[str]) -> None:

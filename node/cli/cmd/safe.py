@@ -10,7 +10,7 @@ import click
 from node.cli.cmd.wait import FLUSH_SECONDS, at_risk, uploading
 from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import AgentRefused, CommandFailed
+from node.ipc.errors import AgentResponseError, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
 from node.workflows.progress import ProgressLine, watching
 
@@ -49,7 +49,7 @@ def safe(
         ):
             facts = _ask(client, arguments)
     except TimeoutError:
-        raise CommandFailed("do not end this machine yet: its agent did not answer in time; see its log") from None
+        raise CommandError("do not end this machine yet: its agent did not answer in time; see its log") from None
     if as_json:
         print_json(facts)
     elif facts["safe"]:
@@ -57,18 +57,18 @@ def safe(
     else:
         _print_reasons(facts)
     if not facts["safe"]:
-        raise CommandFailed(plain(_no(facts)))
+        raise CommandError(plain(_no(facts)))
 
 
 def _ask(client: Client, arguments: dict[str, Any]) -> dict[str, Any]:
     """An agent of an older release, still running after an upgrade, leaves `--ignore` to its caller."""
     try:
         return dict(client.ask("safe", **arguments))
-    except AgentRefused as refusal:
+    except AgentResponseError as refusal:
         if not refusal.sentence.startswith(OLDER_AGENT):
             raise
         if "ending" in arguments or "local" in arguments:
-            raise CommandFailed("the running agent is too old for --with; restart it to upgrade it") from None
+            raise CommandError("the running agent is too old for --with; restart it to upgrade it") from None
     from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, decide
 
     ignore = arguments.pop("ignore", ())

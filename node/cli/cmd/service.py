@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from node.cli.options import folder_option
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 
 
 @click.command()
@@ -27,7 +27,7 @@ def service(action: str, system: bool | None, name: str, directory: Path) -> Non
     from node.workflows.systemd_unit import Unit
 
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
-        raise CommandFailed(f"--name {name!r} is no name of a unit; use letters, digits and '-'", EXIT_USAGE)
+        raise CommandError(f"--name {name!r} is no name of a unit; use letters, digits and '-'", EXIT_USAGE)
     unit = Unit(name.removesuffix(".service"), os.geteuid() == 0 if system is None else system)
     directory = Path(os.path.abspath(directory))
     try:
@@ -38,4 +38,4 @@ def service(action: str, system: bool | None, name: str, directory: Path) -> Non
         else:
             print(systemd.text_of(unit, directory), end="")
     except OSError as problem:
-        raise CommandFailed(f"{problem.filename} cannot be used: {problem.strerror}") from problem
+        raise CommandError(f"{problem.filename} cannot be used: {problem.strerror}") from problem

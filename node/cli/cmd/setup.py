@@ -16,7 +16,7 @@ from node.cli.cmd.completion import offer
 from node.cli.options import SECONDS, UserPath, chosen, default_folder, folder_argument, folder_option, json_option
 from node.ipc.address import LAPTOP_MARK
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed, NoAgent
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError, NoAgent
 from node.render.text import in_time, plain, print_json
 
 HOSTS_FILE = "distributed_hosts.yaml"
@@ -58,7 +58,7 @@ def init(
     from node.config import ConfigError
     from node.pki.certificates import CertificateError
     from node.pki.identity import IdentityError, init_identity
-    from protocol.names import NameRefused
+    from protocol.names import InvalidNameError
 
     place = chosen(folder, directory)
     named = node or _host_name()
@@ -68,11 +68,11 @@ def init(
         found = _hosts_file(place, cluster, named, address or (_address_towards(hosts) if start else None), hosts)
         identity = init_identity(place, found, named, now=time.time())
     except ConfigError as problem:
-        raise CommandFailed(str(problem), EXIT_USAGE) from problem
-    except (IdentityError, NameRefused, CertificateError) as problem:
-        raise CommandFailed(str(problem), EXIT_USAGE) from problem
+        raise CommandError(str(problem), EXIT_USAGE) from problem
+    except (IdentityError, InvalidNameError, CertificateError) as problem:
+        raise CommandError(str(problem), EXIT_USAGE) from problem
     except OSError as problem:
-        raise CommandFailed(
+        raise CommandError(
             f"{place} cannot be written ({problem.strerror or problem}); name another folder", EXIT_USAGE
         ) from problem
     print(f"{identity.node} begins cluster {identity.cluster} in {place}")
@@ -137,7 +137,7 @@ def _others(words: tuple[str, ...]) -> dict[str, str]:
     for word in words:
         name, sign, there = word.partition("=")
         if not sign or name in others:
-            raise CommandFailed(f"--host {word} is not usable: write each host once, as NAME=HOST:PORT", EXIT_USAGE)
+            raise CommandError(f"--host {word} is not usable: write each host once, as NAME=HOST:PORT", EXIT_USAGE)
         others[name] = there
     return others
 
@@ -151,11 +151,11 @@ def _hosts_file(place: Path, cluster: str | None, node: str, address: str | None
     if path.exists():
         fleet = load_fleet(path)
         if others:
-            raise CommandFailed(f"{path} is there already; leave --host out, and add the hosts to it", EXIT_USAGE)
+            raise CommandError(f"{path} is there already; leave --host out, and add the hosts to it", EXIT_USAGE)
         if cluster not in (None, fleet.cluster):
-            raise CommandFailed(f"{path} is of cluster {fleet.cluster}; leave --cluster out, or edit it", EXIT_USAGE)
+            raise CommandError(f"{path} is of cluster {fleet.cluster}; leave --cluster out, or edit it", EXIT_USAGE)
         if node not in fleet.hosts:
-            raise CommandFailed(f"{path} has no host {node}; add it there, or say --node", EXIT_USAGE)
+            raise CommandError(f"{path} has no host {node}; add it there, or say --node", EXIT_USAGE)
         return fleet.cluster
     name = cluster or CLUSTER_DEFAULT
     text = starter_hosts_file(name, node, address or f"{_own_address()}:{PORT_DEFAULT}", others)
@@ -215,7 +215,7 @@ def join(
     try:
         joined = join_cluster(word, place, node or _host_name(), clock=time.time, anew=anew)
     except JoinError as problem:
-        raise CommandFailed(str(problem), EXIT_NOT_ACHIEVED) from problem
+        raise CommandError(str(problem), EXIT_NOT_ACHIEVED) from problem
     print(f"{joined.identity.node} belongs to cluster {joined.identity.cluster}")
     if not (laptop or start):
         print(f"next: `spore agent {place}`")
@@ -260,7 +260,7 @@ def _make_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dict
     """The same as the agent's answer, from the issuer's folder; the book's lock keeps the two apart."""
     from node.config import ConfigError, load_fleet
     from node.pki.identity import Identity, IdentityError
-    from node.pki.tokens import BOOK_FILE, TokenBook, TokenBookDamaged, TokenError
+    from node.pki.tokens import BOOK_FILE, TokenError, TokenStore, TokenStoreDamagedError
 
     now = time.time()
     try:
@@ -269,11 +269,11 @@ def _make_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dict
         if not identity.issuer:
             issuers = ", ".join(name for name, host in sorted(fleet.hosts.items()) if host.issuer)
             where = f"run this on {issuers}" if issuers else "run this where `spore init` was run"
-            raise CommandFailed(f"{identity.node} does not hold the cluster's key; {where}", EXIT_USAGE)
+            raise CommandError(f"{identity.node} does not hold the cluster's key; {where}", EXIT_USAGE)
         address = fleet.host(identity.node).dial_address
         if address is None:
-            raise CommandFailed(f"{identity.node} has no address in {directory / HOSTS_FILE}; add it", EXIT_USAGE)
-        made = TokenBook(identity.folder / BOOK_FILE).create(
+            raise CommandError(f"{identity.node} has no address in {directory / HOSTS_FILE}; add it", EXIT_USAGE)
+        made = TokenStore(identity.folder / BOOK_FILE).create(
             ttl_seconds=ttl,
             uses=uses,
             ephemeral=ephemeral,
@@ -283,10 +283,10 @@ def _make_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dict
             issuer=identity.node,
             now=now,
         )
-    except (ConfigError, IdentityError, TokenError, TokenBookDamaged) as problem:
-        raise CommandFailed(str(problem), EXIT_USAGE) from problem
+    except (ConfigError, IdentityError, TokenError, TokenStoreDamagedError) as problem:
+        raise CommandError(str(problem), EXIT_USAGE) from problem
     except OSError as problem:
-        raise CommandFailed(
+        raise CommandError(
             f"{directory} cannot be written ({problem.strerror or problem}); run this as the agent's user", EXIT_USAGE
         ) from problem
     return {"token": made, "expires_at": now + ttl, "uses": uses, "ephemeral": ephemeral}

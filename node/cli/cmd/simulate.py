@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.cli.options import SECONDS, UserPath, json_option
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
 from node.workflows.progress import Position, ProgressLine
 
@@ -100,7 +100,7 @@ def simulate(
     try:
         report = _run(watched, plot)
     except ValueError as problem:
-        raise CommandFailed(str(problem), EXIT_USAGE) from problem
+        raise CommandError(str(problem), EXIT_USAGE) from problem
     line.clear()
     facts = _facts(report)
     if not as_json:
@@ -123,13 +123,13 @@ def _position(at_seconds: float, busy_seconds: float) -> Position:
 
 def _check_usage(scenario: str | None, nodes: int | None, hosts: Path | None, requests: tuple[Any, ...]) -> None:
     if hosts is not None and nodes is not None:
-        raise CommandFailed("--hosts says how many nodes there are; leave --nodes out", EXIT_USAGE)
+        raise CommandError("--hosts says how many nodes there are; leave --nodes out", EXIT_USAGE)
     if requests and hosts is None:
-        raise CommandFailed(
+        raise CommandError(
             f"--{requests[0].option} names hosts of a hosts file; say which one with --hosts FILE", EXIT_USAGE
         )
     if requests and scenario not in (None, REHEARSAL):
-        raise CommandFailed(
+        raise CommandError(
             f"--{requests[0].option} belongs to the scenario {REHEARSAL}; leave {scenario!r} out", EXIT_USAGE
         )
 
@@ -146,7 +146,7 @@ def _run(case: Case, plot: Path | None) -> Report:
     try:
         plot.write_text(draw(samples, f"{report.reproduce} --plot {plot}", verdict))
     except OSError as problem:
-        raise CommandFailed(f"{plot} cannot be written: {problem.strerror}; give --plot another path") from problem
+        raise CommandError(f"{plot} cannot be written: {problem.strerror}; give --plot another path") from problem
     return report
 
 
@@ -201,7 +201,7 @@ def _facts(report: Report) -> dict[str, Any]:
     facts = asdict(report) | {"violations": list(report.violations), "passed": report.passed}
     facts["figures"] = dict(report.figures)
     facts["losses"] = [asdict(loss) for loss in report.losses]
-    facts["perils"] = [asdict(peril) for peril in report.perils]
+    facts["perils"] = [asdict(further_failure) for further_failure in report.perils]
     return facts
 
 
@@ -211,7 +211,7 @@ def _fleet(hosts: Path) -> Fleet:
     try:
         return load_fleet(hosts)
     except ConfigError as problem:
-        raise CommandFailed(
+        raise CommandError(
             f"{str(problem).splitlines()[0]}; `spore check {hosts}` lists every mistake", EXIT_USAGE
         ) from problem
 
@@ -241,7 +241,7 @@ def _print_report(facts: dict[str, Any]) -> None:
     for violation in facts["violations"]:
         print(f"violation: {plain(violation)}")
     _print_losses(facts)
-    _print_perils(facts)
+    _print_further_failures(facts)
     sys.stdout.flush()  # what explains it takes further runs
 
 
@@ -274,10 +274,13 @@ def _print_losses(facts: dict[str, Any]) -> None:
         print(f"… and {len(facts['losses']) - LISTED_MAX} more; --json lists all")
 
 
-def _print_perils(facts: dict[str, Any]) -> None:
+def _print_further_failures(facts: dict[str, Any]) -> None:
     """The arithmetic of more deaths, right after those that were rehearsed."""
     if facts["perils"]:
-        rows = [(peril["deaths"], f"{peril['lost_mean']:.2f}", peril["lost_most"]) for peril in facts["perils"]]
+        rows = [
+            (further_failure["deaths"], f"{further_failure['lost_mean']:.2f}", further_failure["lost_most"])
+            for further_failure in facts["perils"]
+        ]
         print()
         columns = ["further machines lost", "durable artifacts lost on average", "at most"]
         print_table(columns, rows, right=columns)

@@ -208,7 +208,7 @@ def peers(directory: Path, as_json: bool) -> None:
 def _print_peers(rows: list[dict[str, Any]]) -> None:
     fields = ("node", "state", "role", "provider", "domain", "address", "rtt_ms")
     headings = [*fields[:-1], "rtt ms", "disk", "accepting", "at risk"]
-    cells = [(*(peer[name] for name in fields), _used(peer), _accepts(peer), _debt(peer)) for peer in rows]
+    cells = [(*(peer[name] for name in fields), _used(peer), _accepts(peer), _pending(peer)) for peer in rows]
     print_table(
         headings, cells, right=["rtt ms", "disk", "at risk"], spare=["provider", "rtt ms", "role", "address", "domain"]
     )
@@ -220,7 +220,7 @@ def _print_peers(rows: list[dict[str, Any]]) -> None:
             print(f"{peer['node']} cannot be reached: {plain(peer['unreachable'])}")
 
 
-def _debt(peer: dict[str, Any]) -> str | None:
+def _pending(peer: dict[str, Any]) -> str | None:
     """What a node says it would lose if it died now."""
     return in_bytes(peer["at_risk_bytes"]) if peer.get("at_risk_bytes") else None
 

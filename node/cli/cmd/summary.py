@@ -7,7 +7,7 @@ from pathlib import Path
 
 from node.cli.cmd.ls import amount
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.render.text import Fields, counted, in_bytes, plain
 
 ANSWER_SECONDS = 2.0  # whoever types `spore` may only want its help
@@ -24,7 +24,7 @@ def verdict(directory: Path) -> list[str]:
             peers = client.ask("peers") if facts["members"]["down"] + facts["members"]["suspect"] else []
     except TimeoutError:
         return [f"the agent at {directory} does not answer: it is busy or hangs; `spore status` waits for it"]
-    except CommandFailed as problem:
+    except CommandError as problem:
         return [plain(problem.sentence)]
     except (OSError, ValueError) as problem:
         return [plain(f"the agent at {directory} cannot be asked: {problem}")]

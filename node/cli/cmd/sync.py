@@ -10,7 +10,7 @@ import click
 
 from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_json_rows, print_table
 from node.workflows.progress import Position, ProgressLine
 
@@ -68,7 +68,7 @@ def sync(glob: str | None, to: str, priority: str | None, timeout: float, direct
     else:
         _print_synced(result)
     if result["left_count"]:
-        raise CommandFailed(f"{counted(result['left_count'], 'artifact')} could not be moved; the reasons are above")
+        raise CommandError(f"{counted(result['left_count'], 'artifact')} could not be moved; the reasons are above")
 
 
 def _print_synced(result: dict[str, Any]) -> None:

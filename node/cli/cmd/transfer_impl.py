@@ -15,7 +15,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from node.cli.views.transfer import Progress, note, print_estimate, print_outcome
-from node.ipc.errors import EXIT_NO_AGENT, EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentRefused, CommandFailed, NoAgent
+from node.ipc.errors import EXIT_NO_AGENT, EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError, NoAgent
 from node.mirror.addresses import read_address
 from node.mirror.endpoint.access import of_this_login
 from node.mirror.endpoint.channel import Broken, Head, Refused, reason
@@ -63,12 +63,12 @@ def run_transfer(options: Options) -> None:
         with ExitStack() as stack:
             _run(options, stack)
     except (Refusal, Refused, Unusable, ValueError) as problem:
-        raise CommandFailed(str(problem), EXIT_USAGE) from None
+        raise CommandError(str(problem), EXIT_USAGE) from None
     except Broken:
         sentence = "the agent of this machine has stopped; nodes go on, and the same command shows them again"
-        raise CommandFailed(sentence, EXIT_NO_AGENT) from None
+        raise CommandError(sentence, EXIT_NO_AGENT) from None
     except BucketError as problem:
-        raise CommandFailed(str(problem)) from None
+        raise CommandError(str(problem)) from None
 
 
 def _run(options: Options, stack: ExitStack) -> None:
@@ -161,11 +161,11 @@ def _line(directory: Path, needed: bool) -> Line | None:
     """Where no agent runs, there are no budgets to obey."""
     try:
         return Line(directory)
-    except CommandFailed as problem:
-        older = isinstance(problem, AgentRefused) and problem.sentence.startswith("there is no command")
+    except CommandError as problem:
+        older = isinstance(problem, AgentResponseError) and problem.sentence.startswith("there is no command")
         sentence = "the agent of this machine is a release without transfers" if older else problem.sentence
         if needed:
-            raise CommandFailed(sentence, problem.exit_code) from None
+            raise CommandError(sentence, problem.exit_code) from None
         if not isinstance(problem, NoAgent):
             note(f"the egress limits of this node are not obeyed: {sentence}")
         return None
@@ -298,7 +298,7 @@ def _conclude(order: Order, outcome: Outcome, facts: Head, options: Options, lin
     written = _write(options.report, report, options, line) if options.report and not order.dry else ""
     if failures:
         again = f"`{_retry_command(written, options)}`" if written else "running it again"
-        raise CommandFailed(
+        raise CommandError(
             "not all of it could be moved" if order.dry else f"not all was moved; {again} goes on", EXIT_NOT_ACHIEVED
         )
 
@@ -341,13 +341,13 @@ def _write(target: str, report: Report, options: Options, line: Line | None) -> 
         except (BucketError, ValueError) as problem:
             path = Path(f"result_all-{time.strftime('%Y%m%d-%H%M%S')}.json")
             path.write_bytes(content)
-            raise CommandFailed(f"the report is in {path}, for {problem}") from None
+            raise CommandError(f"the report is in {path}, for {problem}") from None
     path = path / FILE_NAME if path.is_dir() or target.endswith("/") else path
     try:
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content)
     except OSError as problem:
-        raise CommandFailed(f"the report {path} cannot be written: {problem.strerror}") from None
+        raise CommandError(f"the report {path} cannot be written: {problem.strerror}") from None
     return str(path)
 
 

@@ -9,7 +9,7 @@ import click
 
 from node.cli.options import folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 from node.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
 
 
@@ -30,7 +30,7 @@ def undelete(pattern: str, only_list: bool, version: str, replace: bool, directo
         _restore(directory, pattern, version, replace, as_json)
         return
     if version or replace:
-        raise CommandFailed("--version and --replace restore data; give a NAME, and no --list", EXIT_USAGE)
+        raise CommandError("--version and --replace restore data; give a NAME, and no --list", EXIT_USAGE)
     with Client(directory) as client:
         *rows, result = client.rows("trash", pattern=pattern)
     if as_json:
@@ -72,7 +72,7 @@ def _restore(directory: Path, pattern: str, version: str, replace: bool, as_json
         print_json(rows)
     _print_not_asked(not_asked)
     if failed := [row for row in rows if row["error"]]:
-        raise CommandFailed(f"{counted(len(failed), 'artifact')} could not be restored")
+        raise CommandError(f"{counted(len(failed), 'artifact')} could not be restored")
 
 
 def _outcome(row: Fields) -> str:

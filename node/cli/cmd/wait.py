@@ -13,7 +13,7 @@ import click
 
 from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table, short
 from node.workflows.progress import Position, ProgressLine, watching
 
@@ -50,7 +50,7 @@ def wait(
     if as_json:
         print_json(facts)
     if not durable:
-        raise CommandFailed(f"{name} has {facts['copies']} of {copies} copies; `spore risk` says why")
+        raise CommandError(f"{name} has {facts['copies']} of {copies} copies; `spore risk` says why")
     if not as_json:
         said = [f"{facts['copies']} copies on other stores"] if copies else []
         said += [f"verified at {url}" for url in facts.get("outside", ())]
@@ -110,10 +110,10 @@ def flush(deadline: float, directory: Path, as_json: bool) -> None:
         rows = [(row["name"], in_bytes(row["size"]), row["why"]) for row in left[:LISTED_MAX]]
         print_table(["at risk", "size", "why"], rows, right=["size"])
     if not (facts["durable"] or facts["at_risk"]["artifacts"]) and facts["why"]:
-        raise CommandFailed(f"not all is durable ({plain(facts['why'])[:WHY_MAX]}); `spore risk` says more")
+        raise CommandError(f"not all is durable ({plain(facts['why'])[:WHY_MAX]}); `spore risk` says more")
     if not facts["durable"]:
         left_text = f"{counted(facts['at_risk']['artifacts'], 'artifact')}, {in_bytes(facts['at_risk']['bytes'])}"
-        raise CommandFailed(f"{left_text}, not durable after {in_time(deadline)}; `spore risk` says why")
+        raise CommandError(f"{left_text}, not durable after {in_time(deadline)}; `spore risk` says why")
 
 
 @click.command()
@@ -145,7 +145,7 @@ def verify(rebuild: bool, directory: Path, as_json: bool) -> None:
         _print_verified(result)
     if result["damaged"]:
         found = counted(len(result["damaged"]), "damaged file")
-        raise CommandFailed(f"{found} set aside; good copies are fetched again, watch them with `spore risk`")
+        raise CommandError(f"{found} set aside; good copies are fetched again, watch them with `spore risk`")
 
 
 def _print_verified(result: dict[str, Any]) -> None:
@@ -163,7 +163,7 @@ def _rebuild(directory: Path, as_json: bool) -> None:
         try:
             aside = rebuild(directory / MANIFEST_NAME)
         except OSError as problem:
-            raise CommandFailed(
+            raise CommandError(
                 f"the manifest of {directory} cannot be replaced ({problem.strerror or problem}); run this as the "
                 "agent's user",
                 EXIT_NOT_ACHIEVED,
@@ -182,18 +182,18 @@ def _agent_stopped(directory: Path) -> Iterator[None]:
     from node.host.atomic_files import open_lock
 
     if not (directory / "identity").is_dir():
-        raise CommandFailed(f"no node lives at {directory}; name its folder with --dir or $SPORE_DIR", EXIT_USAGE)
+        raise CommandError(f"no node lives at {directory}; name its folder with --dir or $SPORE_DIR", EXIT_USAGE)
     try:
         lock = open_lock(directory / LOCK_NAME)
     except OSError as problem:
-        raise CommandFailed(
+        raise CommandError(
             f"{directory} cannot be used ({problem.strerror}); run this as the agent's user", EXIT_USAGE
         ) from problem
     with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise CommandFailed(
+            raise CommandError(
                 f"the agent at {directory} is running; stop it, run `spore verify --rebuild`, and start it again",
                 EXIT_USAGE,
             ) from None

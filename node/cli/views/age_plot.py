@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from node.render.charts import ages
 
 
@@ -15,4 +15,4 @@ def draw(rows: list[dict[str, Any]], path: Path) -> None:
     try:
         path.write_text(ages(rows, title), encoding="utf-8")
     except OSError as problem:
-        raise CommandFailed(f"{path} cannot be written: {problem.strerror}; give --plot another path") from problem
+        raise CommandError(f"{path} cannot be written: {problem.strerror}; give --plot another path") from problem

@@ -46,7 +46,7 @@ class Incomplete(Exception):
     """Raised by a rule. The text says what is missing or broken, as in "trainer_state.json is missing"."""
 
 
-def is_draft(name: str) -> bool:
+def is_temp_file(name: str) -> bool:
     """Whether the own name of a folder, or a file, says that it is temporary: its writer renames it when it is done."""
     return _TEMPORARY.fullmatch(name) is not None
 
@@ -179,8 +179,8 @@ def _check_last(checkpoint: Checkpoint) -> None:
     """A temporary file that is the newest one was not finished; others were left by a writer that died long before."""
     names = [entry.path.rpartition("/")[2] for entry in checkpoint.tree.listing.entries]
     times = checkpoint.tree.mtimes_ns
-    last = max(range(len(names)), key=lambda index: (times[index], not is_draft(names[index])))
-    if is_draft(names[last]):
+    last = max(range(len(names)), key=lambda index: (times[index], not is_temp_file(names[index])))
+    if is_temp_file(names[last]):
         raise Incomplete(f"{names[last]} is still being written")
 
 

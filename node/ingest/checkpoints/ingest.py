@@ -34,17 +34,17 @@ from node.ingest.checkpoints.contents import (
 )
 from node.ingest.checkpoints.frameworks import Checkpoint, holds_others, will_be_renamed, writer_of
 from node.ingest.checkpoints.matcher import Units
-from node.ingest.context import Surroundings, Taken
+from node.ingest.context import IngestContext, Taken
 from node.ingest.found import FolderFound, found_at
 from node.ingest.open_logs import BYTES_PER_SECOND, folder_so_far
 from protocol.clock import modified_ns
 from protocol.effects import Report
 from protocol.events import Withdrawn
-from protocol.names import INCOMPLETE, NameRefused, folder_name, name_apart, name_of
+from protocol.names import INCOMPLETE, InvalidNameError, folder_name, name_apart, name_of
 from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, ROTATED_MARK, Digest, Record, State
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.blobstore.claims import UNHEARD_SECONDS
-from storage.errors import ClaimedElsewhere, FileChanging, FileGone, StoreError
+from storage.errors import ClaimedElsewhereError, FileChangingError, FileGoneError, StoreError
 
 WORKERS = 4  # folders pinned, read and hashed at once: a large one must not keep others waiting to be pinned
 LOOK_SECONDS_MIN = 0.1  # between two looks at one folder, and at least four times as long as a look takes
@@ -93,8 +93,8 @@ class Look:
 class WholeFolders:
     """Of one intake; all methods run on the event loop."""
 
-    def __init__(self, intake: Surroundings) -> None:
-        self._intake = intake
+    def __init__(self, ingestor: IngestContext) -> None:
+        self._ingestor = ingestor
         self._threads = ThreadPoolExecutor(WORKERS, "folders")
         self._reading = threading.Lock()  # side by side, thousands of short calls take several times as long
         self._waiting: dict[str, Waiting] = {}
@@ -108,25 +108,25 @@ class WholeFolders:
 
     def units(self) -> Units:
         """Which folders of the root are one artifact, by the hosts file in force."""
-        kinds = self._intake.fleet().kinds
+        kinds = self._ingestor.fleet().kinds
         units = Units(
-            os.path.realpath(self._intake.root),
+            os.path.realpath(self._ingestor.root),
             {kind.name: kind.folders for kind in kinds},
             {kind.name: kind.usual_folders for kind in kinds},
             self._mark_of,
         )
-        units.together = not self._intake.without_folders()
+        units.together = not self._ingestor.without_folders()
         return units
 
     def _mark_of(self, path: str) -> int | None:
         """Of a folder that is kept as one artifact."""
-        place = self._intake.depot.place_at(path) if path not in self._apart else None
+        place = self._ingestor.blobstore.place_at(path) if path not in self._apart else None
         return place.inode if place is not None and place.inode != self._given_up.get(path) else None
 
     def _follow_fleet(self) -> None:
         """While a member is there that knows no folders, each file goes by itself, and so do those of a folder that is
         not safe yet."""
-        watcher, together = self._intake.watcher, not self._intake.without_folders()
+        watcher, together = self._ingestor.watcher, not self._ingestor.without_folders()
         if watcher is None or watcher.units.together == together:
             return
         units = watcher.units
@@ -137,11 +137,11 @@ class WholeFolders:
             units.forget(path[:-1])
             self._waiting.pop(path[:-1], None)
         if self._apart:
-            self._intake.spawn(watcher.rescan())
+            self._ingestor.spawn(watcher.rescan())
 
     def _is_safe(self, path: str) -> bool:
-        place = self._intake.manifest.place(f"{path}/")
-        return place is not None and (place.published or self._intake.is_durable(place.digest))
+        place = self._ingestor.manifest.place(f"{path}/")
+        return place is not None and (place.published or self._ingestor.is_durable(place.digest))
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
@@ -160,7 +160,7 @@ class WholeFolders:
                 self._wake.set()
             return
         waiting.due = min(waiting.due, time.monotonic())
-        self._intake.writing.set()
+        self._ingestor.writing.set()
         self._wake.set()
 
     def look_closely(self) -> None:
@@ -180,7 +180,7 @@ class WholeFolders:
 
     def being_written(self) -> Iterator[tuple[str, str]]:
         """Folders that are not taken in yet, with their kinds: not those of runs, which are copied now and then."""
-        kinds = self._intake.watcher.units.found if self._intake.watcher is not None else {}
+        kinds = self._ingestor.watcher.units.found if self._ingestor.watcher is not None else {}
         for path in dict.fromkeys([*self._busy, *self._waiting]):
             if kinds.get(path) and not (path in self._waiting and self._waiting[path].copied):
                 yield path, kinds[path]
@@ -197,7 +197,7 @@ class WholeFolders:
             due = [path for path, waiting in self._waiting.items() if waiting.due <= now and path not in self._busy]
             for path in due:
                 self._busy.add(path)
-                self._intake.spawn(self._look_at(path, self._waiting.pop(path)))
+                self._ingestor.spawn(self._look_at(path, self._waiting.pop(path)))
             self._wake.clear()
             pending = [waiting.due for path, waiting in self._waiting.items() if path not in self._busy]
             try:
@@ -210,7 +210,7 @@ class WholeFolders:
         try:
             began, waiting.asked = time.monotonic(), False
             half = self._is_kept_as_half(waiting.found)
-            versions = self._intake.manifest.versions(self._name(waiting.found))
+            versions = self._ingestor.manifest.versions(self._name(waiting.found))
             look = await self._in_thread(self._look, path, half, versions)
             self.remainders.pop(path, None)
             if look is None:
@@ -225,27 +225,27 @@ class WholeFolders:
                 self._again(path, replace(waiting, due=due))
             else:
                 await self._accept(waiting.found, look, take_over=waiting.orphaned)
-        except ClaimedElsewhere as claim:
+        except ClaimedElsewhereError as claim:
             self._leave_to(path, waiting, claim)
-        except FileChanging:
+        except FileChangingError:
             self._again(path, replace(waiting, due=time.monotonic() + LOOK_SECONDS_MIN, mark=0))
-        except (FileGone, FileNotFoundError):
+        except (FileGoneError, FileNotFoundError):
             self._gone(path)
         except Exception as problem:  # whatever it is: this folder waits, and the others go on
-            why = f"{problem}" if isinstance(problem, StoreError | NameRefused | OSError) else repr(problem)
-            self._intake.say_once(path, Report("error", "not_accepted", f"{path} was not accepted: {why}"))
+            why = f"{problem}" if isinstance(problem, StoreError | InvalidNameError | OSError) else repr(problem)
+            self._ingestor.say_once(path, Report("error", "not_accepted", f"{path} was not accepted: {why}"))
             self._again(path, replace(waiting, due=time.monotonic() + RETRY_SECONDS, why=why))
         finally:
             self._busy.discard(path)
             self._wake.set()
 
-    def _leave_to(self, path: str, waiting: Waiting, claim: ClaimedElsewhere) -> None:
+    def _leave_to(self, path: str, waiting: Waiting, claim: ClaimedElsewhereError) -> None:
         """The claimer accepts it; one that has not done so after a long time died, and we do."""
         if waiting.orphaned:  # it has: only what was not recorded can be taken over
             self._known(path)
             return
-        if self._intake.watcher is not None:
-            self._intake.watcher.liveness.held_up(f"{path}/")
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.liveness.held_up(f"{path}/")
         left_seconds = UNHEARD_SECONDS - claim.age_seconds
         due = time.monotonic() + max(LOOK_SECONDS_MIN, left_seconds)
         self._again(path, replace(waiting, due=due, claimed=True, orphaned=left_seconds <= 0))
@@ -256,33 +256,33 @@ class WholeFolders:
         self._waiting[path] = replace(waiting, due=min(waiting.due, newer.due)) if newer is not None else waiting
 
     def _gone(self, path: str) -> None:
-        self._intake.gone(Path(path))
-        if self._intake.watcher is not None:
-            self._intake.watcher.units.forget(path)
-            self._intake.watcher.liveness.known(f"{path}/")
+        self._ingestor.gone(Path(path))
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.units.forget(path)
+            self._ingestor.watcher.liveness.known(f"{path}/")
 
     def _known(self, path: str) -> None:
         self._settled[path] = time.monotonic()
-        if self._intake.watcher is not None:
-            self._intake.watcher.liveness.known(f"{path}/")
-            self._intake.watcher.unprotected.known(path)
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.liveness.known(f"{path}/")
+            self._ingestor.watcher.unprotected.known(path)
 
     def _take_apart(self, path: str, why: str) -> None:
         """What lies in it is looked at by itself from now on."""
-        place = self._intake.manifest.place(f"{path}/")
+        place = self._ingestor.manifest.place(f"{path}/")
         if place is not None:
-            self._intake.post(Withdrawn(place, why))
-        if (known := self._intake.depot.place_at(f"{path}/")) is not None:
+            self._ingestor.post(Withdrawn(place, why))
+        if (known := self._ingestor.blobstore.place_at(f"{path}/")) is not None:
             self._given_up[known.path] = known.inode
-        if self._intake.watcher is not None:
-            self._intake.watcher.units.forget(path)
-            self._intake.watcher.liveness.known(f"{path}/")
-            self._intake.watcher.unprotected.known(path)
-            self._intake.spawn(self._intake.watcher.rescan())
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.units.forget(path)
+            self._ingestor.watcher.liveness.known(f"{path}/")
+            self._ingestor.watcher.unprotected.known(path)
+            self._ingestor.spawn(self._ingestor.watcher.rescan())
 
     def _is_kept_as_half(self, found: FolderFound) -> bool:
         """Whether what its user has there is kept as an incomplete folder only: what completes it may lie beside it."""
-        manifest = self._intake.manifest
+        manifest = self._ingestor.manifest
         place = manifest.place(f"{found.path}/")
         if place is None or place.published:
             return False
@@ -292,7 +292,7 @@ class WholeFolders:
 
     def _is_taken(self, path: str, look: Look) -> bool:
         """Whether it was taken in just as it is now."""
-        place = self._intake.manifest.place(f"{path}/")
+        place = self._ingestor.manifest.place(f"{path}/")
         return place is not None and place.inode == look.tree.mark
 
     def _is_safe_rest(self, path: str, look: Look) -> bool:
@@ -300,16 +300,16 @@ class WholeFolders:
         if look.rest_of is None:
             return False
         self.remainders[path] = look.rest_of
-        place = self._intake.manifest.place(f"{path}/")
+        place = self._ingestor.manifest.place(f"{path}/")
         if place is not None and place.digest == look.rest_of:
-            self._intake.post(Withdrawn(place, f"files were removed from {path}"))
-        return self._intake.is_durable(look.rest_of)
+            self._ingestor.post(Withdrawn(place, f"files were removed from {path}"))
+        return self._ingestor.is_durable(look.rest_of)
 
     # Whether it is complete.
 
     def _look(self, path: str, half: bool, versions: Sequence[Record]) -> Look | None:
         """In a thread. None when it is gone. `half`: it is kept as an incomplete one. `versions`: of its name."""
-        folder = self._intake.root / path
+        folder = self._ingestor.root / path
         try:
             with self._reading:
                 tree, broken = _read(folder)
@@ -318,24 +318,24 @@ class WholeFolders:
             return None
         paths = [entry.path for entry in tree.listing.entries]
         folders = tuple(sorted({path.rpartition("/")[0] for path in paths} - {""}))
-        if (watcher := self._intake.watcher) is not None:
+        if (watcher := self._ingestor.watcher) is not None:
             for inside in tree.left_out.keys() - OWN_LINKS:
                 watcher.unprotected.count.pass_link(f"{path}/{inside}")
-        known = self._intake.depot.place_at(f"{path}/")
+        known = self._ingestor.blobstore.place_at(f"{path}/")
         if known is None:
-            self._intake.depot.recognition.links.wait_for_record(f"{path}/", tree.mtime_ns)
+            self._ingestor.blobstore.recognition.links.wait_for_record(f"{path}/", tree.mtime_ns)
         watched = watcher is not None and bool(watcher.units.found.get(path))
-        known = self._intake.depot.recognition.revalidate_folder(known, tree, watched)
+        known = self._ingestor.blobstore.recognition.revalidate_folder(known, tree, watched)
         is_same = known is not None and known.inode == mark
         if (is_same and not (half or broken)) or self._is_kept_by_file(path, tree):
             return Look(tree, folders, known=True)
         if (rest_of := self._rest_of(tree, versions)) is not None:
             return Look(tree, folders, lacks="files were removed from it", rest_of=rest_of)
         names = {path.partition("/")[0] for path in paths}
-        writer, draft = writer_of(folder.name, names), will_be_renamed(folder.name, names)
-        if writer is None and not draft and self._groups_others(path, names):
+        writer, temp_file = writer_of(folder.name, names), will_be_renamed(folder.name, names)
+        if writer is None and not temp_file and self._groups_others(path, names):
             return Look(tree, folders, grouping=True)
-        lacks = "its name is a temporary one" if draft else broken
+        lacks = "its name is a temporary one" if temp_file else broken
         writing = open_file(folder, tree, logs=False)
         lacks = lacks or writing or database_in(paths)
         marker = self._marker(path)
@@ -344,7 +344,7 @@ class WholeFolders:
         if writer is not None:
             checkpoint = Checkpoint(folder, tree)
             lacks, marked = lacks or writer.lacks(checkpoint), writer.has_ended(checkpoint)
-        others = [version for version in versions if version.origin != self._intake.node]
+        others = [version for version in versions if version.origin != self._ingestor.node]
         if lacks and not (writing or log) and (intact := _damaged_copy_of(tree, others)) is not None:
             return Look(tree, folders, lacks=lacks, rest_of=intact)
         look = Look(tree, folders, lacks=lacks or log, has_writer=bool(writing or log), marked=marked)
@@ -356,29 +356,29 @@ class WholeFolders:
 
     @property
     def _settle_seconds(self) -> float:
-        return self._intake.fleet().routing_for(self._intake.node).settle_seconds
+        return self._ingestor.fleet().routing_for(self._ingestor.node).settle_seconds
 
     def _rest_of(self, tree: Tree, versions: Sequence[Record]) -> Digest | None:
         """The version that it was until files were removed, if nothing in it was written since."""
         since = (each.digest for each in versions if each.state is State.LIVE and tree.mtime_ns <= modified_ns(each))
-        return next((digest for digest in since if self._intake.depot.trees.is_rest_of(digest, tree)), None)
+        return next((digest for digest in since if self._ingestor.blobstore.trees.is_rest_of(digest, tree)), None)
 
     def _groups_others(self, path: str, names: set[str]) -> bool:
-        watcher = self._intake.watcher
+        watcher = self._ingestor.watcher
         return holds_others(names) and watcher is not None and not watcher.units.is_stated(path)
 
     def _marker(self, path: str) -> str | None:
         """The file that the hosts file waits for."""
-        units = self._intake.watcher.units if self._intake.watcher is not None else None
-        kind = self._intake.fleet().kind(units.found.get(path, "") if units is not None else "")
+        units = self._ingestor.watcher.units if self._ingestor.watcher is not None else None
+        kind = self._ingestor.fleet().kind(units.found.get(path, "") if units is not None else "")
         return kind.complete if kind is not None else None
 
     def _is_kept_by_file(self, path: str, tree: Tree) -> bool:
         """Whether each file in it is an artifact of its own already, as an older release made them: they stay so."""
-        depot, files = self._intake.depot, 0
+        blobstore, files = self._ingestor.blobstore, 0
         for index, entry in enumerate(tree.listing.entries):
             if entry.type == "file":
-                place, (inode, size, mtime_ns) = depot.place_at(f"{path}/{entry.path}"), tree.stamp(index)
+                place, (inode, size, mtime_ns) = blobstore.place_at(f"{path}/{entry.path}"), tree.stamp(index)
                 if place is None or (place.inode, place.size, place.mtime_ns) != (inode, size, mtime_ns):
                     return False
                 files += 1
@@ -386,7 +386,7 @@ class WholeFolders:
 
     def _decide(self, path: str, waiting: Waiting, look: Look, began: float) -> float | None:
         """When it is looked at again; None when it is to be taken in now."""
-        now, watcher = time.monotonic(), self._intake.watcher
+        now, watcher = time.monotonic(), self._ingestor.watcher
         if watcher is not None:
             watcher.watch_below(path, look.folders)
         settle = self._settle_seconds
@@ -413,10 +413,10 @@ class WholeFolders:
     async def _copy(self, waiting: Waiting, look: Look, began: float) -> None:
         """Of a run that goes on, what there is by now, unless it has not changed; then it is looked at again."""
         path = waiting.found.path
-        interval = self._intake.fleet().routing_for(self._intake.node).auto_sync_interval_seconds
+        interval = self._ingestor.fleet().routing_for(self._ingestor.node).auto_sync_interval_seconds
         pause, taken = max(interval, look.tree.size_bytes / BYTES_PER_SECOND), waiting.taken
-        if self._intake.watcher is not None:
-            self._intake.watcher.watch_below(path, look.folders)
+        if self._ingestor.watcher is not None:
+            self._ingestor.watcher.watch_below(path, look.folders)
         is_due = look.without_logs != taken[0] or began >= taken[1] or waiting.copied <= self._asked
         was_closed = waiting.had_writer and not look.has_writer
         if (is_due or was_closed) and not self._is_taken(path, look):
@@ -434,37 +434,37 @@ class WholeFolders:
 
     def _name(self, found: FolderFound) -> str:
         """Of its record; empty for one that no kind takes."""
-        kind = self._intake.fleet().kind(found.kind)
+        kind = self._ingestor.fleet().kind(found.kind)
         per_node = kind is not None and kind.namespace == "node"
-        return folder_name(name_of(kind.name, found.path, self._intake.node, per_node)) if kind is not None else ""
+        return folder_name(name_of(kind.name, found.path, self._ingestor.node, per_node)) if kind is not None else ""
 
     async def _accept(self, found: FolderFound, look: Look, take_over: bool) -> None:
-        intake, path = self._intake, f"{found.path}/"
+        ingestor, path = self._ingestor, f"{found.path}/"
         name = self._name(found)
         if not name:  # it was put, and published here: what its user makes of it is no artifact
             self._take_apart(found.path, f"{path} was changed")
             return
-        status = await self._in_thread(os.stat, intake.root / path)  # afterwards its trainer may have deleted it
+        status = await self._in_thread(os.stat, ingestor.root / path)  # afterwards its trainer may have deleted it
         seen = found_at(path, found.kind, status)
-        accept = partial(intake.depot.accept_folder, take_over=take_over)
+        accept = partial(ingestor.blobstore.accept_folder, take_over=take_over)
         if look.goes_on or look.tree.linked:
-            accept = partial(folder_so_far, intake.depot, take_over=take_over)
+            accept = partial(folder_so_far, ingestor.blobstore, take_over=take_over)
         accepted = await self._in_thread(accept, path, look.tree)
         if look.tree.left_out:
-            intake.say_once(
+            ingestor.say_once(
                 found.path, Report("warning", "left_out", f"{found.path} {left_out_of(look.tree.left_out)}")
             )
         if look.lacks and not look.goes_on:
             name = name_apart(name, INCOMPLETE)
             why = f"{found.path} is incomplete ({look.lacks}), and is kept as {name}"
-            intake.report(Report("warning", "incomplete", why))
-        await intake.wait_for_room()  # its files have names of ours by now
-        known = found.live or intake.is_new(name, seen, accepted)
-        meta = ((OPEN_MARK,) if look.lacks else ()) + saved_before(look.tree, intake.manifest.versions(name))
+            ingestor.report(Report("warning", "incomplete", why))
+        await ingestor.wait_for_space()  # its files have names of ours by now
+        known = found.live or ingestor.is_new(name, seen, accepted)
+        meta = ((OPEN_MARK,) if look.lacks else ()) + saved_before(look.tree, ingestor.manifest.versions(name))
         if look.tree.linked:  # the user's folder stays as it is, and our copy may be evicted as replicas are
             meta += (LINK_MARK, ROTATED_MARK)
         saved_ns = 0 if look.lacks else save_time_ns(look.tree)
-        intake.put(name, Taken(accepted, meta=meta, saved_ns=saved_ns), known)
+        ingestor.put(name, Taken(accepted, meta=meta, saved_ns=saved_ns), known)
         self._known(found.path)
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:

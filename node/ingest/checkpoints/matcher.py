@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
-from node.ingest.checkpoints.frameworks import is_draft, will_be_renamed, writer_of
+from node.ingest.checkpoints.frameworks import is_temp_file, will_be_renamed, writer_of
 from node.ingest.patterns import NO_GLOBS, KindPatterns, reserved
 from storage.archive.tree import read_tree
 
@@ -81,7 +81,7 @@ class Units:
         usual = stated or self._usual.kind_of(folder)
         name = folder.rpartition("/")[2]
         names = self._names(folder) if self.together and usual is not None else None
-        if names is not None and is_draft(name):
+        if names is not None and is_temp_file(name):
             if will_be_renamed(name, names):
                 return usual
         elif names is not None and (stated or writer_of(name, names) is not None):

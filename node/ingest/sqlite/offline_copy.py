@@ -40,7 +40,7 @@ class InUseElsewhereError(SnapshotError):
 
 def copy_in_use(
     source: Path,
-    draft: Path,
+    temp_file: Path,
     destination: Path,
     *,
     busy_seconds: float = BUSY_SECONDS,
@@ -52,14 +52,14 @@ def copy_in_use(
         return snapshot_database(source, destination, busy_seconds=busy_seconds, stop=stop)
     except SourceBusyError as locked:
         try:
-            return copy_quiet(source, draft, destination, quiet_seconds=LOCAL_QUIET_SECONDS, stop=stop)
+            return copy_quiet(source, temp_file, destination, quiet_seconds=LOCAL_QUIET_SECONDS, stop=stop)
         except InUseElsewhereError:
             raise locked from None
 
 
 def copy_quiet(
     source: Path,
-    draft: Path,
+    temp_file: Path,
     destination: Path,
     *,
     quiet_seconds: float = QUIET_SECONDS,
@@ -77,15 +77,15 @@ def copy_quiet(
         )
     try:
         for suffix in before:
-            shutil.copyfile(f"{source}{suffix}", f"{draft}{suffix}")
+            shutil.copyfile(f"{source}{suffix}", f"{temp_file}{suffix}")
         if _stamps(source) != before:
             raise InUseElsewhereError(f"{source} changed while it was copied; it is copied once it is quiet")
-        _recover(source, draft)
-        facts = snapshot_database(draft, destination, stop=stop)
+        _recover(source, temp_file)
+        facts = snapshot_database(temp_file, destination, stop=stop)
         return replace(facts, source=state, seconds=time.monotonic() - begun_seconds)
     finally:
         for suffix in (*SUFFIXES, "-shm"):
-            Path(f"{draft}{suffix}").unlink(missing_ok=True)
+            Path(f"{temp_file}{suffix}").unlink(missing_ok=True)
 
 
 def _stamps(source: Path) -> dict[str, tuple[int, int, int]]:
@@ -101,10 +101,10 @@ def _stamps(source: Path) -> dict[str, tuple[int, int, int]]:
     return found
 
 
-def _recover(source: Path, draft: Path) -> None:
+def _recover(source: Path, temp_file: Path) -> None:
     """Undo what a crash left half done: the first that opens a database for writing does it."""
     try:
-        with closing(sqlite3.connect(draft)) as copy:
+        with closing(sqlite3.connect(temp_file)) as copy:
             copy.execute("PRAGMA locking_mode=EXCLUSIVE")
             execute(copy, "PRAGMA journal_mode=DELETE").fetchall()
     except sqlite3.Error as error:

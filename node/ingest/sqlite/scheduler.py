@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.ingest.context import Surroundings, Taken
+from node.ingest.context import IngestContext, Taken
 from node.ingest.found import Found
 from node.ingest.sqlite.offline_copy import copy_in_use, copy_quiet
 from node.ingest.sqlite.openers import opened_here
@@ -30,7 +30,7 @@ from node.ingest.stability import log_identity
 from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.effects import Report
 from protocol.events import Withdrawn
-from protocol.names import NameRefused, name_of
+from protocol.names import InvalidNameError, name_of
 from protocol.values import SNAPSHOT_MARK as MARK
 from protocol.values import Digest, NodeId, Record, State
 from storage.blobstore.access import umask_meta
@@ -87,8 +87,8 @@ class Database:
 class Databases:
     """All of one root. On the event loop, except for `_take`."""
 
-    def __init__(self, intake: Surroundings) -> None:
-        self._intake = intake
+    def __init__(self, ingestor: IngestContext) -> None:
+        self._ingestor = ingestor
         self._known: dict[str, Database] = {}
         self._found = asyncio.Event()  # while none is known nothing is due, and nobody wakes to look
         self._lineages: dict[str, Lineage] = {}  # by path: they outlive a database that is deleted and made anew
@@ -101,11 +101,11 @@ class Databases:
     def takes(self, found: Found) -> bool:
         """Whether a database goes by snapshots. One at rest is accepted as the file that it is, unless its kind says
         otherwise, or its last version was a snapshot: then the file would be sent once more with other bytes."""
-        kind = self._intake.fleet().kind(found.kind)
+        kind = self._ingestor.fleet().kind(found.kind)
         if not found.at_rest or found.path in self._known or (kind is not None and kind.snapshot is not None):
             return True
-        versions = self._intake.manifest.versions(self.name_of(found.kind, found.path))
-        return bool(versions) and versions[0].origin == self._intake.node and MARK in versions[0].meta
+        versions = self._ingestor.manifest.versions(self.name_of(found.kind, found.path))
+        return bool(versions) and versions[0].origin == self._ingestor.node and MARK in versions[0].meta
 
     def found(self, found: Found) -> None:
         database = self._known.setdefault(found.path, Database(found.kind, found.path, found.live))
@@ -140,7 +140,7 @@ class Databases:
     def has_changed(self, path: str) -> bool:
         """Whether a database may hold more than its last snapshot."""
         facts = self._known[path].facts if path in self._known else None
-        return facts is None or not facts.unchanged_since(self._intake.root / path)
+        return facts is None or not facts.unchanged_since(self._ingestor.root / path)
 
     def snapshots(self) -> list[Digest]:
         """The digest of each database's latest snapshot."""
@@ -195,7 +195,7 @@ class Databases:
         loop = asyncio.get_running_loop()
         started, locked, before = loop.time(), False, database.digest
         try:
-            await self._intake.wait_for_room()
+            await self._ingestor.wait_for_space()
             versions = self.versions(database.kind, database.path)
             asked = (database, versions, self._stands(database), self._turn(versions))
             taken = await loop.run_in_executor(self._threads, self._take, *asked)
@@ -218,40 +218,40 @@ class Databases:
             database.running, database.locked, database.looked_seconds = False, locked, started
 
     def _put(self, database: Database, taken: Taken, known: bool) -> None:
-        self._intake.put(self.name_of(database.kind, database.path), taken, known)
-        before = self._intake.manifest.place(database.path)
+        self._ingestor.put(self.name_of(database.kind, database.path), taken, known)
+        before = self._ingestor.manifest.place(database.path)
         if before is not None:  # from when it was at rest, and accepted as the file that it was
-            self._intake.post(Withdrawn(before, f"the database {database.path} was opened and changed"))
+            self._ingestor.post(Withdrawn(before, f"the database {database.path} was opened and changed"))
 
     def _failed(self, database: Database, problem: Exception) -> None:
-        expected = isinstance(problem, SnapshotError | StoreError | NameRefused)
+        expected = isinstance(problem, SnapshotError | StoreError | InvalidNameError)
         why = f"{problem}" if expected else f"{type(problem).__name__}: {problem}"
         if database.trouble != why and not (database.locked and isinstance(problem, SourceBusyError)):
-            self._intake.report(Report("warning", "snapshot_failed", f"{database.path}: {why}"))
+            self._ingestor.report(Report("warning", "snapshot_failed", f"{database.path}: {why}"))
             database.trouble = why
 
     def _interval(self) -> float:
-        routing = self._intake.fleet().routing_for(self._intake.node)
+        routing = self._ingestor.fleet().routing_for(self._ingestor.node)
         return max(routing.auto_sync_interval_seconds, routing.snapshot_seconds_min)
 
     def name_of(self, kind: str, path: str, node: NodeId | None = None) -> str:
-        known = self._intake.fleet().kind(kind)
-        return name_of(kind, path, node or self._intake.node, known is not None and known.namespace == "node")
+        known = self._ingestor.fleet().kind(kind)
+        return name_of(kind, path, node or self._ingestor.node, known is not None and known.namespace == "node")
 
     def _lay_here(self, path: str) -> bool:
         """Whether a database is as the first scan found it. With a write-ahead log its own file does not tell."""
-        late, now_ns = self._intake.latecomers, time.time_ns()
+        late, now_ns = self._ingestor.preexisting, time.time_ns()
         with contextlib.suppress(OSError):
-            log = log_identity(str(self._intake.root / path))
+            log = log_identity(str(self._ingestor.root / path))
             if log is not None and late.since_ns <= log.mtime_ns <= now_ns:
                 return False
-            status = os.stat(self._intake.root / path)
+            status = os.stat(self._ingestor.root / path)
             return late.include(path, status.st_size, status.st_mtime_ns, now_ns)
         return True
 
     def _stands(self, database: Database) -> bool:
         """Whether the last snapshot became a version (a disk that failed may have lost it), or was deleted since."""
-        versions = self._intake.manifest.versions(self.name_of(database.kind, database.path))
+        versions = self._ingestor.manifest.versions(self.name_of(database.kind, database.path))
         deleted = bool(versions) and versions[0].state is not State.LIVE
         return deleted or any(version.digest == database.digest for version in versions)
 
@@ -259,16 +259,16 @@ class Databases:
         """What the hosts of this root have made of a database, the newest first."""
         group = self._group()
         names = dict.fromkeys(self.name_of(kind, path, member) for member in group)
-        versions = [version for name in names for version in self._intake.manifest.versions(name)]
+        versions = [version for name in names for version in self._ingestor.manifest.versions(name)]
         return sorted((v for v in versions if v.origin in group), key=lambda version: version.hlc, reverse=True)
 
     def _group(self) -> tuple[NodeId, ...]:
-        return self._intake.fleet().nfs_members(self._intake.node) or (self._intake.node,)
+        return self._ingestor.fleet().nfs_members(self._ingestor.node) or (self._ingestor.node,)
 
     def _named(self) -> NodeId | None:
         """The host that is to copy the databases of this root. A name that is stated for all roots may be no host of
         this one: then nobody would."""
-        named = self._intake.fleet().routing_for(self._intake.node).snapshot_host
+        named = self._ingestor.fleet().routing_for(self._ingestor.node).snapshot_host
         return named if named in self._group() else None
 
     def _turn(self, versions: Sequence[Record]) -> NodeId:
@@ -277,44 +277,49 @@ class Databases:
 
     def judge(self, path: str, copy: Path, versions: Sequence[Record]) -> Judged:
         """In a thread: whether a copy at rest of this database goes on with its earlier versions."""
-        store = self._intake.depot.store
+        store = self._ingestor.blobstore.store
         lineage = self._lineages.setdefault(path, Lineage(lambda digest: store.root / store.private_path(digest)))
         return lineage.judge(copy, versions, self._stopping)
 
     def _take(self, database: Database, versions: Sequence[Record], stands: bool, turn: NodeId) -> Taken | None:
         """In a thread: a snapshot into a draft, accepted like any artifact; None when nothing changed, or where another
         host copies it."""
-        source = (self._intake.root / database.path).resolve()  # the log lies beside the file, not beside a link to it
+        source = (
+            self._ingestor.root / database.path
+        ).resolve()  # the log lies beside the file, not beside a link to it
         database.cost_seconds = 0.0
         if stands and database.facts is not None and database.facts.unchanged_since(source):
             return None
         opened = self._may_open(source)
-        database.elsewhere = not opened and turn != self._intake.node
+        database.elsewhere = not opened and turn != self._ingestor.node
         if database.elsewhere:
             _require_copied(source, turn, versions)
             return None
         begun_at = time.time()
-        mode, umask = source.stat().st_mode, umask_meta(self._intake.root, source)
-        aside, draft = self._intake.depot.draft(), self._intake.depot.draft(source.stat().st_size)
+        mode, umask = source.stat().st_mode, umask_meta(self._ingestor.root, source)
+        aside, temp_file = (
+            self._ingestor.blobstore.temp_file(),
+            self._ingestor.blobstore.temp_file(source.stat().st_size),
+        )
         if opened:
             patience = LOCKED_BUSY_SECONDS if database.locked else BUSY_SECONDS
-            facts = copy_in_use(source, aside, draft, busy_seconds=patience, stop=self._stopping)
+            facts = copy_in_use(source, aside, temp_file, busy_seconds=patience, stop=self._stopping)
         else:
-            facts = copy_quiet(source, aside, draft, stop=self._stopping)
+            facts = copy_quiet(source, aside, temp_file, stop=self._stopping)
         copied_seconds = time.monotonic()
-        judged = self.judge(database.path, draft, versions)
-        accepted = self._intake.depot.accept_draft(draft, mode)
+        judged = self.judge(database.path, temp_file, versions)
+        accepted = self._ingestor.blobstore.accept_temp_file(temp_file, mode)
         database.facts, database.digest, database.taken_at = facts, accepted.digest, begun_at
         database.cost_seconds = facts.seconds + time.monotonic() - copied_seconds
         return Taken(accepted, judged, (MARK, *umask))
 
     def _stopping(self) -> bool:
-        return self._intake.stopping
+        return self._ingestor.stopping
 
     def _may_open(self, source: Path) -> bool:
         """Whether SQLite may open it here: no process on another host has it open, or that is the user's word."""
-        fleet, node = self._intake.fleet(), self._intake.node
-        if not (self._intake.depot.store.shared or fleet.nfs_members(node) or network_file_system(source)):
+        fleet, node = self._ingestor.fleet(), self._ingestor.node
+        if not (self._ingestor.blobstore.store.shared or fleet.nfs_members(node) or network_file_system(source)):
             return True
         named = self._named()
         return named == node if named is not None else opened_here(source)

@@ -14,7 +14,7 @@ from node.mirror.endpoint.disk import PIECE_BYTES, SMALL_BYTES, is_settled
 from node.mirror.endpoint.generations import twin
 from node.mirror.endpoint.index import Row
 from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, HELD_BACK, INLINE, NEW, SAME, Outcome, Want
-from node.mirror.endpoint.staging import DAMAGED, Assembly, Room, Staged, Staging, dress
+from node.mirror.endpoint.staging import DAMAGED, Assembly, SpaceBudget, Staged, Staging, dress
 from node.mirror.endpoint.tree import ENTRIES_MAX, FILE, FOLDER, Entry
 
 SILENT_SECONDS_MAX = 120.0  # in the middle of a burst: a laptop that fell asleep must not keep the place locked
@@ -85,7 +85,7 @@ class Burst:
 
     def __init__(self, place: Place, stack: ExitStack) -> None:
         self._place, self._dry = place, place.manner.dry
-        self._room = Room(place)
+        self._space = SpaceBudget(place)
         if not self._dry:
             self._staging = Staging(place, stack)
         self._offered: set[str] = set()
@@ -171,7 +171,7 @@ class Burst:
             stamp = self._place.stamp(status)
         taken = partial_bytes if like == path and want.digest else max(partial_bytes, entry.size)  # it may be equal
         if taken > partial_bytes:
-            self._room.take(taken - partial_bytes)
+            self._space.take(taken - partial_bytes)
         self._wanted[path] = taken, like, stamp
         self.total_bytes += entry.size
         return want
@@ -197,7 +197,7 @@ class Burst:
             try:
                 if how == INLINE:
                     at += entry.size
-                    self._make_room(path, entry.size)
+                    self._make_space(path, entry.size)
                     self._staging.add_small(path, entry, digest, body[at - entry.size : at])
                 elif how == SAME:
                     self._take_own(path, entry, digest)
@@ -208,17 +208,17 @@ class Burst:
             self._end_assembly()
             self.done_bytes += entry.size * (how in (INLINE, SAME))
 
-    def _make_room(self, path: str, size: int) -> None:
+    def _make_space(self, path: str, size: int) -> None:
         taken, like, stamp = self._wanted[path]
         if size > taken:
-            self._room.take(size - taken)
+            self._space.take(size - taken)
             self._wanted[path] = size, like, stamp
 
     def _take_own(self, path: str, entry: Entry, digest: str) -> None:
         """The bytes are here already: under this name, or under the one that the file had before it was moved."""
         _, like, stamp = self._wanted[path]
         if like != path:
-            self._make_room(path, entry.size)
+            self._make_space(path, entry.size)
             assembly = self._assembly_of(path)
             for at in range(0, entry.size, PIECE_BYTES):
                 assembly.add(min(PIECE_BYTES, entry.size - at), [], b"")
@@ -247,7 +247,7 @@ class Burst:
         if path not in self._outcome.left:
             try:
                 assembly = self._assembly_of(path)
-                self._make_room(path, assembly.size + size)
+                self._make_space(path, assembly.size + size)
                 assembly.add(size, head["runs"], body)
             except OSError as problem:
                 self._fail(path, problem)

@@ -29,7 +29,7 @@ class Staged(NamedTuple):
     name: str = ""  # in staging; a folder has none
 
 
-class Room:
+class SpaceBudget:
     """What a burst may still take of a disk."""
 
     def __init__(self, place: Place) -> None:

@@ -35,7 +35,7 @@ def file_entry(status: os.stat_result) -> Entry:
     return Entry(FILE, status.st_mode & 0o777, status.st_size, status.st_mtime_ns, mark)
 
 
-class Recent:
+class RecentChanges:
     """Small files that one sender has just read, with their digests, so that the others need not."""
 
     def __init__(self) -> None:
@@ -67,7 +67,7 @@ class Tree:
         self.ignored: set[str] = set()  # a folder counts once
         self.disks: dict[str, int] = {}  # the inodes of the source itself, and of mount points in it
         self.entering: Callable[[str], None] = lambda folder: None  # called before a folder is listed
-        self.recent: Recent | None = None  # where there are several senders
+        self.recent: RecentChanges | None = None  # where there are several senders
         self._skips = skips
         self._names: dict[str, set[str]] = {}  # of each folder
 
@@ -80,7 +80,7 @@ class Tree:
     def look(self, paths: Iterable[str] = ("",)) -> set[str]:
         """Look at these paths and all below them; those that have changed, come or gone. Raises Refused."""
         changed: set[str] = set()
-        self.recent = self.recent and Recent()
+        self.recent = self.recent and RecentChanges()
         with self.open() as folder:
             seen = set()
             waiting = sorted(paths, reverse=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from node.backup.bucket_copy import BucketCopy
 from node.backup.objects import version_in
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 from node.objectstore.configured import location_of
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, Control, Info, Unavailable, Unusable
@@ -28,12 +28,12 @@ LOGGED_SECONDS = 30.0  # between lines of progress where there is no terminal
 
 
 def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
-    """Returns what could not be read. Raises CommandFailed."""
+    """Returns what could not be read. Raises CommandError."""
     line = ProgressLine("adopt", logged_seconds=LOGGED_SECONDS)
     try:
         location, control = location_of(url, directory), Control(patience_seconds=PATIENCE_SECONDS)
     except ValueError as problem:
-        raise CommandFailed(str(problem), EXIT_USAGE) from None
+        raise CommandError(str(problem), EXIT_USAGE) from None
     try:
         with open_bucket(location, control) as bucket, ThreadPoolExecutor(THREADS) as threads:
             try:
@@ -41,7 +41,7 @@ def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
             finally:
                 control.abort()
     except BucketError as problem:
-        raise CommandFailed(str(problem)) from None
+        raise CommandError(str(problem)) from None
     finally:
         line.clear()
 
@@ -65,7 +65,7 @@ class _Restoration:
             self._line.show(Position(count, unit="objects"))
         if not self._newest:
             where = self._copy.bucket.location
-            raise CommandFailed(f"no agent has put anything below {where}; `spore transfer` fetches other objects")
+            raise CommandError(f"no agent has put anything below {where}; `spore transfer` fetches other objects")
         records = [record for _, (record, _) in sorted(self._newest.items()) if record.state is State.LIVE]
         delivery.gone += len(self._newest) - len(records)
         for first in range(0, len(records), PAGE):

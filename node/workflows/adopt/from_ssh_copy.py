@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.ipc.client import Client
-from node.ipc.errors import AgentRefused
+from node.ipc.errors import AgentResponseError
 
 if TYPE_CHECKING:
     from protocol.values import Record
@@ -41,7 +41,7 @@ def _newest(folder: Path) -> list[Record]:
 def _is_there(client: Client, record: Record) -> bool:
     try:
         facts = client.ask("where", name=record.name)
-    except AgentRefused:  # nobody knows the name
+    except AgentResponseError:  # nobody knows the name
         return False
     held = facts["logged"] or any(holder["state"] == "alive" for holder in facts["holders"])
     return held and facts["version"] >= record.hlc

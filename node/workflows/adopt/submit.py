@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, Union
 
 from node.ipc.client import Client, request_line
-from node.ipc.errors import AgentRefused
+from node.ipc.errors import AgentResponseError
 
 if TYPE_CHECKING:
     from protocol.values import Record
@@ -88,7 +88,7 @@ class Delivery:
             for _ in range(len(waiting)):
                 line = self.client.read_line()
                 if line["id"] not in waiting:
-                    raise AgentRefused(line["error"], line["exit"])
+                    raise AgentResponseError(line["error"], line["exit"])
                 if "error" in line:
                     waiting[line["id"]].reasons.append(line["error"])
                 else:

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 from node.host.atomic_files import fsync_folder
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentRefused, CommandFailed
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import plain
 from node.workflows.get.folders import beside, get_folder, unpack
 from node.workflows.get.stream import Incoming
@@ -46,7 +46,7 @@ def fetch_newest(asked: dict[str, Any], output: str | None, directory: Path) -> 
     while True:
         try:
             return fetch(asked, output, directory)
-        except AgentRefused as refused:  # this one comes before the first byte
+        except AgentResponseError as refused:  # this one comes before the first byte
             if " could not be fetched: " not in refused.sentence or time.monotonic() > until:
                 raise
             if not told:
@@ -58,14 +58,14 @@ def fetch_newest(asked: dict[str, Any], output: str | None, directory: Path) -> 
 
 def fetch_below(name: str, output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
     if output == "-":
-        raise CommandFailed(f"{name} is many files: -o names a new folder for them", EXIT_USAGE)
+        raise CommandError(f"{name} is many files: -o names a new folder for them", EXIT_USAGE)
     target = Path(output or name.rstrip("/").rpartition("/")[2])
     with Client(directory) as client:
         return {"name": name, **get_folder(client, name, target, receive)}, target
 
 
 def receive(incoming: Incoming, file: BinaryIO, target: Path | None = None) -> None:
-    """Write the bytes as they come. Raises CommandFailed; the file is then worth nothing.
+    """Write the bytes as they come. Raises CommandError; the file is then worth nothing.
 
     `target` is the path that the file will get, if that is in an existing directory.
     """
@@ -80,7 +80,7 @@ def receive(incoming: Incoming, file: BinaryIO, target: Path | None = None) -> N
 
 
 def _refuse_leftover_log(database: Path | None) -> None:
-    """Raise CommandFailed if SQLite would apply another database's log or journal to a new file at this path."""
+    """Raise CommandError if SQLite would apply another database's log or journal to a new file at this path."""
     if database is None:
         return
     wal, journal = f"{database}-wal", f"{database}-journal"
@@ -88,7 +88,7 @@ def _refuse_leftover_log(database: Path | None) -> None:
     with suppress(OSError):
         leftover = leftover or (journal if os.path.getsize(journal) else "")
     if leftover:
-        raise CommandFailed(
+        raise CommandError(
             f"{database} was not written: SQLite would apply {leftover} to it, which belongs to another database; "
             f"name a new file with -o, or stop its program and move {database.name} and {database.name}-* away",
             EXIT_USAGE,
@@ -104,16 +104,16 @@ def _write(file: BinaryIO, block: bytes, *, hole: bool = False) -> None:
     except BrokenPipeError:
         raise
     except OSError as problem:
-        raise CommandFailed(f"the bytes cannot be written ({problem.strerror}); make room, or use -o") from problem
+        raise CommandError(f"the bytes cannot be written ({problem.strerror}); make room, or use -o") from problem
 
 
 @contextmanager
 def _beside(target: Path) -> Iterator[BinaryIO]:
     """A temporary file beside the target that takes its place, durably, if the body ends well."""
     if target.is_dir():
-        raise CommandFailed(f"{target} is a folder; name the file to write with -o", EXIT_USAGE)
+        raise CommandError(f"{target} is a folder; name the file to write with -o", EXIT_USAGE)
     if target.exists() and not target.is_file():  # root could rename over /dev/null
-        raise CommandFailed(f"{target} is no regular file and is not replaced; use -o - and redirect that", EXIT_USAGE)
+        raise CommandError(f"{target} is no regular file and is not replaced; use -o - and redirect that", EXIT_USAGE)
     temporary = beside(target)
     try:
         with _created(temporary, target) as file:
@@ -128,7 +128,7 @@ def _created(temporary: Path, target: Path) -> BinaryIO:
     try:
         descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     except OSError as problem:
-        raise CommandFailed(
+        raise CommandError(
             f"{target} cannot be written ({problem.strerror}); name another place with -o", EXIT_USAGE
         ) from problem
     return open(descriptor, "wb")
@@ -141,4 +141,4 @@ def _finish(file: BinaryIO, temporary: Path, target: Path) -> None:
         temporary.rename(target)
         fsync_folder(target.parent)
     except OSError as problem:
-        raise CommandFailed(f"{target} cannot be written ({problem.strerror}); make room, or use -o") from problem
+        raise CommandError(f"{target} cannot be written ({problem.strerror}); make room, or use -o") from problem

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, cast
 
 from node.host.atomic_files import fsync_folder
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 from node.workflows.get.stream import Incoming, Stream
 from node.workflows.get.untar import unpack_archive
 
@@ -31,7 +31,7 @@ def get_folder(client: Client, name: str, target: Path, receive: Receive) -> dic
             if row["state"] == "live" and not row.get("set_apart_from") and not is_incomplete(row["name"])
         }
         if not wanted:
-            raise CommandFailed(f"there is no artifact below {name}; `spore ls` shows what there is")
+            raise CommandError(f"there is no artifact below {name}; `spore ls` shows what there is")
         files = size = 0
         for each in sorted(wanted):
             path, incoming = folder / each.removeprefix(name), Incoming(client, {"name": each})
@@ -72,7 +72,7 @@ def _beside(target: Path) -> Iterator[Path]:
     from storage.files import FileLayer
 
     if target.is_symlink() or (target.exists() and not (target.is_dir() and not any(target.iterdir()))):
-        raise CommandFailed(f"{target} is there already; name a new folder with -o", EXIT_USAGE)
+        raise CommandError(f"{target} is there already; name a new folder with -o", EXIT_USAGE)
     temporary = beside(target)
     try:
         temporary.mkdir()
@@ -82,8 +82,6 @@ def _beside(target: Path) -> Iterator[Path]:
         fsync_folder(target.parent)
     except OSError as problem:
         why = problem.strerror or problem
-        raise CommandFailed(
-            f"{target} cannot be written ({why}); make room, or name another place with -o"
-        ) from problem
+        raise CommandError(f"{target} cannot be written ({why}); make room, or name another place with -o") from problem
     finally:
         shutil.rmtree(temporary, ignore_errors=True)

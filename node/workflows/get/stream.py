@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_NOT_ACHIEVED, CommandFailed
+from node.ipc.errors import EXIT_NOT_ACHIEVED, CommandError
 from node.workflows.progress import Position, ProgressLine
 
 
 class Incoming:
-    """One answer. Raises CommandFailed at its end when the bytes are wrong; what was made of them is worth nothing."""
+    """One answer. Raises CommandError at its end when the bytes are wrong; what was made of them is worth nothing."""
 
     def __init__(self, client: Client, asked: dict[str, Any]) -> None:
         from blake3 import blake3
@@ -33,7 +33,7 @@ class Incoming:
         finally:
             self._line.clear()
         if self._received != self.facts["size"] or self._hasher.hexdigest() != self.facts["blake3"]:
-            raise CommandFailed(
+            raise CommandError(
                 f"the bytes of {self._name} came wrong ({self._received:,} of {self.facts['size']:,}); nothing was "
                 "kept, run `spore verify`",
                 EXIT_NOT_ACHIEVED,

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 
 if TYPE_CHECKING:
     import tarfile
@@ -49,9 +49,9 @@ def unpack_archive(archive: BinaryIO, folder: Path) -> int:
                     _write_file(members, member, path)
                     files += 1
     except (tarfile.TarError, EOFError) as problem:
-        raise CommandFailed(f"this is no whole tar archive ({problem}); nothing was kept", EXIT_USAGE) from problem
+        raise CommandError(f"this is no whole tar archive ({problem}); nothing was kept", EXIT_USAGE) from problem
     except FileExistsError as problem:
-        raise CommandFailed(f"{problem.filename} stands twice in the archive; nothing was kept", EXIT_USAGE) from None
+        raise CommandError(f"{problem.filename} stands twice in the archive; nothing was kept", EXIT_USAGE) from None
     for path, leads_to in links:  # last, so that no file is written through one
         path.symlink_to(leads_to)
     return files
@@ -65,14 +65,14 @@ def _check(member: tarfile.TarInfo, name: str) -> None:
     said = Entry(name, 0, 0, "link" if member.issym() else "file", member.linkname)
     problem = problem_of(said) if usable else "is no file, folder or link"
     if problem:
-        raise CommandFailed(f"{member.name[:80]!r} {problem}; nothing was kept", EXIT_USAGE)
+        raise CommandError(f"{member.name[:80]!r} {problem}; nothing was kept", EXIT_USAGE)
 
 
 def _link_again(folder: Path, member: tarfile.TarInfo, path: Path) -> None:
     """tar keeps a file with several names once. No symbolic link is made yet, so none leads out."""
     first = Path(os.path.normpath(folder / member.linkname))
     if not first.is_relative_to(folder) or not first.is_file():
-        raise CommandFailed(f"{member.name[:80]!r} is a link out of the folder; nothing was kept", EXIT_USAGE)
+        raise CommandError(f"{member.name[:80]!r} is a link out of the folder; nothing was kept", EXIT_USAGE)
     os.link(first, path)
 
 

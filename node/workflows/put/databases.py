@@ -28,11 +28,11 @@ def is_whole(descriptor: int, path: Path) -> bool:
 def snapshot(path: Path) -> Iterator[int]:
     """A descriptor of a consistent copy of a database in use, which is gone afterwards. Raises SnapshotError."""
     with TemporaryDirectory(prefix="spore-put-") as folder:
-        draft, copy = Path(folder, "draft"), Path(folder, "copy")
+        temp_file, copy = Path(folder, "draft"), Path(folder, "copy")
         if network_file_system(path) is None or opened_here(path):
-            copy_in_use(path, draft, copy)
+            copy_in_use(path, temp_file, copy)
         else:
-            copy_quiet(path, draft, copy)
+            copy_quiet(path, temp_file, copy)
         descriptor = os.open(copy, os.O_RDONLY | os.O_CLOEXEC)
         try:
             yield descriptor

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.ipc.address import BLOCK_BYTES
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 from node.workflows.get.untar import unpack_archive
 from node.workflows.put.sources import Source, SourceChanged, SourceFailed
 from protocol.names import SQLITE_SIDECARS
@@ -19,7 +19,7 @@ from protocol.values import Place
 from storage.archive.layout import Layout
 from storage.archive.tree import Tree, read_tree, with_link_targets
 from storage.blobstore.folder_blob import FolderBlob
-from storage.errors import LEFT_BEHIND, BlobChanged, StoreError
+from storage.errors import LEFT_BEHIND, BlobChangedError, StoreError
 
 
 class OpenedFolder:
@@ -46,7 +46,7 @@ class OpenedFolder:
         while offset < self.size:
             try:
                 count = self._blob.read_into(view, offset)
-            except BlobChanged:
+            except BlobChangedError:
                 raise SourceChanged(self.source) from None
             except StoreError as problem:
                 raise SourceFailed(f"{self.source} cannot be read: {problem}") from problem
@@ -86,7 +86,7 @@ def _unpacked(source: Source) -> Iterator[OpenedFolder]:
             raise SourceFailed(
                 f"{source} cannot be kept in the temporary folder ({problem.strerror}); make room there, or set TMPDIR"
             ) from problem
-        except CommandFailed as problem:
+        except CommandError as problem:
             raise SourceFailed(problem.sentence, problem.exit_code) from problem
         with _opened(replace(source, path=Path(made))) as folder:
             yield folder

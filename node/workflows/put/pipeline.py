@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from node.ipc.address import INLINE_BYTES_MAX
 from node.ipc.client import Client, request_line
-from node.ipc.errors import AgentRefused, CommandFailed
+from node.ipc.errors import AgentResponseError, CommandError
 from node.workflows.put.sources import Opened, Source, SourceFailed, opened
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class _Asked:
     """The requests on one connection, by their place in the command."""
 
     waiting: dict[int, Source] = field(default_factory=dict)
-    ended: CommandFailed | None = None
+    ended: CommandError | None = None
 
 
 class Pipeline:
@@ -63,7 +63,7 @@ class Pipeline:
 
     def __init__(self, directory: Path, terms: Terms, sources: list[Source], look: Callable[[Tally], None]) -> None:
         self._directory, self._terms, self._sources, self._look = directory, terms, sources, look
-        self.outcomes: dict[int, dict[str, Any] | CommandFailed] = {}
+        self.outcomes: dict[int, dict[str, Any] | CommandError] = {}
         self.tally = Tally(len(sources))
 
     def run(self) -> None:
@@ -183,20 +183,22 @@ class _Run:
         try:
             while True:
                 self._file(self._client.read_line())
-        except (CommandFailed, OSError, ValueError) as problem:
+        except (CommandError, OSError, ValueError) as problem:
             with self._changed:
                 if not self._closing:
-                    self._asked.ended = problem if isinstance(problem, CommandFailed) else self._client.gone()
+                    self._asked.ended = problem if isinstance(problem, CommandError) else self._client.gone()
                 self._changed.notify()
 
     def _file(self, line: dict[str, Any]) -> None:
         index = line.get("id")
         with self._changed:
             if index is None:
-                raise AgentRefused(line.get("error", "the agent answered nonsense"), line.get("exit", 1))
+                raise AgentResponseError(line.get("error", "the agent answered nonsense"), line.get("exit", 1))
             if self._asked.waiting.pop(index, None) is None:
                 return
-            self._outcomes[index] = AgentRefused(line["error"], line["exit"]) if "error" in line else line["answer"]
+            self._outcomes[index] = (
+                AgentResponseError(line["error"], line["exit"]) if "error" in line else line["answer"]
+            )
             self._tally.answered += 1
             self._changed.notify()
 

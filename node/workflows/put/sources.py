@@ -18,7 +18,7 @@ from typing import BinaryIO
 from urllib.parse import quote
 
 from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX
-from node.ipc.errors import EXIT_USAGE, CommandFailed
+from node.ipc.errors import EXIT_USAGE, CommandError
 
 READS_MAX = 3  # of a small file that changes meanwhile; a file that changes all the time is none to put
 STATED_PATH_MAX = 1_800  # characters; an agent refuses a put with more than 2,048 bytes of metadata
@@ -58,7 +58,7 @@ def _real_directory(directory: Path) -> Path:
     return Path(os.path.realpath(directory))
 
 
-class SourceFailed(CommandFailed):
+class SourceFailed(CommandError):
     """A file that cannot be put; the others can."""
 
 

@@ -17,7 +17,7 @@ from protocol.events import Durable, DurableFailed, Event
 from protocol.values import Batch, Holding, Record
 from protocol.values import Rows as HeardRows
 from storage.blobstore.ingest import INLINE_BYTES_MAX
-from storage.errors import StorageFailed
+from storage.errors import StorageFailedError
 from storage.files import FileLayer
 from storage.manifest.manifest import Manifest
 from storage.wal.entries import encode_entry
@@ -102,16 +102,16 @@ def story(bench: Bench, told: Callable[[], Awaitable[None]]) -> None:
 def test_who_asks_for_room_first_never_meets_a_full_log(bench: Bench) -> None:
     async def told() -> None:
         made = []
-        while bench.committer.room():  # nothing of it is in the log yet: what is on its way counts
+        while bench.committer.space():  # nothing of it is in the log yet: what is on its way counts
             made.append(bench.put())
         assert len(made) > 10
         await bench.until(bench.told)
         assert not any(isinstance(event, DurableFailed) for event in bench.events)
-        assert not bench.committer.room()
-        await bench.until(lambda: not bench.committer.room() and bench.committer.waits_seconds() > 0.1)
+        assert not bench.committer.space()
+        await bench.until(lambda: not bench.committer.space() and bench.committer.waits_seconds() > 0.1)
         bench.committer.release(made)
-        await bench.until(bench.committer.room)
-        await bench.until(lambda: bench.committer.room() and bench.committer.waits_seconds() == 0)
+        await bench.until(bench.committer.space)
+        await bench.until(lambda: bench.committer.space() and bench.committer.waits_seconds() == 0)
 
     story(bench, told)
 
@@ -145,17 +145,17 @@ def test_a_log_that_is_full_of_what_is_dead_makes_room_for_whoever_asks(tmp_path
     wal = Wal.open(tmp_path / "wal", FileLayer(), segment_bytes=MIB, size_bytes_max=4 * MIB)
     sizes = [INLINE_BYTES_MAX, 1 << 10]
     for size in sizes:  # up to where one entry more would fit, and not those that others were promised room for
-        while wal.room(INLINE_BYTES_MAX + size):
+        while wal.space(INLINE_BYTES_MAX + size):
             wal.release(wal.append([bytes(size)]))
     wal.close()
     with ThreadPoolExecutor(1) as writer:
         bench = Bench(tmp_path, writer)
         assert bench.wal.usage().live_entries == 0
-        assert bench.wal.room(INLINE_BYTES_MAX)
+        assert bench.wal.space(INLINE_BYTES_MAX)
 
         async def told() -> None:
-            assert not bench.committer.room()
-            await bench.until(bench.committer.room)
+            assert not bench.committer.space()
+            await bench.until(bench.committer.space)
 
         story(bench, told)
         assert not any(isinstance(event, DurableFailed) for event in bench.events)
@@ -166,10 +166,10 @@ def test_what_failed_takes_no_room(bench: Bench) -> None:
     async def told() -> None:
         bench.rows.problem = OSError(5, "Input/output error")
         for _ in range(100):  # much more than the log holds, were any of it still counted
-            assert bench.committer.room()
+            assert bench.committer.space()
             bench.put()
             await bench.until(bench.told)
-            await bench.until(bench.committer.room)
+            await bench.until(bench.committer.space)
 
     story(bench, told)
 
@@ -225,7 +225,7 @@ def test_a_damaged_entry_of_the_log_fails_its_own_artifact_alone(
         at = raw.index(records[1].digest)
         segment.write_bytes(raw[:at] + b"?" + raw[at + 1 :])
         assert pending.content(records[0].digest) == records[0].digest * 100
-        with pytest.raises(StorageFailed, match="cannot be read"):
+        with pytest.raises(StorageFailedError, match="cannot be read"):
             pending.content(records[1].digest)
         assert pending.content(records[2].digest) == records[2].digest * 100
     finally:
@@ -273,7 +273,7 @@ def test_a_log_that_cannot_be_read_fails_with_a_sentence_like_any_damaged_one(
             raise OSError(116, "Stale file handle")
 
         wal.read = read  # type: ignore[method-assign]
-        with pytest.raises(StorageFailed, match="Stale file handle"):
+        with pytest.raises(StorageFailedError, match="Stale file handle"):
             pending.content(entry.record.digest)
     finally:
         wal.close()

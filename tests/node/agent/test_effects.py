@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from node.agent.agent import Agent
-from node.agent.effects import Performer
+from node.agent.effects import EffectExecutor
 from protocol.effects import ComparePrints
 from protocol.messages import Message, Prints
 from protocol.values import NodeId, Rows
@@ -27,9 +27,9 @@ class SlowPeers:
         self.tasks: list[asyncio.Future[None]] = []
         manifest = SimpleNamespace(differences=self)
         self.connected = {"beta", "gamma"}
-        replica = SimpleNamespace(members=SimpleNamespace(sessions=self.connected))
-        agent = SimpleNamespace(manifest=manifest, sessions=self, replica=replica, spawn=self.spawn)
-        self.performer = Performer(cast(Agent, agent))
+        core = SimpleNamespace(members=SimpleNamespace(sessions=self.connected))
+        agent = SimpleNamespace(manifest=manifest, sessions=self, core=core, spawn=self.spawn)
+        self.executor = EffectExecutor(cast(Agent, agent))
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         self.tasks.append(asyncio.ensure_future(work))
@@ -55,10 +55,10 @@ def test_the_rows_of_one_page_wait_for_a_peer_at_a_time() -> None:
     async def story() -> None:
         peers = SlowPeers()
         for first in range(PAGES):
-            peers.performer.perform(ComparePrints("beta", Prints(first, first + 1, (5, 6))))
+            peers.executor.perform(ComparePrints("beta", Prints(first, first + 1, (5, 6))))
         await settled()
         assert peers.compared == [0]
-        peers.performer.perform(ComparePrints("gamma", Prints(PAGES, PAGES + 1, ())))
+        peers.executor.perform(ComparePrints("gamma", Prints(PAGES, PAGES + 1, ())))
         await settled()
         assert peers.compared == [0, PAGES]
         peers.read.set()
@@ -73,7 +73,7 @@ def test_pages_of_a_peer_that_is_gone_are_not_compared() -> None:
     async def story() -> None:
         peers = SlowPeers()
         for first in range(PAGES):
-            peers.performer.perform(ComparePrints("beta", Prints(first, first + 1, ())))
+            peers.executor.perform(ComparePrints("beta", Prints(first, first + 1, ())))
         await settled()
         peers.connected.remove("beta")
         peers.read.set()

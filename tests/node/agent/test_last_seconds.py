@@ -42,7 +42,7 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Any:
     made = daemon._Process.__new__(daemon._Process)
     said: list[Report] = []
     fleet = SimpleNamespace(flush_seconds=lambda node: 1_000.0)
-    made.agent = SimpleNamespace(replica=alpha.replica, node="alpha", fleet=fleet, store_trouble=lambda: "")
+    made.agent = SimpleNamespace(core=alpha.core, node="alpha", fleet=fleet, store_trouble=lambda: "")
     made.agent.store = SimpleNamespace(root="files")
     made.agent.external = SimpleNamespace(buckets=SimpleNamespace(each={}, having=lambda record: []))
     made.last, made.restarts = daemon.LastFlush(made.agent), daemon.Restarts.inherited({})
@@ -79,17 +79,17 @@ def test_a_process_that_could_not_end_by_itself_names_what_is_not_safe(process: 
 
 def test_a_process_whose_core_is_at_work_when_its_time_is_over_ends_all_the_same(process: Any) -> None:
     made, _ = process
-    debts = made.agent.replica.debts
+    backlog = made.agent.core.backlog
 
     class Changing(dict[Any, Any]):
         """What the loop has settled and opened while another thread looks at it."""
 
         def values(self) -> Any:
-            for debt in super().values():
-                self[object()] = debt
-                yield debt
+            for pending in super().values():
+                self[object()] = pending
+                yield pending
 
-    debts.open = Changing(debts.open)
+    backlog.open = Changing(backlog.open)
     with pytest.raises(Ended) as ended:
         made._time_is_over()
     assert ended.value.args == (daemon.EXIT_UNSAFE,)

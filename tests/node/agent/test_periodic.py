@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from node.agent import periodic
-from storage.blobstore.disk_space import DiskUsage, Room, RoomLimits
+from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
 from tests.support.net import run
 
 K = 1024
@@ -30,27 +30,27 @@ def test_what_arrives_between_two_counts_is_counted_once(monkeypatch: pytest.Mon
         return sum(sizes[digest] for digest in places)
 
     queries = SimpleNamespace(recorded=recorded, held_for_others=held_for_others)
-    core = SimpleNamespace(node="b", held_bytes=0, manifest=SimpleNamespace(queries=queries))
-    core.room = Room(
-        RoomLimits(min_free_bytes=0, max_bytes=100 * K), lambda: DiskUsage(0, K * K), lambda: core.held_bytes
+    context = SimpleNamespace(node="b", held_bytes=0, manifest=SimpleNamespace(queries=queries))
+    context.space = DiskSpace(
+        DiskLimits(min_free_bytes=0, max_bytes=100 * K), lambda: DiskUsage(0, K * K), lambda: context.held_bytes
     )
 
     async def sleep(seconds):
         """Between the counts: one arrives and is recorded; another is not yet; then that one is, too."""
         pauses.append(seconds)
         if len(pauses) == 1:
-            core.room.published({A: sizes[A], B: sizes[B]})
+            context.space.published({A: sizes[A], B: sizes[B]})
             places.add(A)
         elif len(pauses) == 2:
-            core.room.published({C: sizes[C]})  # its disk fails: it is never recorded
+            context.space.published({C: sizes[C]})  # its disk fails: it is never recorded
             places.add(B)
         elif len(pauses) == 5:
             raise Ended
-        said.append(core.room.state().held_bytes)
+        said.append(context.space.state().held_bytes)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
     with pytest.raises(Ended):
-        run(lambda: periodic.count_held(core))
+        run(lambda: periodic.count_held(context))
     assert said == [8 * K, 10 * K, 10 * K, 8 * K]
     assert pauses == [periodic.COUNT_SECONDS, *[periodic.COMMITTED_SECONDS] * 2, *[periodic.COUNT_SECONDS] * 2]
 
@@ -67,17 +67,17 @@ def test_a_full_disk_that_can_only_be_read_is_told_and_nothing_is_removed_from_i
     async def sleep(seconds):
         raise Ended
 
-    room = Room(RoomLimits(min_free_bytes=K), lambda: DiskUsage(9 * K, 0), trouble=lambda: "it is read-only")
-    core = SimpleNamespace(
-        room=room,
-        depot=SimpleNamespace(sole_links=lambda: ("held",), predecessors=SimpleNamespace(saves=None)),
+    space = DiskSpace(DiskLimits(min_free_bytes=K), lambda: DiskUsage(9 * K, 0), trouble=lambda: "it is read-only")
+    context = SimpleNamespace(
+        space=space,
+        blobstore=SimpleNamespace(sole_links=lambda: ("held",), predecessors=SimpleNamespace(saves=None)),
         in_thread=in_thread,
         post=lambda event: told.extend(event.sole_links),
         report=lambda report: told.append(report.event),
     )
     monkeypatch.setattr(asyncio, "sleep", sleep)
     with pytest.raises(Ended):
-        run(lambda: periodic.look_at_disk(core))
+        run(lambda: periodic.look_at_disk(context))
     assert told == ["store_failed"]
 
 

@@ -51,14 +51,14 @@ def test_a_failed_event_has_no_effects_and_every_request_fails(
         async with agent_in(tmp_path) as agent:
             performed: list[f.Effect] = []
             number, pending = agent.request()
-            step = agent.replica.drain.step
+            step = agent.core.drain.step
 
             def fail_half_way() -> NoReturn:
-                agent.replica.drain.step = step
-                agent.replica.ctx.emit(f.Answer(number, durable=True))
+                agent.core.drain.step = step
+                agent.core.ctx.emit(f.Answer(number, durable=True))
                 raise problem
 
-            agent.replica.drain.step, agent.perform = fail_half_way, performed.append
+            agent.core.drain.step, agent.perform = fail_half_way, performed.append
             agent.post(e.Timer("tick"))
             agent.post(e.Timer("tick"))
             assert (performed, pending.result()) == ([], f.Answer(number, why))

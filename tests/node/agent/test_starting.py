@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from node.agent.startup import NAME, NOTE_BYTES, Phases, Starting, starting_at
 from node.cli.app import spore
 from node.ipc.client import patient
-from node.ipc.errors import AgentStarts, NoAgent
+from node.ipc.errors import AgentStartingError, NoAgent
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_an_agent_too_many_leaves_the_note_of_the_first_alone(folder: Path, star
 
 
 def test_a_drain_waits_for_an_agent_that_starts_and_not_for_one_that_is_gone(folder: Path, starting: Starting) -> None:
-    with pytest.raises(AgentStarts):
+    with pytest.raises(AgentStartingError):
         patient(folder, 0.0)
     starting.end()
     with pytest.raises(NoAgent, match="no agent runs"):
@@ -84,7 +84,7 @@ def test_the_phase_and_its_share_are_told_from_what_the_agent_has_made_so_far(fo
     (folder / "wal" / "1.wal").read_bytes()
     assert 0.5 <= share("reading its log") < 0.6
     agent.wal = SimpleNamespace(usage=lambda: SimpleNamespace(live_entries=4))
-    agent.replica = SimpleNamespace(debts=SimpleNamespace(open={1: None}))
+    agent.core = SimpleNamespace(backlog=SimpleNamespace(open={1: None}))
     assert share("taking up 4 artifacts that are at risk") == 0.25
     agent.sessions = None
     assert phases() == ("opening its port", None)

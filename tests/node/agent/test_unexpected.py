@@ -24,11 +24,11 @@ from node.demo.local_fleet import LocalFleet
 from node.network.listener import WEB_ALPN
 from node.pki.identity import Identity
 from node.pki.tls import JOIN_ALPN, client_context, unverified_join_context
-from node.runtime import context as core
+from node.runtime import context
 from protocol.effects import Report
 from protocol.values import Digest
-from storage.errors import StorageFailed
-from storage.manifest.manifest import ManifestFailed
+from storage.errors import StorageFailedError
+from storage.manifest.manifest import ManifestFailedError
 from storage.manifest.queries import Listed
 from tests.support.agents import HOSTS, ROUTING
 from tests.support.kills import _whole
@@ -192,13 +192,13 @@ def test_a_work_that_ended_and_should_not_have_is_told_by_status_metrics_and_the
 
 def test_a_disk_that_fails_for_a_moment_ends_no_work_for_good(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     problems = [
-        StorageFailed("the disk failed"),
-        ManifestFailed("so it did"),
+        StorageFailedError("the disk failed"),
+        ManifestFailedError("so it did"),
         sqlite3.OperationalError("disk I/O error"),
     ]
     asked: list[str] = []
     monkeypatch.setattr(periodic, "WATCH_SECONDS", 0.01)
-    monkeypatch.setattr(core, "AGAIN_SECONDS", 0.01)
+    monkeypatch.setattr(context, "AGAIN_SECONDS", 0.01)
     fleet = LocalFleet(tmp_path, HOSTS, ROUTING)
     fleet.prepare()
     folder = fleet.nodes["a"].folder

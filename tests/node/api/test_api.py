@@ -11,10 +11,10 @@ import pytest
 from node.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX
 from node.api.server import AdminServer
 from node.ipc.address import INLINE_BYTES_MAX
-from node.ipc.interface import DoorError
+from node.ipc.interface import ApiError
 from node.ipc.requests import COMMANDS
 from tests.support.api_world import LARGE, Talk, World, put, run, until
-from tests.support.fake_api import FakeDoor
+from tests.support.fake_api import FakeApi
 
 # --- puts ---
 
@@ -27,9 +27,9 @@ def test_a_put_hands_over_its_bytes_and_its_terms(tmp_path: Path) -> None:
         assert answer["id"] == "best.pth"
         assert answer["answer"]["name"] == "model/best.pth"
         assert answer["answer"]["copies"] == 3
-        (request,) = world.door.puts
+        (request,) = world.api.puts
         assert (request.mode, request.wait_copies, request.domains, request.timeout_seconds) == (0o600, 2, 1, 5.0)
-        assert world.door.held == {"model/best.pth": b"bytes"}
+        assert world.api.held == {"model/best.pth": b"bytes"}
 
     run(tmp_path, story)
 
@@ -41,7 +41,7 @@ def test_contents_of_every_size_arrive_as_they_were_sent(tmp_path: Path, size: i
     async def story(world: World) -> None:
         talk = await world.talk()
         assert (await talk.ask(content, **put("a", size)))["answer"]["size"] == size
-        assert world.door.held["model/a"] == content
+        assert world.api.held["model/a"] == content
         assert (await talk.ask(id=2, do="peers"))["id"] == 2
 
     run(tmp_path, story)
@@ -55,7 +55,7 @@ def test_pipelined_puts_are_each_answered_with_their_own_id(tmp_path: Path) -> N
             talk.send(content, **put(f"{number}", len(content)))
         answers = [await talk.answer() for _ in range(500)]
         assert {a["id"]: a["answer"]["name"] for a in answers} == {f"{n}": f"model/{n}" for n in range(500)}
-        assert world.door.held["model/77"] == b"content 77"
+        assert world.api.held["model/77"] == b"content 77"
 
     run(tmp_path, story)
 
@@ -64,15 +64,15 @@ def test_no_more_requests_are_taken_than_may_be_in_flight(tmp_path: Path) -> Non
     count = REQUESTS_MAX + 500
 
     async def story(world: World) -> None:
-        world.door.gate.clear()
+        world.api.gate.clear()
         talk = await world.talk()
         for number in range(count):
             talk.send(b"x", **put(f"{number}", 1))
-        await until(lambda: world.door.in_flight == REQUESTS_MAX)
-        world.door.gate.set()
+        await until(lambda: world.api.in_flight == REQUESTS_MAX)
+        world.api.gate.set()
         answers = [await talk.answer() for _ in range(count)]
         assert len({answer["id"] for answer in answers}) == count
-        assert world.door.in_flight_max == REQUESTS_MAX
+        assert world.api.in_flight_max == REQUESTS_MAX
 
     run(tmp_path, story)
 
@@ -81,15 +81,15 @@ def test_no_more_content_is_read_than_may_be_in_memory(tmp_path: Path) -> None:
     fitting = CONTENT_BYTES_MAX // INLINE_BYTES_MAX
 
     async def story(world: World) -> None:
-        world.door.gate.clear()
+        world.api.gate.clear()
         talk = await world.talk()
         for number in range(fitting + 50):
             talk.send(bytes(INLINE_BYTES_MAX), **put(f"{number}", INLINE_BYTES_MAX))
-        await until(lambda: world.door.in_flight == fitting)
-        world.door.gate.set()
+        await until(lambda: world.api.in_flight == fitting)
+        world.api.gate.set()
         for _ in range(fitting + 50):
             assert "answer" in await talk.answer()
-        assert world.door.in_flight_max == fitting
+        assert world.api.in_flight_max == fitting
 
     run(tmp_path, story)
 
@@ -98,19 +98,19 @@ def test_a_slow_reader_of_a_large_put_stops_the_client(tmp_path: Path) -> None:
     content = os.urandom(1 << 20) * 32
 
     async def story(world: World) -> None:
-        world.door.gate.clear()
-        world.door.reads = 1
+        world.api.gate.clear()
+        world.api.reads = 1
         talk = await world.talk()
         talk.send(**put("large", len(content)))
         talk.writer.write(content)
         sending = asyncio.create_task(talk.writer.drain())
-        await until(lambda: world.door.in_flight == 1)
+        await until(lambda: world.api.in_flight == 1)
         for _ in range(200):  # turns of the loop, in which an unbounded server would take everything
             await asyncio.sleep(0.001)
         assert not sending.done()
-        world.door.gate.set()
+        world.api.gate.set()
         assert (await talk.answer())["answer"]["size"] == len(content)
-        assert world.door.held["model/large"] == content
+        assert world.api.held["model/large"] == content
         await sending
 
     run(tmp_path, story)
@@ -133,17 +133,17 @@ def test_a_client_that_leaves_in_the_middle_of_a_large_put_leaves_nothing(tmp_pa
         talk = await world.talk()
         talk.send(bytes(LARGE // 2), **put("half", LARGE))
         await talk.writer.drain()
-        await until(lambda: len(world.door.puts) == 1)
+        await until(lambda: len(world.api.puts) == 1)
         await talk.close()
         other = await world.talk()
         assert (await other.ask(b"y", **put("b", 1)))["answer"]["size"] == 1
-        assert world.door.held == {"model/b": b"y"}
+        assert world.api.held == {"model/b": b"y"}
 
     run(tmp_path, story)
 
 
 def test_a_blocked_reader_in_a_thread_is_woken_when_the_client_leaves(tmp_path: Path) -> None:
-    class Threaded(FakeDoor):
+    class Threaded(FakeApi):
         """Takes a large put as the agent does: a thread asks the loop for every block."""
 
         outcome = ""
@@ -155,23 +155,23 @@ def test_a_blocked_reader_in_a_thread_is_woken_when_the_client_leaves(tmp_path: 
                 try:
                     while True:
                         asyncio.run_coroutine_threadsafe(anext(content), loop).result()  # type: ignore[arg-type]
-                except DoorError as problem:
+                except ApiError as problem:
                     self.outcome = problem.sentence
                     raise
 
             return await loop.run_in_executor(None, read)
 
     async def story() -> None:
-        door = Threaded()
-        server = AdminServer(tmp_path / "agent.sock", door)
+        api = Threaded()
+        server = AdminServer(tmp_path / "agent.sock", api)
         await server.start()
-        world = World(tmp_path / "agent.sock", door)
+        world = World(tmp_path / "agent.sock", api)
         talk = await world.talk()
         talk.send(bytes(LARGE // 2), **put("half", LARGE))
-        await until(lambda: len(door.puts) == 1)
+        await until(lambda: len(api.puts) == 1)
         await talk.close()
-        await until(lambda: bool(door.outcome))
-        assert "the client left" in door.outcome
+        await until(lambda: bool(api.outcome))
+        assert "the client left" in api.outcome
         await server.stop()
 
     asyncio.run(story())
@@ -222,7 +222,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
             answer = await talk.ask(id=number, do=command, **arguments)
             assert answer["id"] == number
             assert "answer" in answer, answer
-        assert [command for command, _ in world.door.calls[1:] if command != "peers"] == [
+        assert [command for command, _ in world.api.calls[1:] if command != "peers"] == [
             command for command in asked if command != "peers"
         ]
         elsewhere = {"put", "get", "ls", "contents", "events", "verify", "lend", "sync", "tunnel", "find", "counts"}
@@ -275,7 +275,7 @@ def test_a_get_that_breaks_ends_in_an_error_and_the_connection_goes_on(tmp_path:
     async def story(world: World) -> None:
         talk = await world.talk()
         await talk.ask(bytes(LARGE), **put("a", LARGE))
-        world.door.get_breaks_after = 1_000_000
+        world.api.get_breaks_after = 1_000_000
         _, got, last = await received(talk, "model/a")
         assert len(got) < LARGE
         assert "changed while it was read" in last["error"]
@@ -290,10 +290,10 @@ def test_requests_on_one_connection_do_not_wait_for_each_other(tmp_path: Path) -
     async def story(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
-        world.door.gate.clear()
+        world.api.gate.clear()
         talk.send(id="slow", do="wait", name="model/a", copies=1)
         assert (await talk.ask(id="quick", do="risk"))["id"] == "quick"
-        world.door.gate.set()
+        world.api.gate.set()
         assert (await talk.answer())["id"] == "slow"
 
     run(tmp_path, story)
@@ -303,26 +303,26 @@ def test_a_client_that_leaves_cancels_what_it_waited_for(tmp_path: Path) -> None
     async def story(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
-        world.door.gate.clear()
+        world.api.gate.clear()
         talk.send(id=1, do="wait", name="model/a", copies=1)
         talk.send(id=2, do="flush", deadline_seconds=60)
-        await until(lambda: world.door.in_flight == 2)
+        await until(lambda: world.api.in_flight == 2)
         await talk.close()
-        await until(lambda: world.door.in_flight == 0)
-        assert sorted(world.door.cancelled) == ["flush", "model/a"]
+        await until(lambda: world.api.in_flight == 0)
+        assert sorted(world.api.cancelled) == ["flush", "model/a"]
 
     run(tmp_path, story)
 
 
 def test_a_client_that_leaves_while_nothing_is_read_from_it_is_noticed(tmp_path: Path) -> None:
     async def story(world: World) -> None:
-        world.door.gate.clear()
+        world.api.gate.clear()
         talk = await world.talk()
         for number in range(REQUESTS_MAX + 10):
             talk.send(b"x", **put(f"{number}", 1))
-        await until(lambda: world.door.in_flight == REQUESTS_MAX)
+        await until(lambda: world.api.in_flight == REQUESTS_MAX)
         await talk.close()
-        await until(lambda: world.door.in_flight == 0)
+        await until(lambda: world.api.in_flight == 0)
 
     run(tmp_path, story)
 
@@ -331,13 +331,13 @@ def test_a_client_that_only_stops_sending_still_gets_its_answers(tmp_path: Path)
     async def story(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
-        world.door.gate.clear()
+        world.api.gate.clear()
         talk.send(id=1, do="wait", name="model/a", copies=1)
         talk.writer.write(b'{"id":2,"do":"risk"}')  # without its line's end, as `printf` leaves it
         talk.writer.write_eof()
-        await until(lambda: world.door.in_flight == 1)
+        await until(lambda: world.api.in_flight == 1)
         assert (await talk.answer())["id"] == 2
-        world.door.gate.set()
+        world.api.gate.set()
         assert (await talk.answer())["id"] == 1
         assert await talk.answer() is None
 

@@ -64,7 +64,7 @@ def test_a_put_with_a_bad_argument_is_skipped_with_its_content(tmp_path: Path) -
         refused = await talk.ask(b'{"do":"rm"}\n', **put("a", 12, mode=4096))
         assert "'mode' must be between 0 and" in refused["error"]
         assert (await talk.ask(id="next", do="peers"))["id"] == "next"
-        assert world.door.puts == []
+        assert world.api.puts == []
 
     run(tmp_path, story)
 
@@ -109,7 +109,7 @@ def test_an_unexpected_failure_is_one_sentence_and_the_connection_goes_on(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story(world: World) -> None:
-        world.door.fault = RuntimeError("the cat sat on it")
+        world.api.fault = RuntimeError("the cat sat on it")
         talk = await world.talk()
         failed = await talk.ask(id=1, do="status")
         assert failed["error"] == "the agent failed at this (RuntimeError: the cat sat on it); its log has more"
@@ -142,7 +142,7 @@ def test_only_the_owner_and_root_may_destroy(tmp_path: Path, request_fields: dic
         assert refused["exit"] == 2
         assert "answer" in await talk.ask(id=2, do="where", name="model/a")
         assert (await talk.ask(id=3, do="verify"))["more"]
-        assert request_fields["do"] not in [command for command, argument in world.door.calls if argument is not False]
+        assert request_fields["do"] not in [command for command, argument in world.api.calls if argument is not False]
 
     run(tmp_path, story, owner=1000, user_of=lambda _: STRANGER)
 

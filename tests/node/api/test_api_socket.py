@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from node.api.server import CONNECTIONS_MAX, AdminRefused, AdminServer
+from node.api.server import CONNECTIONS_MAX, AdminServer, SocketBindError
 from node.ipc.address import ADDRESS_BYTES_MAX, address_of
 from tests.support.api_world import LARGE, World, put, run, until
-from tests.support.fake_api import FakeDoor
+from tests.support.fake_api import FakeApi
 
 
 def test_the_socket_is_for_user_and_group_and_goes_when_the_server_stops(tmp_path: Path) -> None:
@@ -29,8 +29,8 @@ def test_the_socket_is_for_user_and_group_and_goes_when_the_server_stops(tmp_pat
 
 def test_a_second_agent_is_refused_and_the_first_goes_on(tmp_path: Path) -> None:
     async def story(world: World) -> None:
-        with pytest.raises(AdminRefused, match=r"another agent answers at .*; stop it first"):
-            await AdminServer(world.path, FakeDoor()).start()
+        with pytest.raises(SocketBindError, match=r"another agent answers at .*; stop it first"):
+            await AdminServer(world.path, FakeApi()).start()
         talk = await world.talk()
         assert (await talk.ask(id=1, do="peers"))["id"] == 1
 
@@ -50,20 +50,20 @@ def test_the_socket_of_a_killed_agent_is_replaced(tmp_path: Path) -> None:
 
 def test_what_is_no_socket_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "agent.sock").write_text("precious")
-    with pytest.raises(AdminRefused, match="is no socket; move it away"):
-        asyncio.run(AdminServer(tmp_path / "agent.sock", FakeDoor()).start())
+    with pytest.raises(SocketBindError, match="is no socket; move it away"):
+        asyncio.run(AdminServer(tmp_path / "agent.sock", FakeApi()).start())
     assert (tmp_path / "agent.sock").read_text() == "precious"
 
 
 def test_a_socket_in_a_folder_that_is_not_there_is_refused_in_one_sentence(tmp_path: Path) -> None:
-    with pytest.raises(AdminRefused, match="cannot be made"):
-        asyncio.run(AdminServer(tmp_path / "none" / "agent.sock", FakeDoor()).start())
+    with pytest.raises(SocketBindError, match="cannot be made"):
+        asyncio.run(AdminServer(tmp_path / "none" / "agent.sock", FakeApi()).start())
 
 
 def test_stopping_leaves_the_socket_of_a_successor_alone(tmp_path: Path) -> None:
     async def story() -> None:
         path = tmp_path / "agent.sock"
-        first, second = AdminServer(path, FakeDoor()), AdminServer(path, FakeDoor())
+        first, second = AdminServer(path, FakeApi()), AdminServer(path, FakeApi())
         await first.start()
         path.unlink()
         await second.start()
@@ -116,17 +116,17 @@ def test_one_client_too_many_is_told_so(tmp_path: Path) -> None:
 
 def test_stopping_cancels_what_is_in_flight(tmp_path: Path) -> None:
     async def story() -> None:
-        door = FakeDoor()
-        door.gate.clear()
-        server = AdminServer(tmp_path / "agent.sock", door)
+        api = FakeApi()
+        api.gate.clear()
+        server = AdminServer(tmp_path / "agent.sock", api)
         await server.start()
-        world = World(tmp_path / "agent.sock", door)
+        world = World(tmp_path / "agent.sock", api)
         talk = await world.talk()
         talk.send(b"x", **put("a", 1))
         talk.send(bytes(10), **put("large", LARGE))
-        await until(lambda: len(door.puts) == 2)
+        await until(lambda: len(api.puts) == 2)
         await server.stop()
-        assert door.cancelled == ["a"]
+        assert api.cancelled == ["a"]
         assert await talk.answer() is None
         await world.close()
 
@@ -135,15 +135,15 @@ def test_stopping_cancels_what_is_in_flight(tmp_path: Path) -> None:
 
 def test_stopping_does_not_wait_for_a_client_that_reads_nothing(tmp_path: Path) -> None:
     async def story() -> None:
-        door = FakeDoor()
-        server = AdminServer(tmp_path / "agent.sock", door)
+        api = FakeApi()
+        server = AdminServer(tmp_path / "agent.sock", api)
         await server.start()
-        world = World(tmp_path / "agent.sock", door)
+        world = World(tmp_path / "agent.sock", api)
         talk = await world.talk()
         await talk.ask(bytes(LARGE), **put("a", LARGE))
         talk.reader._limit = 1  # type: ignore[attr-defined]  # so that this end stops reading after one block
         talk.send(id=1, do="get", name="model/a")
-        await until(lambda: ("get", ("model/a", "")) in door.calls)
+        await until(lambda: ("get", ("model/a", "")) in api.calls)
         async with asyncio.timeout(60):
             await server.stop()
         await world.close()

@@ -30,7 +30,7 @@ def risks(folder: Path, alpha: Bench, *rows: Record | Holding | Member, logged: 
             asked.agent = SimpleNamespace(  # type: ignore[assignment]
                 node="alpha",
                 fleet=alpha.fleet,
-                replica=alpha.replica,
+                core=alpha.core,
                 manifest=manifest,
                 pending=SimpleNamespace(protects=lambda held: held in logged),
                 now_ms=lambda: alpha.now_ms,
@@ -86,7 +86,7 @@ def test_what_newer_checkpoints_have_taken_the_place_of_needs_one_copy(tmp_path:
     held = {made: [holding(node, made.size - 1_000) for node in ("alpha", "gamma")] for made in steps}
     held[steps[0]].pop()
     held[steps[1]].pop()
-    series = alpha.replica.policy.series
+    series = alpha.core.policy.series
     for made in steps:
         series.read(made, held[made])
     series.end()

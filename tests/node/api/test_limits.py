@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.api import connection
-from node.ipc.errors import CommandFailed
+from node.ipc.errors import CommandError
 from tests.support.agents import running
 from tests.support.api_world import World, run
 
@@ -56,5 +56,5 @@ def test_no_answer_is_sent_from_a_halted_core(tmp_path: Path, command: str) -> N
 def test_a_put_larger_than_the_disk_is_refused_before_its_bytes_arrive() -> None:
     with running({"a": {}}) as fleet:
         for size, why in ((1 << 49, "more than the whole disk"), (1 << 60, "'size' must be between")):
-            with pytest.raises(CommandFailed, match=why):
+            with pytest.raises(CommandError, match=why):
                 fleet.ask("a", "put", kind="model", name="huge", size=size)

@@ -18,7 +18,7 @@ from node.bulk.client import Job
 from node.config import inspect_fleet
 from node.config.cron import last_due, next_due
 from node.transports.ssh import reach
-from node.transports.subprocesses import ProgramFailed
+from node.transports.subprocesses import ProgramFailedError
 from protocol.chunks import digest_of
 from protocol.fleet import Host
 from protocol.placement.backup import (
@@ -235,7 +235,7 @@ def test_shasum_of_macos_will_do_and_a_host_that_cannot_hash_is_an_error(
     copy, made = copier(sshd, tmp_path / "there"), item(tmp_path, "npz/a", b"right")
     copy.notes()
     before_every_command(copy, f"PATH={tmp_path}", monkeypatch)
-    with pytest.raises(ProgramFailed, match="install b3sum, sha256sum or shasum"):
+    with pytest.raises(ProgramFailedError, match="install b3sum, sha256sum or shasum"):
         sent(copy, made)
     (tmp_path / "shasum").write_text(f'#!/bin/sh\n[ "$*" = "-a 256" ] && exec {shutil.which("sha256sum")}\n')
     (tmp_path / "shasum").chmod(0o755)
@@ -307,7 +307,7 @@ def test_nothing_over_there_is_ever_deleted(sshd: Sshd, tmp_path: Path) -> None:
 
 def test_a_place_that_cannot_be_written_is_an_error_in_a_sentence(sshd: Sshd, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
-    with pytest.raises(ProgramFailed, match=r"ssh ended with"):
+    with pytest.raises(ProgramFailedError, match=r"ssh ended with"):
         copier(sshd, tmp_path / "file" / "below").notes()
 
 

@@ -26,7 +26,7 @@ from protocol.links.block_delta import (
     differing,
     worth_comparing,
 )
-from protocol.values import Parcel, Record
+from protocol.values import OfferItem, Record
 from storage.blobstore.blobs import Blob
 from tests.support.bulk_world import MIB, Node, World, content_of, record_of, world_in
 
@@ -48,20 +48,20 @@ def pair(world: World) -> tuple[Node, Node]:
 def fetched(pair: tuple[Node, Node], content: bytes, name: str = "model/best.pth") -> tuple[bytes, int]:
     """What the receiver has afterwards, and how many bytes of payload the holder sent for it."""
     near, far = pair
-    record = far.shelf.hold(content, name)
+    record = far.thread_catalog.hold(content, name)
     number = next(_numbers)
-    near.shelf.depot.reserve(number, [Parcel(record)])
+    near.thread_catalog.blobstore.reserve(number, [OfferItem(record)])
     before = far.throttle.sent_bytes
     arrivals = len(near.heard.arrived) + 1
     near.transfers.fetch(Fetch(number, record, ("b",)))
     arrived = near.heard.arrival(arrivals)
     assert arrived.failed == ()
-    return near.shelf.arrived_bytes(record), far.throttle.sent_bytes - before
+    return near.thread_catalog.arrived_bytes(record), far.throttle.sent_bytes - before
 
 
 def holds_older(node: Node, content: bytes, name: str = "model/best.pth") -> Record:
-    record = node.shelf.hold(content, name)
-    node.shelf.bench.manifest.versions[name] = (record.digest,)
+    record = node.thread_catalog.hold(content, name)
+    node.thread_catalog.bench.manifest.versions[name] = (record.digest,)
     return record
 
 
@@ -92,7 +92,7 @@ def test_of_a_database_updated_in_place_the_changed_pages_travel(pair: tuple[Nod
 
 def test_equal_chunks_are_taken_from_any_artifact_at_any_place(pair: tuple[Node, Node]) -> None:
     chunks = [content_of(MIB, seed) for seed in range(6)]
-    pair[0].shelf.hold(b"".join(chunks), "checkpoint/step-1")
+    pair[0].thread_catalog.hold(b"".join(chunks), "checkpoint/step-1")
     new = b"".join([chunks[4], content_of(MIB, 99), chunks[0], chunks[4], chunks[2]])
     came, payload = fetched(pair, new, "checkpoint/step-2")
     assert came == new
@@ -150,7 +150,7 @@ def test_an_older_version_that_is_damaged_here_costs_its_chunk_again_and_nothing
     old = content_of(4 * MIB)
     record = holds_older(pair[0], old)
     new = changed(old, [3, CHUNK_BLOCKS + 9])
-    path = pair[0].shelf.path(record)
+    path = pair[0].thread_catalog.path(record)
     with pytest.MonkeyPatch.context() as patched:
         # The disk changes bytes without anybody noticing: between the comparison and the copy.
         put = server_side.Delta.put_together
@@ -178,7 +178,7 @@ def test_an_older_version_that_changes_in_the_middle_of_an_answer_costs_its_chun
 
         def ask_then_change(self: object, *told: object) -> object:
             runs = asked(self, *told)  # type: ignore[arg-type]
-            pair[0].shelf.path(record).write_bytes(b"other")
+            pair[0].thread_catalog.path(record).write_bytes(b"other")
             return runs
 
         patched.setattr(server_side.Delta, "ask", ask_then_change)
@@ -207,7 +207,7 @@ def test_a_holder_that_lies_about_its_blocks_gains_nothing(pair: tuple[Node, Nod
 def test_an_older_version_that_changes_meanwhile_is_left_alone(pair: tuple[Node, Node]) -> None:
     old = content_of(4 * MIB)
     record = holds_older(pair[0], old)
-    pair[0].shelf.path(record).write_bytes(content_of(4 * MIB, seed=7))
+    pair[0].thread_catalog.path(record).write_bytes(content_of(4 * MIB, seed=7))
     came, payload = fetched(pair, changed(old, [3]))
     assert came == changed(old, [3])
     assert payload == 4 * MIB
@@ -233,7 +233,7 @@ def ask(pair: tuple[Node, Node], method: str, path: str, body: bytes = b"") -> t
 
 def test_hints_and_blocks_are_served_as_documented(pair: tuple[Node, Node]) -> None:
     content = content_of(2 * MIB + 5000)
-    record = pair[1].shelf.hold(content)
+    record = pair[1].thread_catalog.hold(content)
     path = f"/v1/blocks/{record.digest.hex()}"
     assert ask(pair, "GET", f"{path}?from=1&count=2") == (
         200,
@@ -251,14 +251,14 @@ def test_hints_and_blocks_are_served_as_documented(pair: tuple[Node, Node]) -> N
     ids=["empty", "beneath the one before", "far outside", "over the end"],
 )
 def test_runs_that_are_none_of_the_artifact_are_refused(pair: tuple[Node, Node], first: int, count: int) -> None:
-    record = pair[1].shelf.hold(content_of(2 * MIB + 5000))
+    record = pair[1].thread_catalog.hold(content_of(2 * MIB + 5000))
     runs = b"".join(at.to_bytes(8, "little") + n.to_bytes(4, "little") for at, n in [(9, 1), (first, count)])
     assert ask(pair, "POST", f"/v1/blocks/{record.digest.hex()}", runs)[0] == 400
 
 
 @pytest.mark.parametrize("query", ["?from=0&count=0", "?from=3&count=1", "?from=0&count=65", ""])
 def test_hints_of_chunks_that_are_not_there_are_refused(pair: tuple[Node, Node], query: str) -> None:
-    record = pair[1].shelf.hold(content_of(3 * MIB))
+    record = pair[1].thread_catalog.hold(content_of(3 * MIB))
     assert ask(pair, "GET", f"/v1/blocks/{record.digest.hex()}{query}")[0] == 400
 
 

@@ -13,12 +13,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.bulk.breakers import P2P_HTTP, Guards
+from node.bulk.breakers import P2P_HTTP, CircuitBreakers
 from node.bulk.progress import CPU, DISK, LIMIT, NETWORK, STALLED_SECONDS, Meter, allowed_seconds
 from node.bulk.tls_socket import is_held_up
 from protocol.effects import Fetch, Upload
 from protocol.links.breakers import BREAKERS_MAX, TRY_MS_MAX, WAIT_MS_MAX, WAIT_MS_MIN, Breakers, Phase, wait_ms
-from protocol.values import Parcel
+from protocol.values import OfferItem
 from tests.support.bulk_world import GENEROUS_SECONDS, Node, World, content_of, record_of, world_in
 
 WAY = ("b", "p2p_http")
@@ -145,7 +145,7 @@ def test_whatever_happened_a_minute_later_somebody_may_try(history: list[tuple[s
 
 def test_the_guards_say_why_and_for_how_long_and_show_it() -> None:
     now = [100.0]
-    guards = Guards(lambda: now[0], Chance())
+    guards = CircuitBreakers(lambda: now[0], Chance())
     assert guards.admits("b", P2P_HTTP) == ""
     for _ in range(3):
         guards.failed("b", P2P_HTTP, "b closed the connection")
@@ -191,27 +191,27 @@ def stop_clock(node: Node) -> None:
 def test_three_uploads_that_cannot_reach_a_peer_spare_the_fourth_the_attempt(world: World) -> None:
     near, far = world.node("a"), world.node("b")
     stop_clock(near)
-    record = near.shelf.hold(content_of(1000))
+    record = near.thread_catalog.hold(content_of(1000))
     near.addresses["b"] = "127.0.0.1:1"
     for number in range(3):
-        near.transfers.upload(Upload(number, "b", (Parcel(record),)))
+        near.transfers.upload(Upload(number, "b", (OfferItem(record),)))
         assert "cannot be reached" in near.heard.upload_end(number + 1).error
-    near.transfers.upload(Upload(3, "b", (Parcel(record),)))
+    near.transfers.upload(Upload(3, "b", (OfferItem(record),)))
     assert "left alone over p2p_http" in near.heard.upload_end(4).error
     near.addresses["b"] = far.address
     near.guards.on_sign_of_life("b")
-    far.shelf.depot.reserve(4, [Parcel(record)])
-    far.server.inbox.expect("a", 4, [Parcel(record)])
-    near.transfers.upload(Upload(4, "b", (Parcel(record),)))
+    far.thread_catalog.blobstore.reserve(4, [OfferItem(record)])
+    far.server.inbox.expect("a", 4, [OfferItem(record)])
+    near.transfers.upload(Upload(4, "b", (OfferItem(record),)))
     assert near.heard.upload_end(5).error == ""
     assert near.guards.facts() == []
 
 
 def test_a_refusal_is_no_failure_of_the_way(world: World) -> None:
     near, _ = world.node("a"), world.node("b")
-    record = near.shelf.hold(content_of(1000))
+    record = near.thread_catalog.hold(content_of(1000))
     for number in range(4):
-        near.transfers.upload(Upload(number, "b", (Parcel(record),)))
+        near.transfers.upload(Upload(number, "b", (OfferItem(record),)))
         assert "not expected" in near.heard.upload_end(number + 1).error
     assert near.guards.facts() == []
 
@@ -220,12 +220,12 @@ def test_who_sends_wrong_bytes_three_times_is_not_asked_a_fourth_time(world: Wor
     near, far = world.node("a"), world.node("b")
     stop_clock(near)
     record, content = record_of(content_of(3000)), content_of(3000, seed=2)
-    place = far.shelf.hold(content)
-    other = far.shelf.bench.manifest.places.pop(place.digest.hex())
+    place = far.thread_catalog.hold(content)
+    other = far.thread_catalog.bench.manifest.places.pop(place.digest.hex())
     lie = replace(other, digest=record.digest)
-    far.shelf.bench.manifest.places[lie.path] = lie
+    far.thread_catalog.bench.manifest.places[lie.path] = lie
     for number in range(4):
-        near.shelf.depot.reserve(number, [Parcel(record)])
+        near.thread_catalog.blobstore.reserve(number, [OfferItem(record)])
         near.transfers.fetch(Fetch(number, record, ("b",)))
         near.heard.arrival(number + 1)
     assert len(near.heard.wrong) == 3
@@ -296,12 +296,12 @@ def test_a_queued_transfer_has_no_deadline_yet() -> None:
 
 def test_the_watchdog_ends_an_upload_that_hangs(world: World) -> None:
     near, far = world.node("a"), world.node("b")
-    record = near.shelf.hold(content_of(1000))
-    far.shelf.depot.reserve(1, [Parcel(record)])
-    far.server.inbox.expect("a", 1, [Parcel(record)])
+    record = near.thread_catalog.hold(content_of(1000))
+    far.thread_catalog.blobstore.reserve(1, [OfferItem(record)])
+    far.server.inbox.expect("a", 1, [OfferItem(record)])
     near.throttle.set_rate(64 << 10)
     near.throttle.take(10 << 20)  # a debt that takes minutes to pay: the upload waits
-    near.transfers.upload(Upload(1, "b", (Parcel(record),)))
+    near.transfers.upload(Upload(1, "b", (OfferItem(record),)))
     (task,) = near.transfers._tasks
     until(lambda: task.meter._phase == LIMIT)
     task.meter._started -= allowed_seconds(1000) + 1

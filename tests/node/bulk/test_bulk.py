@@ -14,7 +14,7 @@ from node.bulk.stream import Patience
 from node.bulk.throttle import RATE_BYTES_PER_SECOND_MIN
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch, Upload
-from protocol.values import Digest, Parcel, Record
+from protocol.values import Digest, OfferItem, Record
 from storage.blobstore.blobs import Blob
 from storage.blobstore.partials import Chunk
 from tests.support.bulk_world import (
@@ -39,60 +39,60 @@ def test_two_thousand_small_artifacts_travel_in_one_stream_and_reach_the_store_i
     world: World, a: Node, b: Node
 ) -> None:
     wire = world.wire(a, b)
-    records = [a.shelf.hold(content_of(10 << 10, seed), inline=seed % 2 == 0) for seed in range(2_000)]
+    records = [a.thread_catalog.hold(content_of(10 << 10, seed), inline=seed % 2 == 0) for seed in range(2_000)]
     push(a, b, 1, parcels(records))
     assert a.heard.upload_end().error == ""
     arrived = b.heard.arrival()
     assert (arrived.peer, arrived.transfer, arrived.failed) == ("a", 1, ())
     assert sorted(r.key for r in arrived.complete) == sorted(r.key for r in records)
-    assert all(b.shelf.arrived_bytes(r) == content_of(10 << 10, seed) for seed, r in enumerate(records))
+    assert all(b.thread_catalog.arrived_bytes(r) == content_of(10 << 10, seed) for seed, r in enumerate(records))
     assert wire.port.accepted == 1
-    assert max(b.shelf.batches) > 500
+    assert max(b.thread_catalog.batches) > 500
     assert wire.sent_bytes <= 1.05 * 2_000 * (10 << 10)
 
 
 def test_a_large_artifact_arrives_byte_for_byte(a: Node, b: Node) -> None:
     content = content_of(64 * MIB + 12_345)
-    record = a.shelf.hold(content)
+    record = a.thread_catalog.hold(content)
     push(a, b, 1, parcels([record]))
     assert a.heard.upload_end().error == ""
     assert b.heard.arrival().complete == (record,)
-    assert b.shelf.arrived_bytes(record) == content
+    assert b.thread_catalog.arrived_bytes(record) == content
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES])
 def test_sizes_around_the_chunk_arrive_whole(a: Node, b: Node, size: int) -> None:
-    record = a.shelf.hold(content_of(size))
+    record = a.thread_catalog.hold(content_of(size))
     push(a, b, 1, parcels([record]))
     assert b.heard.arrival().complete == (record,)
-    assert b.shelf.arrived_bytes(record) == content_of(size)
+    assert b.thread_catalog.arrived_bytes(record) == content_of(size)
 
 
 def test_after_a_cut_only_the_missing_chunks_are_sent_again(world: World, a: Node, b: Node) -> None:
     content = content_of(32 * MIB)
-    record = a.shelf.hold(content)
+    record = a.thread_catalog.hold(content)
     wire = world.wire(a, b, cut_after_bytes=20 * MIB)
     push(a, b, 1, parcels([record]))
     assert a.heard.upload_end().error != ""
     assert record.digest in fails(b.heard.arrival())
-    missing = b.shelf.missing(record)
+    missing = b.thread_catalog.missing(record)
     assert 0 < missing_bytes(record.size, missing) < 20 * MIB
     again = world.wire(a, b)
-    push(a, b, 2, (Parcel(record, missing),))
+    push(a, b, 2, (OfferItem(record, missing),))
     assert a.heard.upload_end(2).error == ""
     assert b.heard.arrival(2).complete == (record,)
-    assert b.shelf.arrived_bytes(record) == content
+    assert b.thread_catalog.arrived_bytes(record) == content
     assert again.sent_bytes <= 1.05 * missing_bytes(record.size, missing)
     assert wire.port.accepted == 1
 
 
 def test_what_stands_in_staging_already_is_complete_without_being_sent(world: World, a: Node, b: Node) -> None:
     contents = [content_of(3 * MIB, 1), content_of(700, 2), content_of(800, 3)]
-    records = [a.shelf.hold(content) for content in contents]
+    records = [a.thread_catalog.hold(content) for content in contents]
     push(a, b, 1, parcels(records[:2]))
     assert b.heard.arrival().complete == tuple(records[:2])
-    reserved = b.shelf.depot.reserve(2, parcels(records))
-    offered = tuple(Parcel(record, gap) for record, gap in zip(records, reserved.missing, strict=True))
+    reserved = b.thread_catalog.blobstore.reserve(2, parcels(records))
+    offered = tuple(OfferItem(record, gap) for record, gap in zip(records, reserved.missing, strict=True))
     wire = world.wire(a, b)
     b.server.inbox.expect("a", 2, parcels(records), reserved.missing)
     a.transfers.upload(Upload(2, "b", offered))
@@ -102,8 +102,8 @@ def test_what_stands_in_staging_already_is_complete_without_being_sent(world: Wo
 
 
 def test_bytes_named_twice_travel_once_and_serve_both_names(world: World, a: Node, b: Node) -> None:
-    first = a.shelf.hold(content_of(3 * MIB), "model/one.bin")
-    second = a.shelf.hold(content_of(3 * MIB), "model/two.bin")
+    first = a.thread_catalog.hold(content_of(3 * MIB), "model/one.bin")
+    second = a.thread_catalog.hold(content_of(3 * MIB), "model/two.bin")
     wire = world.wire(a, b)
     push(a, b, 1, parcels([first, second]))
     assert b.heard.arrival().complete == (first, second)
@@ -114,7 +114,7 @@ def test_an_upload_nobody_expects_is_refused_before_a_byte_of_it_and_the_connect
     world: World, a: Node, b: Node
 ) -> None:
     wire = world.wire(a, b)
-    record = a.shelf.hold(content_of(20 * MIB))
+    record = a.thread_catalog.hold(content_of(20 * MIB))
     a.transfers.upload(Upload(7, "b", parcels([record])))
     assert a.heard.upload_end().error == "b: transfer 7 is not expected from a"
     assert wire.sent_bytes < MIB
@@ -126,7 +126,7 @@ def test_an_upload_nobody_expects_is_refused_before_a_byte_of_it_and_the_connect
 
 
 def test_a_forgotten_transfer_is_refused_and_a_running_one_is_cut(a: Node, b: Node) -> None:
-    record = a.shelf.hold(content_of(MIB))
+    record = a.thread_catalog.hold(content_of(MIB))
     b.server.inbox.expect("a", 1, parcels([record]))
     b.server.inbox.forget("a", 1)
     a.transfers.upload(Upload(1, "b", parcels([record])))
@@ -140,7 +140,7 @@ def test_a_forgotten_transfer_is_refused_and_a_running_one_is_cut(a: Node, b: No
 
 def test_another_peer_cannot_push_what_was_agreed_with_one(world: World, a: Node, b: Node) -> None:
     c = world.node("c")
-    record = c.shelf.hold(content_of(1000))
+    record = c.thread_catalog.hold(content_of(1000))
     b.server.inbox.expect("a", 1, parcels([record]))
     c.transfers.upload(Upload(1, "b", parcels([record])))
     assert "not expected from c" in c.heard.upload_end().error
@@ -148,7 +148,7 @@ def test_another_peer_cannot_push_what_was_agreed_with_one(world: World, a: Node
 
 
 def test_an_artifact_that_is_no_longer_held_is_left_out_with_the_reason(a: Node, b: Node) -> None:
-    here, gone = a.shelf.hold(content_of(2 * MIB, 1)), record_of(content_of(3 * MIB, 2))
+    here, gone = a.thread_catalog.hold(content_of(2 * MIB, 1)), record_of(content_of(3 * MIB, 2))
     push(a, b, 1, parcels([gone, here]))
     assert a.heard.upload_end().error == ""
     arrived = b.heard.arrival()
@@ -157,9 +157,9 @@ def test_an_artifact_that_is_no_longer_held_is_left_out_with_the_reason(a: Node,
     assert [report.event for report in a.heard.reports] == ["parcel_left_out"]
 
 
-def at_read(shelf: Shelf, number: int, deed: Callable[[], None]) -> None:
+def at_read(thread_catalog: Shelf, number: int, deed: Callable[[], None]) -> None:
     """Run a deed when the blobs of a shelf are read for the n-th time."""
-    reads, original = itertools.count(1), shelf.open_blob
+    reads, original = itertools.count(1), thread_catalog.open_blob
 
     class Watched:
         def __init__(self, blob: Blob) -> None:
@@ -177,29 +177,29 @@ def at_read(shelf: Shelf, number: int, deed: Callable[[], None]) -> None:
         blob = original(digest)
         return Watched(blob) if blob else None
 
-    shelf.open_blob = opened  # type: ignore[method-assign]
+    thread_catalog.open_blob = opened  # type: ignore[method-assign]
 
 
 def test_a_file_that_changes_while_it_is_uploaded_never_becomes_wrong_bytes(a: Node, b: Node) -> None:
-    changing, steady = a.shelf.hold(content_of(8 * MIB, 1)), a.shelf.hold(content_of(2 * MIB, 2))
+    changing, steady = a.thread_catalog.hold(content_of(8 * MIB, 1)), a.thread_catalog.hold(content_of(2 * MIB, 2))
 
     def overwrite() -> None:
-        with a.shelf.path(changing).open("r+b") as file:
+        with a.thread_catalog.path(changing).open("r+b") as file:
             file.seek(6 * MIB)
             file.write(b"other")
 
-    at_read(a.shelf, 4, overwrite)
+    at_read(a.thread_catalog, 4, overwrite)
     push(a, b, 1, parcels([changing, steady]))
     arrived = b.heard.arrival()
     assert arrived.complete == (steady,)
     assert "no longer holds what it did" in fails(arrived)[changing.digest]
     assert a.heard.upload_end().error == ""
-    bench = a.shelf.bench
+    bench = a.thread_catalog.bench
     assert (
-        bench.depot.open_blob(changing.digest) is None
+        bench.blobstore.open_blob(changing.digest) is None
     )  # a few of its chunks are as they were: it is read whole first
-    (doubted,) = iter(bench.depot.recognition.next_in_part, None)
-    bench.depot.verify(doubted)
+    (doubted,) = iter(bench.blobstore.recognition.next_in_part, None)
+    bench.blobstore.verify(doubted)
     assert [place for place, _ in bench.withdrawn] == [doubted]
     assert b.heard.wrong == []
 
@@ -207,15 +207,15 @@ def test_a_file_that_changes_while_it_is_uploaded_never_becomes_wrong_bytes(a: N
 def test_a_kept_connection_that_the_peer_has_closed_is_replaced_without_an_error(
     a: Node, b: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first, second = a.shelf.hold(b"one"), a.shelf.hold(b"two")
-    arrive_small = b.shelf.arrive_small
+    first, second = a.thread_catalog.hold(b"one"), a.thread_catalog.hold(b"two")
+    arrive_small = b.thread_catalog.arrive_small
 
     def then_hurry(items: list[tuple[Record, Chunk]]) -> list[tuple[Record, str]]:
         for stream in b.server._streams:  # the first request may take its time, the next one may not
             stream.patience = Patience(idle_seconds=0.05)
         return arrive_small(items)
 
-    monkeypatch.setattr(b.shelf, "arrive_small", then_hurry)
+    monkeypatch.setattr(b.thread_catalog, "arrive_small", then_hurry)
     push(a, b, 1, parcels([first]))
     a.heard.upload_end()
     while b.server._streams:  # until it has closed the idle connection
@@ -230,11 +230,11 @@ def test_a_kept_connection_that_the_peer_has_closed_is_replaced_without_an_error
 
 def test_a_fetch_brings_large_and_small_artifacts(world: World, a: Node, b: Node) -> None:
     for transfer, size in enumerate((0, 500, CHUNK_BYTES, 20 * MIB + 5), start=1):
-        record = a.shelf.hold(content_of(size))
+        record = a.thread_catalog.hold(content_of(size))
         b.transfers.fetch(Fetch(transfer, record, ("a",)))
         arrived = b.heard.arrival(transfer)
         assert (arrived.peer, arrived.transfer, arrived.complete) == ("b", transfer, (record,)), arrived
-        assert b.shelf.arrived_bytes(record) == content_of(size)
+        assert b.thread_catalog.arrived_bytes(record) == content_of(size)
     assert a.port.accepted == 1
 
 
@@ -244,19 +244,21 @@ def test_of_two_sources_the_lying_one_is_told_of_and_the_other_serves(
     monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 4)
     c = world.node("c")
     content = content_of(24 * MIB)
-    record = a.shelf.hold(content)
-    c.shelf.hold(content)
-    liar = c.shelf.path(record)
+    record = a.thread_catalog.hold(content)
+    c.thread_catalog.hold(content)
+    liar = c.thread_catalog.path(record)
     kept = liar.stat()
     with liar.open("r+b") as file:
         for index in range(24):  # whichever run it gets
             file.seek(index * MIB)
             file.write(bytes(64))
     os.utime(liar, ns=(kept.st_atime_ns, kept.st_mtime_ns))
-    at_read(a.shelf, 1, lambda: b.heard.until(lambda: b.heard.wrong))  # else the honest one may serve all of it first
+    at_read(
+        a.thread_catalog, 1, lambda: b.heard.until(lambda: b.heard.wrong)
+    )  # else the honest one may serve all of it first
     b.transfers.fetch(Fetch(1, record, ("c", "a")))
     assert b.heard.arrival().complete == (record,)
-    assert b.shelf.arrived_bytes(record) == content
+    assert b.thread_catalog.arrived_bytes(record) == content
     # Once for each stream from it, and a slow answer makes it more than one stream.
     assert {(peer, digest) for peer, digest, _ in b.heard.wrong} == {("c", record.digest)}
 
@@ -275,7 +277,7 @@ def test_when_every_source_fails_the_reasons_are_told(world: World, a: Node, b: 
 
 
 def test_a_source_with_another_name_than_expected_is_not_asked(world: World, a: Node, b: Node) -> None:
-    record = a.shelf.hold(b"secret")
+    record = a.thread_catalog.hold(b"secret")
     b.addresses["c"] = a.address
     b.transfers.fetch(Fetch(1, record, ("c",)))
     assert "the node expected at this address is 'c'" in fails(b.heard.arrival())[record.digest]
@@ -287,10 +289,10 @@ def test_a_fetch_that_was_cut_goes_on_with_the_next_source_and_resends_nothing(
     monkeypatch.setattr("node.bulk.fetcher.RUN_CHUNKS", 4)
     c = world.node("c")
     content = content_of(40 * MIB)
-    record = a.shelf.hold(content)
-    c.shelf.hold(content)
+    record = a.thread_catalog.hold(content)
+    c.thread_catalog.hold(content)
     wrote: list[int] = []
-    partial_of = b.shelf.partial
+    partial_of = b.thread_catalog.partial
 
     class Counting:
         def __init__(self, partial: object) -> None:
@@ -305,34 +307,34 @@ def test_a_fetch_that_was_cut_goes_on_with_the_next_source_and_resends_nothing(
         def __getattr__(self, name: str) -> object:
             return getattr(self.partial, name)
 
-    b.shelf.partial = lambda record: Counting(partial_of(record))  # type: ignore[method-assign,assignment,return-value]
+    b.thread_catalog.partial = lambda record: Counting(partial_of(record))  # type: ignore[method-assign,assignment,return-value]
     b.transfers.fetch(Fetch(1, record, ("a", "c")))
     assert b.heard.arrival().complete == (record,)
     assert sorted(wrote) == list(range(40))
-    assert b.shelf.arrived_bytes(record) == content
+    assert b.thread_catalog.arrived_bytes(record) == content
 
 
 def test_a_file_that_changes_while_it_is_served_ends_the_answer_early(world: World, a: Node, b: Node) -> None:
     c = world.node("c")
     content = content_of(8 * MIB)
-    record = a.shelf.hold(content)
-    c.shelf.hold(content)
+    record = a.thread_catalog.hold(content)
+    c.thread_catalog.hold(content)
 
     def overwrite() -> None:
-        with a.shelf.path(record).open("r+b") as file:
+        with a.thread_catalog.path(record).open("r+b") as file:
             file.write(b"other")
 
-    at_read(a.shelf, 3, overwrite)
+    at_read(a.thread_catalog, 3, overwrite)
     b.transfers.fetch(Fetch(1, record, ("a", "c")))
     assert b.heard.arrival().complete == (record,)
-    assert b.shelf.arrived_bytes(record) == content
+    assert b.thread_catalog.arrived_bytes(record) == content
     assert b.heard.wrong == []
     assert "blob_changed" in [report.event for report in a.heard.reports]
 
 
 def test_a_full_disk_ends_a_fetch_with_its_sentence_and_blames_nobody(world: World) -> None:
     a, b = world.node("a"), world.node("b", files=FullDisk())
-    record = a.shelf.hold(content_of(4 * MIB))
+    record = a.thread_catalog.hold(content_of(4 * MIB))
     b.transfers.fetch(Fetch(1, record, ("a",)))
     assert "the disk is full" in fails(b.heard.arrival())[record.digest]
     assert b.heard.wrong == []
@@ -343,7 +345,7 @@ def test_a_full_disk_ends_a_fetch_with_its_sentence_and_blames_nobody(world: Wor
 
 def test_a_cancelled_transfer_ends_at_once_and_is_answered_once(a: Node, b: Node) -> None:
     a.throttle.set_rate(4 * MIB)
-    record = a.shelf.hold(content_of(64 * MIB))
+    record = a.thread_catalog.hold(content_of(64 * MIB))
     push(a, b, 1, parcels([record]))
     b.transfers.fetch(Fetch(2, record, ("a",)))
     while not any(p.bytes_done for p in a.transfers.snapshot()):
@@ -359,7 +361,7 @@ def test_a_cancelled_transfer_ends_at_once_and_is_answered_once(a: Node, b: Node
 
 def test_a_stop_answers_everything_that_was_started_or_queued(a: Node, b: Node) -> None:
     a.throttle.set_rate(RATE_BYTES_PER_SECOND_MIN)
-    record = a.shelf.hold(content_of(64 * MIB))
+    record = a.thread_catalog.hold(content_of(64 * MIB))
     for transfer in range(1, 9):
         push(a, b, transfer, parcels([record]))
     a.throttle.close()
@@ -384,7 +386,7 @@ def test_a_stopping_server_cuts_its_connections_and_every_upload_still_ends(a: N
 
 def test_progress_tells_how_far_it_is_and_what_it_waits_for(a: Node, b: Node) -> None:
     a.throttle.set_rate(4 * MIB)
-    record = a.shelf.hold(content_of(64 * MIB))
+    record = a.thread_catalog.hold(content_of(64 * MIB))
     push(a, b, 1, parcels([record]))
     while not (seen := a.transfers.snapshot())[0].bytes_done or not b.server.snapshot()[0].bytes_done:
         time.sleep(0.01)

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from node.bulk.stream import Patience, StreamBroken
+from node.bulk.stream import Patience, StreamBrokenError
 from node.bulk.uploader import end_push
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
@@ -53,8 +53,8 @@ def test_wrong_bytes_fail_their_artifact_alone_and_are_held_against_the_peer(a: 
     assert arrived.complete == (records[0],)
     assert set(fails(arrived)) == {records[1].digest, records[2].digest}
     assert {(peer, digest) for peer, digest, _ in b.heard.wrong} == {("a", r.digest) for r in records[1:]}
-    assert b.shelf.missing(records[2]) == (ChunkRange(1, 1),)  # the good chunks are kept
-    assert not b.shelf.is_staged(records[1])
+    assert b.thread_catalog.missing(records[2]) == (ChunkRange(1, 1),)  # the good chunks are kept
+    assert not b.thread_catalog.is_staged(records[1])
     pusher.close()
 
 
@@ -85,7 +85,7 @@ def test_a_peer_that_keeps_sending_wrong_bytes_is_cut_off(a: Node, b: Node) -> N
         pusher.frames.end()
         end_push(pusher.connection)
 
-    with pytest.raises(StreamBroken):
+    with pytest.raises(StreamBrokenError):
         insist()
     assert "not those of its digest" in fails(b.heard.arrival())[record.digest]
     assert fails(b.heard.arrival())[waiting.digest] == "a sent too much that could not be used: closed"
@@ -163,7 +163,7 @@ def test_a_stream_that_breaks_the_framing_is_closed_and_ends_once(a: Node, b: No
         pusher.flush()
         end_push(pusher.connection)
 
-    with pytest.raises(StreamBroken):
+    with pytest.raises(StreamBrokenError):
         misbehave()
     arrived = b.heard.arrival()
     assert waiting.digest in fails(arrived)
@@ -185,7 +185,7 @@ def test_a_peer_that_stops_in_the_middle_is_closed_and_what_it_sent_is_kept(worl
     arrived = b.heard.arrival()
     assert arrived.complete == (whole,)
     assert fails(arrived) == {record.digest: "a stopped sending: closed, what it sent is kept"}
-    assert b.shelf.missing(record) == (ChunkRange(5, 3),)
+    assert b.thread_catalog.missing(record) == (ChunkRange(5, 3),)
     pusher.close()
 
 
@@ -201,7 +201,7 @@ def test_a_peer_that_crawls_is_closed(world: World) -> None:
             pusher.connection.stream.send(b"\x01")
             time.sleep(0.2)
 
-    with pytest.raises(StreamBroken):
+    with pytest.raises(StreamBrokenError):
         crawl()
     assert "crawls" in fails(b.heard.arrival())[record.digest]
     pusher.close()
@@ -209,15 +209,15 @@ def test_a_peer_that_crawls_is_closed(world: World) -> None:
 
 def test_a_receiver_that_stops_reading_ends_the_upload(world: World) -> None:
     a, b = world.node("a", HURRIED), world.node("b")
-    record = a.shelf.hold(content_of(64 * MIB))
+    record = a.thread_catalog.hold(content_of(64 * MIB))
     held = threading.Event()
-    stuck = b.shelf.partial
+    stuck = b.thread_catalog.partial
 
     def slow_partial(record: Record) -> object:
         held.wait(GENEROUS_SECONDS)
         return stuck(record)
 
-    b.shelf.partial = slow_partial  # type: ignore[method-assign,assignment]
+    b.thread_catalog.partial = slow_partial  # type: ignore[method-assign,assignment]
     push(a, b, 1, parcels([record]))
     assert a.heard.upload_end().error == "b stopped receiving: closed"
     held.set()
@@ -245,7 +245,7 @@ def test_a_disk_that_fails_at_the_receiver_fails_that_artifact_with_a_sentence(
     disk = FullDisk()
     disk.code = code
     a, b = world.node("a"), world.node("b", files=disk)
-    large, small = a.shelf.hold(content_of(4 * MIB)), a.shelf.hold(content_of(100))
+    large, small = a.thread_catalog.hold(content_of(4 * MIB)), a.thread_catalog.hold(content_of(100))
     push(a, b, 1, parcels([large, small]))
     arrived = b.heard.arrival()
     assert arrived.complete == (small,)
@@ -258,8 +258,8 @@ def test_a_failure_without_words_is_still_a_failure(a: Node, b: Node) -> None:
     def wordless(*_: object) -> list[tuple[Record, str]]:
         raise OSError
 
-    b.shelf.arrive_small = wordless  # type: ignore[method-assign,assignment]
-    record = a.shelf.hold(b"small")
+    b.thread_catalog.arrive_small = wordless  # type: ignore[method-assign,assignment]
+    record = a.thread_catalog.hold(b"small")
     push(a, b, 1, parcels([record]))
     assert fails(b.heard.arrival()) == {record.digest: "OSError()"}
     b.transfers.fetch(Fetch(2, record, ("a",)))

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from node.bulk.client import Job
 from node.bulk.fetcher import split_runs
-from node.bulk.http1 import UnsatisfiableRange, byte_range
+from node.bulk.http1 import UnsatisfiableRangeError, byte_range
 from node.bulk.inbox import asked_bytes
 from node.bulk.throttle import RATE_BYTES_PER_SECOND_MIN, Throttle
 from node.bulk.uploader import wanted_chunks
@@ -23,7 +23,7 @@ from node.pki.identity import init_identity
 from node.pki.tls import CheckedContext, IdentityContexts
 from protocol.chunks import CHUNK_BYTES
 from protocol.effects import Fetch
-from protocol.values import ChunkRange, Parcel, Record
+from protocol.values import ChunkRange, OfferItem, Record
 from tests.support.bulk_world import (
     GENEROUS_SECONDS,
     MIB,
@@ -58,7 +58,7 @@ def test_a_stranger_gets_nothing_and_is_logged(a: Node, b: Node, tmp_path: Path)
 
 
 def test_a_peer_revoked_while_its_connection_is_open_is_refused_at_its_next_request(a: Node, b: Node) -> None:
-    first, second = b.shelf.hold(b"first"), b.shelf.hold(b"second")
+    first, second = b.thread_catalog.hold(b"first"), b.thread_catalog.hold(b"second")
     a.transfers.fetch(Fetch(1, first, ("b",)))
     assert a.heard.arrival().complete == (first,)
     b.revocations["a"] = int(time.time()) + 1
@@ -81,7 +81,7 @@ def ask(a: Node, b: Node, method: str, path: str, headers: dict[str, str] | None
 
 def test_blobs_and_chunk_lists_are_plain_http_to_any_client_with_a_certificate(a: Node, b: Node) -> None:
     content = content_of(3 * MIB + 7)
-    record = b.shelf.hold(content)
+    record = b.thread_catalog.hold(content)
     path = f"/v1/blob/{record.digest.hex()}"
     status, headers, body = ask(a, b, "GET", path)
     assert (status, body, headers["etag"]) == (200, content, f'"{record.digest.hex()}"')
@@ -95,7 +95,7 @@ def test_blobs_and_chunk_lists_are_plain_http_to_any_client_with_a_certificate(a
 
 
 def test_a_request_that_is_taken_back_in_the_middle_is_no_event(a: Node, b: Node) -> None:
-    record, job = b.shelf.hold(content_of(MIB) * 32), Job()  # more than the sockets hold
+    record, job = b.thread_catalog.hold(content_of(MIB) * 32), Job()  # more than the sockets hold
     connection = a.connections.take("b", job)
     assert connection.get(f"/v1/blob/{record.digest.hex()}", {}).status == 200
     job.cancel("another source was faster")
@@ -141,7 +141,7 @@ def test_a_byte_range_is_cut_to_the_artifact(header: str | None, expected: tuple
 
 @pytest.mark.parametrize("header", ["bytes=10-", "bytes=5-4", "bytes=-0", "bytes=-", "bytes=1-2,4-5", "lines=1-2", ""])
 def test_a_range_outside_or_several_are_unsatisfiable(header: str) -> None:
-    with pytest.raises(UnsatisfiableRange):
+    with pytest.raises(UnsatisfiableRangeError):
         byte_range(header, 10)
 
 
@@ -151,7 +151,7 @@ def test_asked_bytes_are_the_bytes_of_the_wanted_chunks(size: int, data: st.Data
     marks = sorted(data.draw(st.sets(st.integers(0, total), max_size=6)))
     stripes = tuple(ChunkRange(f, e - f) for f, e in zip(marks[::2], marks[1::2], strict=False))
     record = Record("model/x", 1, "a", bytes(32), bytes(32), size)
-    chunks = list(wanted_chunks(Parcel(record, stripes)))
+    chunks = list(wanted_chunks(OfferItem(record, stripes)))
     assert asked_bytes(size, stripes) == sum(min(CHUNK_BYTES, size - i * CHUNK_BYTES) for i in chunks)
     assert sum(run.count for run in split_runs(stripes)) == sum(s.count for s in stripes)
 

@@ -20,17 +20,17 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from node.bulk.block_delta import _RUN, hints_length, runs_length
-from node.bulk.breakers import Guards
+from node.bulk.breakers import CircuitBreakers
 from node.bulk.client import Avoided, Job
 from node.bulk.fetcher import Fetcher
 from node.bulk.http1 import Head
 from node.bulk.progress import Meter
 from node.bulk.speeds import Speeds
-from node.bulk.stream import Patience, StreamBroken
+from node.bulk.stream import Patience, StreamBrokenError
 from node.bulk.xor_delta import DifferenceWriter
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
 from protocol.links.block_delta import BLOCK_BYTES, block_hints
-from protocol.values import ChunkRange, Digest, Parcel
+from protocol.values import ChunkRange, Digest, OfferItem
 from storage.blobstore.blobs import InlineBlob
 from storage.files import FileLayer
 from tests.support.blobstores import Bench, hashed, record_of, some_bytes
@@ -71,7 +71,7 @@ class FakeStream:
         first, self.sent = self.sent, self.sent + len(piece)
         if first <= self.deed.at < self.sent:
             if self.deed.what == DIES:
-                raise StreamBroken(f"{self.peer} closed the connection")
+                raise StreamBrokenError(f"{self.peer} closed the connection")
             if self.deed.what == LIES:
                 piece[self.deed.at - first] ^= 0xFF
         view[: len(piece)] = piece
@@ -80,7 +80,7 @@ class FakeStream:
         line = bytearray(bytes(self.answer[: bytes_max + 2]).find(b"\n") + 1)
         self.read_into(memoryview(line))
         if not line.endswith(b"\r\n"):
-            raise StreamBroken(f"{self.peer} sent no line")
+            raise StreamBrokenError(f"{self.peer} sent no line")
         return bytes(line[:-2])
 
     def send(self, payload: bytes) -> None:
@@ -154,7 +154,7 @@ class FakeConnections:
     """Every connection to a source is the next of its deeds; afterwards it cannot be reached."""
 
     deeds: dict[str, deque[Deed]]
-    guards: Guards
+    guards: CircuitBreakers
     streams: int
     speeds: Speeds = field(default_factory=Speeds)
 
@@ -165,7 +165,7 @@ class FakeConnections:
         deeds = self.deeds[peer]
         deed = deeds.popleft() if deeds else Deed(UNREACHABLE)
         if deed.what == UNREACHABLE:
-            raise StreamBroken(f"{peer} cannot be reached")
+            raise StreamBrokenError(f"{peer} cannot be reached")
         return FakeConnection(peer, deed)
 
     def give_back(self, connection: FakeConnection, job: Job) -> None: ...
@@ -218,20 +218,22 @@ class Life:
         self.bench = Bench(folder, files)
         if has_older:
             digest, _, leaves = hashed(OLD)
-            place = self.bench.depot.accept_file("older")
+            place = self.bench.blobstore.accept_file("older")
             self.bench.manifest.places["older"] = place.place  # type: ignore[assignment]
             self.bench.manifest.leaves[digest] = tuple(leaves)
             self.bench.manifest.versions[NAME] = (digest,)
         self.blamed: list[str] = []
 
     def fetch(self, sources: dict[str, list[Deed]], streams: int) -> str:
-        ((refusal,),) = (self.bench.depot.reserve(1, [Parcel(RECORD)]).refused,)
+        ((refusal,),) = (self.bench.blobstore.reserve(1, [OfferItem(RECORD)]).refused,)
         if refusal:
             return refusal
-        connections = FakeConnections({peer: deque(known) for peer, known in sources.items()}, Guards(), streams)
+        connections = FakeConnections(
+            {peer: deque(known) for peer, known in sources.items()}, CircuitBreakers(), streams
+        )
         told: Callable[[str, Digest, str], None] = lambda peer, digest, why: self.blamed.append(peer)  # noqa: E731
         meter = Meter(1, "x", "fetch", RECORD.size)
-        return Fetcher(RECORD, tuple(sources), self.bench.depot, connections, meter, Job(), told).run()  # type: ignore[arg-type]
+        return Fetcher(RECORD, tuple(sources), self.bench.blobstore, connections, meter, Job(), told).run()  # type: ignore[arg-type]
 
 
 @given(lives, st.booleans())

@@ -7,7 +7,7 @@ import pytest
 
 from protocol.chunks import chunk_count
 from protocol.effects import Pull
-from protocol.values import ChunkRange, Parcel
+from protocol.values import ChunkRange, OfferItem
 from tests.support.blobstores import some_bytes
 from tests.support.bulk_world import MIB, world_in
 from tests.support.folders import NAME, PATH, bring, read_folder, record_of, write_folder
@@ -26,17 +26,17 @@ CHANGES = {
 def test_files_that_only_moved_in_the_archive_do_not_travel(tmp_path: Path, change: str) -> None:
     with world_in(tmp_path) as world:
         near, far = world.node("a"), world.node("b")
-        receiver, origin = near.shelf.bench, far.shelf.bench
+        receiver, origin = near.thread_catalog.bench, far.thread_catalog.bench
         write_folder(origin.root / PATH, FILES)
-        old = bring(origin, receiver, origin.depot.accept_folder(PATH))
+        old = bring(origin, receiver, origin.blobstore.accept_folder(PATH))
         receiver.publish(old, PATH)
         receiver.manifest.versions[NAME] = (old.digest,)
         shutil.rmtree(origin.root / PATH)
         write_folder(origin.root / PATH, CHANGES[change])
-        accepted = origin.depot.accept_folder(PATH)
+        accepted = origin.blobstore.accept_folder(PATH)
         origin.manifest.places[PATH] = accepted.place
         new = record_of(accepted, hlc=2)
-        receiver.depot.reserve(2, [Parcel(new)])
+        receiver.blobstore.reserve(2, [OfferItem(new)])
         near.transfers.pulling.pull(Pull(1, 2, new, "b", ChunkRange(0, chunk_count(new.size))))
         assert near.heard.pull_end(1).error == ""
         assert far.throttle.sent_bytes < new.size % MIB + 150_000  # the chunk with the listing comes whole

@@ -8,7 +8,7 @@ import pytest
 
 from node.agent.rate_limits import Limits
 from node.cli.cmd.sync import _node_and_rate
-from node.ipc.interface import DoorError
+from node.ipc.interface import ApiError
 from protocol.fleet import Bandwidth, Fleet, Host, Routing
 from protocol.links.egress import Flow
 
@@ -20,7 +20,7 @@ def limits_of(env: dict[str, str] | None = None) -> Limits:
         fleet=Fleet("f", routing, hosts=hosts),
         node="a",
         env=env or {},
-        replica=SimpleNamespace(members=SimpleNamespace(peers={})),
+        core=SimpleNamespace(members=SimpleNamespace(peers={})),
         posted=[],
     )
     agent.post = agent.posted.append
@@ -56,15 +56,15 @@ def test_what_is_planned_and_promised_goes_by_the_limit_in_force() -> None:
     limits = limits_of({"SPORE_SYNC_BANDWIDTH_MBPS": "7"})
     for rate, planned in (("2", 2_000_000), ("none", None), ("default", 7_000_000)):
         limits.asked("", rate)
-        told = limits._core.posted[-1].fleet  # type: ignore[attr-defined]
-        assert (told.egress_bytes_per_second("a"), told.hash) == (planned, limits._core.fleet.hash)
+        told = limits._context.posted[-1].fleet  # type: ignore[attr-defined]
+        assert (told.egress_bytes_per_second("a"), told.hash) == (planned, limits._context.fleet.hash)
 
 
 def test_the_core_is_told_of_the_limits_towards_single_peers() -> None:
     limits = limits_of()
     for rate, first in (("2", ("b", 2_000_000)), ("default", ("b*", 1_000_000))):
         limits.asked("b", rate)
-        peer, limit = limits._core.posted[-1].fleet.routing_for("a").peer_limits[0]  # type: ignore[attr-defined]
+        peer, limit = limits._context.posted[-1].fleet.routing_for("a").peer_limits[0]  # type: ignore[attr-defined]
         assert (peer, limit.bytes_per_second) == first
 
 
@@ -87,7 +87,7 @@ def test_a_rate_for_a_node_comes_before_the_patterns_of_the_hosts_file() -> None
     ],
 )
 def test_what_cannot_be_a_rate_or_a_node_is_refused_with_a_sentence(node: str, rate: str, sentence: str) -> None:
-    with pytest.raises(DoorError, match=sentence) as refused:
+    with pytest.raises(ApiError, match=sentence) as refused:
         limits_of().asked(node, rate)
     assert (refused.value.exit_code, "\n" in str(refused.value)) == (2, False)
 

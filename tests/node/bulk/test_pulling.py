@@ -11,7 +11,7 @@ from node.bulk.client import Job
 from node.bulk.stream import Patience
 from protocol.effects import Pull
 from protocol.events import Pulled
-from protocol.values import ChunkRange, Parcel, Record
+from protocol.values import ChunkRange, OfferItem, Record
 from tests.support.bulk_world import MIB, Node, Wire, World, content_of, world_in
 
 CHUNKS = 6
@@ -30,10 +30,10 @@ class Story:
     def __init__(self, world: World) -> None:
         self.content = content_of(CHUNKS * MIB - 100, 1)
         self.a, self.b, self.c = (world.node(name) for name in "abc")
-        self.record = self.a.shelf.hold(self.content)
+        self.record = self.a.thread_catalog.hold(self.content)
         self._number = 0
         for node in (self.b, self.c):
-            node.shelf.depot.reserve(1, [Parcel(self.record)])
+            node.thread_catalog.blobstore.reserve(1, [OfferItem(self.record)])
 
     def pull(self, node: Node, source: Node, first: int, count: int = 1) -> Pulled:
         return node.heard.pull_end(self.start(node, source, first, count))
@@ -50,7 +50,7 @@ def story(world: World) -> Story:
 
 
 def complete(node: Node, record: Record) -> bool:
-    return node.shelf.is_staged(record)
+    return node.thread_catalog.is_staged(record)
 
 
 def test_the_first_pull_brings_the_chunk_list_and_says_what_is_missing(story: Story) -> None:
@@ -63,7 +63,7 @@ def test_all_runs_together_are_the_artifact(story: Story) -> None:
     for first in (4, 0, 2):
         assert story.pull(story.b, story.a, first, 2).error == ""
     assert complete(story.b, story.record)
-    assert story.b.shelf.arrived_bytes(story.record) == story.content
+    assert story.b.thread_catalog.arrived_bytes(story.record) == story.content
 
 
 def test_who_fetches_it_too_serves_what_it_has_and_nothing_else(story: Story) -> None:
@@ -79,7 +79,7 @@ def test_pieces_from_several_sources_are_one_artifact(story: Story) -> None:
     for first in range(CHUNKS):
         assert story.pull(story.b, story.a, first).error == ""
         assert story.pull(story.c, story.b, first).error == ""
-    assert story.c.shelf.arrived_bytes(story.record) == story.content
+    assert story.c.thread_catalog.arrived_bytes(story.record) == story.content
     assert story.a.server.throttle.sent_bytes == len(story.content)
 
 
@@ -107,11 +107,11 @@ def test_a_source_that_holds_nothing_of_it_says_so(story: Story) -> None:
 
 
 def test_a_source_whose_file_changed_is_not_believed(story: Story) -> None:
-    path = story.a.shelf.path(story.record)
+    path = story.a.thread_catalog.path(story.record)
     story.pull(story.b, story.a, 0)
     path.write_bytes(content_of(CHUNKS * MIB - 100, 2))
     assert story.pull(story.b, story.a, 1).error
-    assert story.b.shelf.missing(story.record) == (ChunkRange(1, CHUNKS - 1),)
+    assert story.b.thread_catalog.missing(story.record) == (ChunkRange(1, CHUNKS - 1),)
 
 
 def test_a_pull_that_is_cut_is_answered_no_more(story: Story) -> None:
@@ -125,7 +125,7 @@ def test_a_pull_that_is_cut_is_answered_no_more(story: Story) -> None:
 
 def test_when_a_fetch_ends_what_it_kept_open_is_closed(story: Story) -> None:
     story.pull(story.b, story.a, 0)
-    open_now = story.b.shelf.depot.open_partial(story.record.digest)
+    open_now = story.b.thread_catalog.blobstore.open_partial(story.record.digest)
     assert open_now is not None
     open_now.close()
     (moving,) = story.b.transfers.snapshot()

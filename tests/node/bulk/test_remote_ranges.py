@@ -22,7 +22,7 @@ def world_fixture(tmp_path: Path) -> Iterator[World]:
 
 def lies(node: Node) -> None:
     """It sends other bytes than it has said."""
-    opened = node.shelf.open_blob
+    opened = node.thread_catalog.open_blob
 
     def open_blob(digest: bytes) -> object:
         blob = opened(digest)
@@ -37,7 +37,7 @@ def lies(node: Node) -> None:
         blob.read_into = read_into  # type: ignore[method-assign]
         return blob
 
-    node.shelf.open_blob = open_blob  # type: ignore[method-assign, assignment]
+    node.thread_catalog.open_blob = open_blob  # type: ignore[method-assign, assignment]
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def lies(node: Node) -> None:
 )
 def test_any_part_is_what_the_holder_has(world: World, size: int, offset: int) -> None:
     a, b = world.node("a"), world.node("b")
-    record = a.shelf.hold(CONTENT)
+    record = a.thread_catalog.hold(CONTENT)
     elsewhere = b.transfers.elsewhere(record, ["a"])
     assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]
     assert elsewhere.read(size, offset) == CONTENT[offset : offset + size]  # over the kept connection
@@ -53,8 +53,8 @@ def test_any_part_is_what_the_holder_has(world: World, size: int, offset: int) -
 
 def test_who_has_nothing_lies_or_is_away_is_left_for_the_next(world: World) -> None:
     a, b, c, d = (world.node(name) for name in "abcd")
-    record = a.shelf.hold(CONTENT)
-    c.shelf.hold(CONTENT)
+    record = a.thread_catalog.hold(CONTENT)
+    c.thread_catalog.hold(CONTENT)
     lies(c)
     assert b.transfers.elsewhere(record, ["nobody", "d", "c", "a"]).read(3 * MIB, 10) == CONTENT[10 : 3 * MIB + 10]
     assert [peer for peer, _, _ in b.heard.wrong] == ["c"]

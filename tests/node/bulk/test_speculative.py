@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from node.agent.speculative_upload import Guessing, is_switched_on
+from node.agent.speculative_upload import SpeculativeUploader, is_switched_on
 from node.bulk.speculative_sender import Lane, _Sent
 from node.bulk.throttle import Throttle
 from node.config.errors import ConfigError
@@ -23,8 +23,8 @@ from node.ingest.open_files import SIZE_BYTES_MIN, Sighting, Unfinished, sightin
 from protocol.chunks import CHUNK_BYTES, chunk_digest
 from protocol.fleet import MIB, Kind
 from protocol.replication.speculative import LEASE_SECONDS, WASTE_BYTES_MAX, Waste, receivers, stand_in
-from protocol.values import STAND_IN, Parcel, Record
-from storage.blobstore.disk_space import DiskUsage, RoomLimits
+from protocol.values import STAND_IN, OfferItem, Record
+from storage.blobstore.disk_space import DiskLimits, DiskUsage
 from storage.blobstore.speculative import ORIGINS_MAX
 from storage.files import FileLayer
 from tests.support import cores
@@ -36,15 +36,15 @@ ORIGIN = RECORD.origin
 
 
 def guess(bench: Bench, content: bytes = CONTENT, origin: str = ORIGIN, number: int = 1) -> None:
-    bench.depot.guesses.begin(origin, number)
+    bench.blobstore.guesses.begin(origin, number)
     for index in range(len(content) // CHUNK_BYTES):
-        bench.depot.guesses.write(origin, number, index, content[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES])
+        bench.blobstore.guesses.write(origin, number, index, content[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES])
 
 
 def fetched(bench: Bench, content: bytes = CONTENT, record: Record = RECORD, early: tuple[int, ...] = ()) -> list[int]:
     """Bring it as a fetch does, and publish it; the chunks that had to come once its list was known."""
-    assert bench.depot.reserve(1, [Parcel(record)]).refused == ("",)
-    partial, chunks = bench.depot.partial(record), chunks_of(content)
+    assert bench.blobstore.reserve(1, [OfferItem(record)]).refused == ("",)
+    partial, chunks = bench.blobstore.partial(record), chunks_of(content)
     partial.set_leaves(hashed(content)[2])
     for index in early:
         partial.write_chunk(index, chunks[index])
@@ -62,7 +62,7 @@ def test_only_the_end_and_what_was_patched_are_fetched(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     guess(bench, b"no header yet" + CONTENT[13:])
     assert fetched(bench) == [0, 6]
-    assert (bench.staged(), bench.depot.guesses.size_bytes) == ([], 0)
+    assert (bench.staged(), bench.blobstore.guesses.size_bytes) == ([], 0)
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -88,7 +88,7 @@ def test_a_guess_at_another_file_or_of_another_origin_is_left_alone(tmp_path: Pa
     guess(bench, CONTENT[:MIB] + some_bytes(4 * MIB, 2))
     guess(bench, origin="other")
     assert fetched(bench) == list(range(7))
-    assert bench.depot.guesses.keep(ORIGIN, [1]) == bench.depot.guesses.keep("other", [1]) == [1]
+    assert bench.blobstore.guesses.keep(ORIGIN, [1]) == bench.blobstore.guesses.keep("other", [1]) == [1]
 
 
 @pytest.mark.parametrize("call", ["fdatasync", "fsync", "rename", "ftruncate"])
@@ -109,7 +109,7 @@ def test_a_guess_that_the_disk_fails_counts_for_nothing(tmp_path: Path, call: st
 
 def test_a_guess_goes_when_its_origin_names_it_no_more_or_is_silent_and_at_a_start(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    guesses = bench.depot.guesses
+    guesses = bench.blobstore.guesses
     for number in (1, 2):
         guess(bench, number=number)
     assert guesses.keep(ORIGIN, [2, 3]) == [2]
@@ -120,18 +120,18 @@ def test_a_guess_goes_when_its_origin_names_it_no_more_or_is_silent_and_at_a_sta
     guesses.expire()
     assert (bench.staged(), guesses.size_bytes) == ([], 0)
     guess(bench)
-    Bench(tmp_path).depot.sweep()
+    Bench(tmp_path).blobstore.sweep()
     assert bench.staged() == []
 
 
 def test_only_so_many_origins_guess_at_once(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     for number in range(ORIGINS_MAX + 3):
-        bench.depot.guesses.begin(f"n{number}", 1)
+        bench.blobstore.guesses.begin(f"n{number}", 1)
     assert len(bench.staged()) == ORIGINS_MAX
 
 
-def small_disk(tmp_path: Path, limits: RoomLimits, **more: Any) -> Bench:
+def small_disk(tmp_path: Path, limits: DiskLimits, **more: Any) -> Bench:
     """Of 100 MiB, on which only staging takes room."""
 
     def usage() -> DiskUsage:
@@ -141,28 +141,28 @@ def small_disk(tmp_path: Path, limits: RoomLimits, **more: Any) -> Bench:
     return Bench(tmp_path, usage=usage, limits=limits, **more)
 
 
-TWENTY_MIB: list[tuple[RoomLimits, dict[str, Any]]] = [
-    (RoomLimits(cap_percent=20, min_free_bytes=0), {}),
-    (RoomLimits(cap_percent=99, min_free_bytes=74 * MIB), {}),
-    (RoomLimits(min_free_bytes=0, max_bytes=20 * MIB), {}),
-    (RoomLimits(min_free_bytes=0), {"staging_bytes_max": 20 * MIB}),
+TWENTY_MIB: list[tuple[DiskLimits, dict[str, Any]]] = [
+    (DiskLimits(cap_percent=20, min_free_bytes=0), {}),
+    (DiskLimits(cap_percent=99, min_free_bytes=74 * MIB), {}),
+    (DiskLimits(min_free_bytes=0, max_bytes=20 * MIB), {}),
+    (DiskLimits(min_free_bytes=0), {"staging_bytes_max": 20 * MIB}),
 ]
 
 
 @pytest.mark.parametrize(("limits", "more"), TWENTY_MIB)
 def test_real_work_has_all_the_room_that_it_would_have_without_guesses(
-    tmp_path: Path, limits: RoomLimits, more: dict[str, Any]
+    tmp_path: Path, limits: DiskLimits, more: dict[str, Any]
 ) -> None:
     bench = small_disk(tmp_path, limits, **more)
     guess(bench)
-    assert bench.depot.guesses.size_bytes == 6 * MIB
-    assert bench.depot.reserve(1, [Parcel(record_of(bytes(19 * MIB)))]).refused == ("",)
-    assert bench.depot.guesses.size_bytes == 0
+    assert bench.blobstore.guesses.size_bytes == 6 * MIB
+    assert bench.blobstore.reserve(1, [OfferItem(record_of(bytes(19 * MIB)))]).refused == ("",)
+    assert bench.blobstore.guesses.size_bytes == 0
 
 
 @pytest.mark.parametrize(("limits", "more"), TWENTY_MIB)
 def test_a_guess_that_would_leave_no_room_for_its_artifact_is_dropped(
-    tmp_path: Path, limits: RoomLimits, more: dict[str, Any]
+    tmp_path: Path, limits: DiskLimits, more: dict[str, Any]
 ) -> None:
     bench = small_disk(tmp_path, limits, **more)
     guess(bench, CONTENT * 2)
@@ -174,8 +174,8 @@ def test_an_origin_whose_guesses_are_dropped_unused_is_refused_more_for_a_while(
 ) -> None:
     """It cannot tell by itself: its file became an artifact, with just those chunks."""
     monkeypatch.setattr("protocol.replication.speculative.WASTE_BYTES_MAX", 5 * MIB)
-    bench, now_seconds = small_disk(tmp_path, RoomLimits(min_free_bytes=0), staging_bytes_max=20 * MIB), 0.0
-    guesses = bench.depot.guesses
+    bench, now_seconds = small_disk(tmp_path, DiskLimits(min_free_bytes=0), staging_bytes_max=20 * MIB), 0.0
+    guesses = bench.blobstore.guesses
     guesses.clock = lambda: now_seconds
     guess(bench)
     fetched(bench)
@@ -191,9 +191,9 @@ def test_an_origin_whose_guesses_are_dropped_unused_is_refused_more_for_a_while(
 
 
 def test_what_is_put_here_has_the_room_of_guesses(tmp_path: Path) -> None:
-    bench = small_disk(tmp_path, RoomLimits(min_free_bytes=10 * MIB))
+    bench = small_disk(tmp_path, DiskLimits(min_free_bytes=10 * MIB))
     guess(bench)
-    bench.room.require_local(88 * MIB)
+    bench.space.require_local(88 * MIB)
     assert bench.staged() == []
 
 
@@ -204,9 +204,9 @@ FIVE = ("beta", "gamma", "delta", "epsilon", "zeta")
 
 
 def guessed_at(origin: cores.Bench, name: str) -> list[str]:
-    kind = origin.replica.ctx.kind(name)
+    kind = origin.core.ctx.kind(name)
     assert kind is not None
-    return sorted(receivers(origin.replica.ctx, origin.replica.members, kind, name))
+    return sorted(receivers(origin.core.ctx, origin.core.members, kind, name))
 
 
 @pytest.mark.parametrize("number", range(1, 5))
@@ -216,17 +216,17 @@ def test_those_who_got_the_guess_are_offered_the_artifact_and_no_others_fetch_it
     assert len(guessed) == 2
     effects = alpha.done(alpha.put(name, number, meta=meta))
     assert sorted(peer for peer, _ in cores.offers(effects)) == guessed
-    (record,) = alpha.replica.ctx.versions(name)
+    (record,) = alpha.core.ctx.versions(name)
     for node in FIVE:
         other = cores.Bench(node).boot().connect("alpha", *(each for each in FIVE if each != node)).has(record)
-        assert other.replica.inbound.policy.places_here(record) is (node in guessed)
+        assert other.core.inbound.policy.places_here(record) is (node in guessed)
 
 
 def test_nobody_is_guessed_at_who_would_not_get_the_artifact_or_has_not_said_that_it_is_recent() -> None:
     alpha = cores.Bench().boot().connect("beta").connect("gamma", excluded=True).connect("delta", accepting=False)
     alpha.connect("old", folders=False)
     assert guessed_at(alpha, "model/x") == ["beta", "old"]
-    assert [alpha.replica.abilities.is_recent(node) for node in ("beta", "old", "stranger")] == [True, False, False]
+    assert [alpha.core.capabilities.is_recent(node) for node in ("beta", "old", "stranger")] == [True, False, False]
 
 
 def test_waste_stops_guessing_until_it_is_forgiven() -> None:
@@ -238,9 +238,9 @@ def test_waste_stops_guessing_until_it_is_forgiven() -> None:
 
 
 def test_a_file_that_is_begun_anew_again_and_again_is_guessed_at_only_so_often(tmp_path: Path) -> None:
-    depot, fleet = Bench(tmp_path).depot, cores.fleet()
-    core: Any = SimpleNamespace(env={}, node="alpha", fleet=fleet, depot=depot, store=depot.store)
-    guessing, sent_chunks = Guessing(core), 0
+    blobstore, fleet = Bench(tmp_path).blobstore, cores.fleet()
+    context: Any = SimpleNamespace(env={}, node="alpha", fleet=fleet, blobstore=blobstore, store=blobstore.store)
+    guessing, sent_chunks = SpeculativeUploader(context), 0
     for _ in range(20):
         for size_bytes in (20 * MIB, 300 * MIB):
             asyncio.run(guessing.heed([Sighting("x.pth", "x.pth", (1, 1), size_bytes)], {"x.pth": "model"}))
@@ -252,8 +252,10 @@ def test_a_file_that_is_begun_anew_again_and_again_is_guessed_at_only_so_often(t
 
 def test_a_save_that_is_much_like_the_one_before_it_is_not_guessed(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
-    core: Any = SimpleNamespace(env={}, node="alpha", fleet=cores.fleet(), depot=bench.depot, store=bench.store)
-    guessing, nudged = Guessing(core), bytearray(CONTENT * 3)
+    context: Any = SimpleNamespace(
+        env={}, node="alpha", fleet=cores.fleet(), blobstore=bench.blobstore, store=bench.store
+    )
+    guessing, nudged = SpeculativeUploader(context), bytearray(CONTENT * 3)
     nudged[::100] = bytes(len(nudged[::100]))
     for step, content in enumerate((CONTENT * 3, bytes(nudged), CONTENT[::-1] * 3)):
         path = f"models/step-{step}.pth"
@@ -266,13 +268,13 @@ def test_a_save_that_is_much_like_the_one_before_it_is_not_guessed(tmp_path: Pat
     assert ranks == [(), ((STAND_IN, stand_in(names[1])),), ()]  # where the last save of its name was guessed
 
 
-def looking(bench: Bench) -> tuple[Guessing, Callable[..., list[Unfinished]]]:
+def looking(bench: Bench) -> tuple[SpeculativeUploader, Callable[..., list[Unfinished]]]:
     """With a look at one file, or one folder; what is in sight after it."""
     manifest = SimpleNamespace(versions=lambda name: [])
-    core: Any = SimpleNamespace(
-        env={}, node="alpha", fleet=cores.fleet(), depot=bench.depot, store=bench.store, manifest=manifest
+    context: Any = SimpleNamespace(
+        env={}, node="alpha", fleet=cores.fleet(), blobstore=bench.blobstore, store=bench.store, manifest=manifest
     )
-    guessing = Guessing(core)
+    guessing = SpeculativeUploader(context)
 
     def look(top: str, kind: str = "model") -> list[Unfinished]:
         found = sightings(bench.root, *(([], [top]) if (bench.root / top).is_dir() else ([top], [])))
@@ -408,12 +410,18 @@ def test_nothing_is_looked_at_until_a_file_is_written_or_a_guess_comes(
 ) -> None:
     monkeypatch.setattr("node.agent.speculative_upload.IDLE_SECONDS", 0)
     monkeypatch.setattr("node.agent.speculative_upload.LOOK_SHARE", 0)
-    depot, intake = Bench(tmp_path).depot, SimpleNamespace(writing=asyncio.Event(), watcher=None)
-    replica = cores.Bench().boot().replica
-    core: Any = SimpleNamespace(
-        env={}, node="alpha", depot=depot, store=depot.store, intake=intake, replica=replica, fleet=replica.ctx.fleet
+    blobstore, ingestor = Bench(tmp_path).blobstore, SimpleNamespace(writing=asyncio.Event(), watcher=None)
+    core = cores.Bench().boot().core
+    context: Any = SimpleNamespace(
+        env={},
+        node="alpha",
+        blobstore=blobstore,
+        store=blobstore.store,
+        ingestor=ingestor,
+        core=core,
+        fleet=core.ctx.fleet,
     )
-    guessing, looks = Guessing(core), list[None]()
+    guessing, looks = SpeculativeUploader(context), list[None]()
     monkeypatch.setattr(guessing, "_steer", lambda: looks.append(None))
 
     async def counted() -> int:
@@ -423,13 +431,13 @@ def test_nothing_is_looked_at_until_a_file_is_written_or_a_guess_comes(
         return len(looks)
 
     async def follow() -> None:
-        core.loop, task = asyncio.get_running_loop(), asyncio.create_task(guessing._follow())
+        context.loop, task = asyncio.get_running_loop(), asyncio.create_task(guessing._follow())
         assert [await counted(), await counted()] == [1, 0]
-        intake.writing.set()
+        ingestor.writing.set()
         assert [await counted(), await counted()] == [1, 0]
         guessing._take(ORIGIN, 1, "model")
         assert await counted() > 1  # its lease is watched
-        depot.guesses.drop_all()
+        blobstore.guesses.drop_all()
         assert [await counted() <= 1, await counted()] == [True, 0]
         task.cancel()
 

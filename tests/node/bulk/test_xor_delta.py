@@ -15,12 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.bulk import xor_delta
-from node.bulk.stream import StreamBroken
+from node.bulk.stream import StreamBrokenError
 from node.bulk.xor_delta import DifferenceReader, DifferenceWriter, unpack_into
 from protocol.chunks import chunk_count
 from protocol.effects import Pull
 from protocol.links.xor_delta import PERCENT_MAX, percent_worth, sample_spans
-from protocol.values import ChunkRange, Parcel, Record
+from protocol.values import ChunkRange, OfferItem, Record
 from storage.blobstore.blobs import InlineBlob
 from tests.node.bulk.test_block_delta import ask, fetched, holds_older
 from tests.support.bulk_world import MIB, Node, World, content_of, record_of, world_in
@@ -55,7 +55,7 @@ def both_hold(pair: Pair, content: bytes = OLD, name: str = "model/best.pth") ->
 
 def pull(near: Node, source: str, record: Record, run: ChunkRange | None = None) -> str:
     number = next(_numbers)
-    near.shelf.depot.reserve(7, [Parcel(record)])
+    near.thread_catalog.blobstore.reserve(7, [OfferItem(record)])
     near.transfers.pulling.pull(Pull(number, 7, record, source, run or ChunkRange(0, chunk_count(record.size))))
     return near.heard.pull_end(number).error
 
@@ -126,18 +126,18 @@ def test_a_crowded_holder_without_it_fails_no_pull_and_is_asked_once(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     holds_older(pair[0], OLD, "model/step-1.pt")
-    record, asked = pair[1].shelf.hold(NEW, "model/step-2.pt"), []
+    record, asked = pair[1].thread_catalog.hold(NEW, "model/step-2.pt"), []
     assert pull(pair[0], "b", record, ChunkRange(0, 0)) == ""  # the chunk list
     monkeypatch.setattr(pair[1].server, "keeps", lambda: False)
-    monkeypatch.setattr(pair[1].shelf.predecessors, "beside", lambda *told: asked.append(told))
+    monkeypatch.setattr(pair[1].thread_catalog.predecessors, "beside", lambda *told: asked.append(told))
     assert [pull(pair[0], "b", record, ChunkRange(first, 3)) for first in (0, 3, 6)] == ["", "", ""]
-    assert (len(asked), pair[0].shelf.arrived_bytes(record)) == (1, NEW)
+    assert (len(asked), pair[0].thread_catalog.arrived_bytes(record)) == (1, NEW)
     assert pair[1].port.accepted == 3  # no connection was lost to the refusal
 
 
 @pytest.mark.parametrize("side", [0, 1], ids=["receiver", "holder"])
 def test_an_older_version_that_the_disk_damaged_costs_that_chunk_and_blames_nobody(pair: Pair, side: int) -> None:
-    path = pair[side].shelf.path(both_hold(pair))
+    path = pair[side].thread_catalog.path(both_hold(pair))
     status = path.stat()
     with path.open("r+b") as file:
         os.pwrite(file.fileno(), b"rot", 3 * MIB + 5)
@@ -152,7 +152,7 @@ def test_an_older_version_that_the_disk_damaged_costs_that_chunk_and_blames_nobo
 def test_an_older_version_that_is_cut_off_meanwhile_costs_a_plain_transfer(
     pair: Pair, side: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, send = pair[side].shelf.path(both_hold(pair)), DifferenceWriter.send
+    path, send = pair[side].thread_catalog.path(both_hold(pair)), DifferenceWriter.send
     monkeypatch.setattr(DifferenceWriter, "send", lambda *told: (path.write_bytes(b"other"), send(*told)))
     came, payload = fetched(pair, NEW)
     assert came == NEW
@@ -163,8 +163,8 @@ def test_an_older_version_that_is_cut_off_meanwhile_costs_a_plain_transfer(
 
 def test_a_holder_whose_new_version_is_wrong_is_still_found_out(pair: Pair) -> None:
     both_hold(pair)
-    record = pair[1].shelf.hold(NEW, "model/best.pth")
-    path = pair[1].shelf.path(record)
+    record = pair[1].thread_catalog.hold(NEW, "model/best.pth")
+    path = pair[1].thread_catalog.path(record)
     status = path.stat()
     path.write_bytes(trained(OLD, seed=9))
     os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
@@ -176,37 +176,37 @@ def test_a_receiver_passes_differences_on_while_it_fetches(world: World, pair: P
     middle, last = pair[0], world.node("c")
     both_hold(pair)
     holds_older(last, OLD)
-    record = pair[1].shelf.hold(NEW, "model/best.pth")
+    record = pair[1].thread_catalog.hold(NEW, "model/best.pth")
     assert pull(middle, "b", record, ChunkRange(0, 4)) == ""
     assert pull(last, "a", record, ChunkRange(0, 4)) == ""
     assert 0 < middle.throttle.sent_bytes < SMALL / 2
     assert "not have these bytes yet" in pull(last, "a", record, ChunkRange(4, 1))
     assert pull(last, "b", record) == ""
-    assert last.shelf.arrived_bytes(record) == NEW
+    assert last.thread_catalog.arrived_bytes(record) == NEW
     assert last.heard.wrong == []
 
 
 def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: World, pair: Pair) -> None:
     """What a trainer writes before the weights has another size each time."""
-    origin, last = pair[1].shelf.bench, world.node("c")
+    origin, last = pair[1].thread_catalog.bench, world.node("c")
     names = [folder_name(f"checkpoint/checkpoints/checkpoint-{step}") for step in (500, 1000)]
     paths = [f"checkpoints/checkpoint-{step}/" for step in (500, 1000)]
     write_folder(origin.root / paths[0], {"config.json": b"{}", "model.safetensors": OLD})
-    accepted = origin.depot.accept_folder(paths[0])
-    for receiver in (pair[0].shelf.bench, last.shelf.bench):
+    accepted = origin.blobstore.accept_folder(paths[0])
+    for receiver in (pair[0].thread_catalog.bench, last.thread_catalog.bench):
         old = bring(origin, receiver, accepted, names[0])
         receiver.publish(old, paths[0])
         receiver.manifest.versions[names[0]] = (old.digest,)
     files = {"config.json": b"{}" * 9_000, "model.safetensors": NEW}
     write_folder(origin.root / paths[1], files)
-    accepted = origin.depot.accept_folder(paths[1])
+    accepted = origin.blobstore.accept_folder(paths[1])
     origin.manifest.places[paths[1]] = accepted.place
     new = record_of_folder(accepted, names[1], hlc=2)
     for near, far in (pair, (last, pair[0])):
         assert pull(near, far.name, new) == ""
         assert far.throttle.sent_bytes < MIB + SMALL  # the chunk with the listing comes whole
-    assert last.shelf.bench.publish(new, paths[1]).failed == ()
-    assert read_folder(last.shelf.bench.root / paths[1]) == files
+    assert last.thread_catalog.bench.publish(new, paths[1]).failed == ()
+    assert read_folder(last.thread_catalog.bench.root / paths[1]) == files
 
 
 # --- the wire ---
@@ -216,7 +216,7 @@ def test_the_files_of_a_checkpoint_folder_are_compared_by_their_paths(world: Wor
 def test_chunks_or_older_versions_that_are_not_there_are_refused(
     pair: Pair, first: int, count: int, status: int
 ) -> None:
-    digest, older = pair[1].shelf.hold(NEW).digest.hex(), record_of(OLD).digest.hex()
+    digest, older = pair[1].thread_catalog.hold(NEW).digest.hex(), record_of(OLD).digest.hex()
     path = f"/v1/difference/{digest}?from={first}&count={count}&older={older}&by=place&percent=70"
     assert ask(pair, "GET", path)[0] == status
 
@@ -232,7 +232,7 @@ class Body:
 
     def read_into(self, view: memoryview) -> None:
         if len(view) > len(self.content):
-            raise StreamBroken("it ends")
+            raise StreamBrokenError("it ends")
         view[:], self.content = self.content[: len(view)], self.content[len(view) :]
 
 
@@ -262,13 +262,13 @@ def test_a_damaged_frame_makes_a_chunk_of_its_length_or_ends_the_stream(at: int,
     frame = struct.pack("<BI", 1, len(packed)) + packed
     try:
         assert len(read(Body(frame[:at] + junk + frame[at + len(junk) :]), OLD, 4150)) == 4150
-    except StreamBroken as problem:
+    except StreamBrokenError as problem:
         assert str(problem).startswith(("b announces", "it ends"))  # noqa: PT017
 
 
 @pytest.mark.parametrize(("packed", "length"), [(1, 1000), (1, 1 << 31), (1, 0), (0, 999), (0, 1001), (2, 10)])
 def test_a_frame_that_is_no_chunk_ends_the_stream_before_its_bytes_are_read(packed: int, length: int) -> None:
-    with pytest.raises(StreamBroken, match="b announces"):
+    with pytest.raises(StreamBrokenError, match="b announces"):
         read(Body(struct.pack("<BI", packed, length) + bytes(2000)), OLD, 1000)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.app import spore as command
-from node.ipc.interface import DoorError
+from node.ipc.interface import ApiError
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, process, put, spore, until  # noqa: F401 - fixtures
 
 HEAVY = {"aiohttp", "aiosqlite", "asyncio", "cryptography", "msgpack", "numpy", "prometheus_client", "psutil"} | {
@@ -129,16 +129,16 @@ def test_an_unexpected_failure_is_one_sentence_and_debug_shows_all(
 
 def test_the_agent_s_own_errors_keep_their_sentence_and_exit_code(agent: Agent) -> None:
     for exit_code in (1, 2):
-        agent.door.fault = DoorError("the moon is in the way; wait", exit_code)
+        agent.api.fault = ApiError("the moon is in the way; wait", exit_code)
         result = spore("risk")
         assert (result.exit_code, result.stderr) == (exit_code, "spore: the moon is in the way; wait\n")
 
 
 def test_an_agent_that_dies_while_asked_is_one_sentence(agent: Agent) -> None:
     put(agent, "a", b"x")
-    agent.call(agent.door.gate.clear)
+    agent.call(agent.api.gate.clear)
     waiting = process("wait", "model/a", "--copies", "1")
-    until(lambda: agent.door.in_flight == 1)
+    until(lambda: agent.api.in_flight == 1)
     asyncio.run_coroutine_threadsafe(agent._server.stop(), agent._loop).result(60)
     _, told = waiting.communicate(timeout=60)
     assert waiting.returncode == 1

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from node.ipc.interface import Facts
+from node.ipc.interface import JsonObject
 from node.render.text import in_bytes, in_time, plain
 from node.workflows.progress import POLL_SECONDS
 from protocol.chunks import digest_of
@@ -55,10 +55,10 @@ def test_json_has_the_stable_fields(agent: Agent, words: list[str]) -> None:
 
 @pytest.mark.parametrize("count", [0, 1, 2, 450])
 def test_ls_json_is_a_list_of_any_length(agent: Agent, count: int) -> None:
-    agent.door.held = {f"model/{number:03}": b"x" for number in range(count)}
-    agent.door.copies = dict.fromkeys(agent.door.held, 1)
-    assert [row["name"] for row in printed("ls")] == list(agent.door.held)
-    assert [row["name"] for row in printed("ls", "model/*7")] == [n for n in agent.door.held if n.endswith("7")]
+    agent.api.held = {f"model/{number:03}": b"x" for number in range(count)}
+    agent.api.copies = dict.fromkeys(agent.api.held, 1)
+    assert [row["name"] for row in printed("ls")] == list(agent.api.held)
+    assert [row["name"] for row in printed("ls", "model/*7")] == [n for n in agent.api.held if n.endswith("7")]
 
 
 def test_tables_are_plain_aligned_text_where_no_terminal_is(agent: Agent) -> None:
@@ -91,7 +91,7 @@ def test_what_other_nodes_say_cannot_steer_a_terminal(agent: Agent) -> None:
         fields = dict.fromkeys(["node", "address", "state", "role", "provider", "domain", "rtt_ms"], "\x1b[2J[red]\r\n")
         return [fields]
 
-    agent.door.peers = hostile  # type: ignore[method-assign]
+    agent.api.peers = hostile  # type: ignore[method-assign]
     told = spore("peers").stdout
     assert "\x1b" not in told
     assert "\r" not in told
@@ -99,8 +99,8 @@ def test_what_other_nodes_say_cannot_steer_a_terminal(agent: Agent) -> None:
 
 
 def test_output_into_a_closed_pipe_is_no_traceback(agent: Agent) -> None:
-    agent.door.held = {f"model/{number:05}": b"x" for number in range(5000)}
-    agent.door.copies = dict.fromkeys(agent.door.held, 1)
+    agent.api.held = {f"model/{number:05}": b"x" for number in range(5000)}
+    agent.api.copies = dict.fromkeys(agent.api.held, 1)
     listing = process("ls", "--json")
     assert listing.stdout is not None
     listing.stdout.readline()
@@ -120,7 +120,7 @@ def test_wait_says_whether_it_was_achieved(agent: Agent) -> None:
     assert printed("wait", "model/a", "--copies", "1")["durable"] is True
     result = spore("wait", "model/a", "--copies", "2", "--timeout", "5")
     assert (result.exit_code, result.stderr) == (1, "spore: model/a has 1 of 2 copies in time\n")
-    assert agent.door.calls[-1][1].timeout_seconds == 5.0
+    assert agent.api.calls[-1][1].timeout_seconds == 5.0
 
 
 def test_flush_is_exit_1_while_something_is_at_risk(agent: Agent) -> None:
@@ -138,7 +138,7 @@ def test_flush_is_exit_1_while_something_is_at_risk(agent: Agent) -> None:
 def test_verify_is_exit_1_when_there_was_damage(agent: Agent) -> None:
     assert printed("verify") == {"checked": 2, "bytes": 20, "damaged": []}
     damaged = {"path": "models/a", "digest": "ab" * 32, "problem": "its bytes changed"}
-    agent.door.verify_rows[-1]["damaged"] = [damaged]
+    agent.api.verify_rows[-1]["damaged"] = [damaged]
     result = spore("verify")
     assert result.exit_code == 1
     assert "models/a  abababababab  its bytes changed" in result.stdout
@@ -185,7 +185,7 @@ def test_a_broadcast_is_watched_until_every_node_has_it(agent: Agent) -> None:
     shown = spore("broadcast", "model/a").stdout
     assert "2 of 2 nodes have it, after 2.0 s: 2.00 x the least possible, 1.0 s, which the uplink of node-a" in shown
     assert "it is down" in shown
-    assert [call[0] for call in agent.door.calls[-3:]] == ["broadcast", "delivery", "delivery"]
+    assert [call[0] for call in agent.api.calls[-3:]] == ["broadcast", "delivery", "delivery"]
 
 
 def test_a_broadcast_that_is_not_there_in_time_is_exit_1_and_goes_on(agent: Agent) -> None:
@@ -198,9 +198,9 @@ def test_a_broadcast_that_is_not_there_in_time_is_exit_1_and_goes_on(agent: Agen
 
 def test_drain_is_exit_1_while_something_depends_on_the_node(agent: Agent) -> None:
     assert printed("drain", "--copies", "1")["safe"] is True
-    assert agent.door.calls[-1] == ("drain", (1, 3600.0, False))
+    assert agent.api.calls[-1] == ("drain", (1, 3600.0, False))
     assert "it may be stopped" in spore("drain").stdout
-    agent.door.drained = False
+    agent.api.drained = False
     result = spore("drain", "--deadline", "5m")
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr == (
@@ -210,28 +210,28 @@ def test_drain_is_exit_1_while_something_depends_on_the_node(agent: Agent) -> No
 
 
 def test_a_drain_that_cannot_succeed_says_that_nothing_was_changed(agent: Agent) -> None:
-    async def drain(**_: Any) -> Facts:
+    async def drain(**_: Any) -> JsonObject:
         return {"safe": False, "draining": False, "at_risk": {"artifacts": 0, "bytes": 0}, "why": "too few nodes"}
 
-    agent.door.drain = drain  # type: ignore[method-assign]
+    agent.api.drain = drain  # type: ignore[method-assign]
     assert spore("drain").stderr == "spore: this node cannot be drained, and takes copies as before: too few nodes\n"
 
 
 def test_a_long_drain_says_into_a_pipe_what_it_waits_for(agent: Agent) -> None:
-    async def drain(**_: Any) -> Facts:
+    async def drain(**_: Any) -> JsonObject:
         await asyncio.sleep(2 * POLL_SECONDS)
         return {"safe": True, "draining": True, "at_risk": {"artifacts": 0, "bytes": 0}, "why": ""}
 
-    agent.door.drain, agent.door.drained = drain, False  # type: ignore[method-assign]
+    agent.api.drain, agent.api.drained = drain, False  # type: ignore[method-assign]
     assert "artifacts at risk, 3 artifacts or more depend on this node" in spore("drain").stderr
     assert spore("drain", "--json").stderr == ""
 
 
 def test_drain_names_what_was_written_at_the_last_moment(agent: Agent) -> None:
-    async def drain(**_: Any) -> Facts:
+    async def drain(**_: Any) -> JsonObject:
         return {"safe": True, "draining": True, "at_risk": {"artifacts": 1, "bytes": 10}, "why": ""}
 
-    agent.door.drain = drain  # type: ignore[method-assign]
+    agent.api.drain = drain  # type: ignore[method-assign]
     assert spore("drain").stdout == (
         "nothing depends on this node; it may be stopped, and then first sends what was written just now "
         "(1 artifact, 10 B)\n"

@@ -38,7 +38,7 @@ def test_put_of_one_file_prints_an_object_with_the_stable_fields(agent: Agent) -
     answer = printed("put", "best.pth", "--kind", "model", "--wait", "2", "--domains", "1", "--timeout", "1m")
     digest = digest_of(b"weights")[0].hex()
     assert answer == {"name": "model/best.pth", "digest": digest, "size": 7, "kind": "model", "copies": 3}
-    (request,) = agent.door.puts
+    (request,) = agent.api.puts
     assert (request.wait_copies, request.domains, request.timeout_seconds, request.mode) == (2, 1, 60.0, 0o640)
 
 
@@ -49,7 +49,7 @@ def test_put_of_several_files_prints_a_list_in_their_order(agent: Agent) -> None
     answers = printed("put", *names, "--kind", "model")
     assert [answer["name"] for answer in answers] == [f"model/{name}" for name in names]
     assert [answer["size"] for answer in answers] == [number * 400 for number in range(300)]
-    assert agent.door.held["model/299.pth"] == bytes(299 * 400)
+    assert agent.api.held["model/299.pth"] == bytes(299 * 400)
     listed = spore("put", *names[:3], "--kind", "model").stdout.splitlines()
     assert listed[0].split() == ["name", "size", "copies", "digest"]
     assert listed[1].startswith("model/0.pth")
@@ -61,7 +61,7 @@ def test_small_and_large_files_go_through_one_connection_unchanged(agent: Agent)
     for name, content in contents.items():
         Path(name).write_bytes(content)
     printed("put", *contents, "--kind", "model")
-    assert agent.door.held == {f"model/{name}": content for name, content in contents.items()}
+    assert agent.api.held == {f"model/{name}": content for name, content in contents.items()}
 
 
 @pytest.mark.parametrize(
@@ -114,21 +114,21 @@ def test_a_large_file_that_changes_while_it_is_read_is_not_put_and_the_others_ar
     for name in ("a", "z"):
         Path(name).write_bytes(name.encode())
     Path("changing").write_bytes(bytes(64 << 20))
-    agent.call(agent.door.gate.clear)
-    agent.door.reads = 1
+    agent.call(agent.api.gate.clear)
+    agent.api.reads = 1
     putting = process("put", "changing", "z", "--kind", "model", "--json")
-    until(lambda: agent.door.in_flight == 1)  # its first block has arrived, and the pipe to the agent is full
+    until(lambda: agent.api.in_flight == 1)  # its first block has arrived, and the pipe to the agent is full
     with Path("changing").open("r+b") as file:
         if change == "cut":
             file.truncate(32 << 20)
         else:
             file.write(b"a byte of the beginning, read long ago; size and all that is still to be read stay")
-    agent.call(agent.door.gate.set)
+    agent.call(agent.api.gate.set)
     printed_json, told = putting.communicate(timeout=60)
     assert putting.returncode == 1
     assert told.decode() == "spore: changing changed while it was read; put it once its writer is done\n"
     assert [answer["name"] for answer in json.loads(printed_json)] == ["model/z"]
-    assert set(agent.door.held) == {"model/z"}
+    assert set(agent.api.held) == {"model/z"}
 
 
 def test_a_database_in_use_is_put_with_all_that_was_committed(agent: Agent, tmp_path: Path) -> None:
@@ -145,11 +145,11 @@ def test_a_database_in_use_is_put_with_all_that_was_committed(agent: Agent, tmp_
         assert sorted(path.name for path in tmp_path.iterdir()) == before
         writer.end("leave")
     printed("put", str(live), "--kind", "model", "--name", "at-rest")
-    assert [request.snapshot for request in agent.door.puts] == [True, True, False]
+    assert [request.snapshot for request in agent.api.puts] == [True, True, False]
     for name, games in (("named", 1), ("redirected", 2001)):
-        (tmp_path / name).write_bytes(agent.door.held[f"model/{name}"])
+        (tmp_path / name).write_bytes(agent.api.held[f"model/{name}"])
         assert games_in(tmp_path / name) == games
-    assert agent.door.held["model/at-rest"] == live.read_bytes()
+    assert agent.api.held["model/at-rest"] == live.read_bytes()
 
 
 def test_a_database_in_use_that_cannot_be_copied_is_refused_with_the_reason(agent: Agent, tmp_path: Path) -> None:
@@ -158,7 +158,7 @@ def test_a_database_in_use_that_cannot_be_copied_is_refused_with_the_reason(agen
     result = spore("put", str(tmp_path / "torn"), "--kind", "model")
     assert result.exit_code == 1
     assert "torn is a database in use, and cannot be copied: " in result.stderr
-    assert agent.door.puts == []
+    assert agent.api.puts == []
 
 
 @pytest.mark.parametrize("size", [0, 5, LARGE])
@@ -172,27 +172,27 @@ def test_standard_input_is_put_from_a_pipe_or_a_file(agent: Agent, size: int) ->
         redirected = process("put", "-", "--kind", "model", "--name", "redirected", stdin=file)
         _, told = redirected.communicate(timeout=60)
     assert (redirected.returncode, told) == (0, b"")
-    assert agent.door.held == {"model/piped": content, "model/redirected": content}
+    assert agent.api.held == {"model/piped": content, "model/redirected": content}
 
 
 def test_an_interrupted_put_is_one_sentence_and_exit_1(agent: Agent) -> None:
     Path("a").write_bytes(b"x")
-    agent.call(agent.door.gate.clear)
+    agent.call(agent.api.gate.clear)
     putting = process("put", "a", "--kind", "model", "--wait", "2")
-    until(lambda: agent.door.in_flight == 1)
+    until(lambda: agent.api.in_flight == 1)
     putting.send_signal(signal.SIGINT)
     _, told = putting.communicate(timeout=60)
     assert putting.returncode == 1
     assert told.strip() == b"spore: interrupted; what was accepted before stays accepted"
-    until(lambda: agent.door.cancelled == ["a"])
+    until(lambda: agent.api.cancelled == ["a"])
 
 
 def test_an_agent_that_dies_during_a_put_fails_what_was_not_answered(agent: Agent) -> None:
     for number in range(20):
         Path(f"{number}").write_bytes(b"x")
-    agent.call(agent.door.gate.clear)
+    agent.call(agent.api.gate.clear)
     putting = process("put", *[f"{number}" for number in range(20)], "--kind", "model", "--json")
-    until(lambda: agent.door.in_flight == 20)
+    until(lambda: agent.api.in_flight == 20)
     asyncio.run_coroutine_threadsafe(agent._server.stop(), agent._loop).result(60)
     printed_json, told = putting.communicate(timeout=60)
     assert putting.returncode == 1
@@ -254,8 +254,8 @@ def test_get_never_replaces_what_is_no_regular_file(agent: Agent) -> None:
 def test_a_get_that_fails_leaves_the_old_file_and_nothing_else(agent: Agent, trouble: str) -> None:
     name = put(agent, "a", os.urandom(LARGE))
     Path("a").write_bytes(b"old")
-    agent.door.wrong_bytes = trouble == "wrong bytes"
-    agent.door.get_breaks_after = 1_000_000 if trouble == "breaks" else None
+    agent.api.wrong_bytes = trouble == "wrong bytes"
+    agent.api.get_breaks_after = 1_000_000 if trouble == "breaks" else None
     before = sorted(os.listdir())
     result = spore("get", "model/none" if trouble == "unknown name" else name, "-o", "a")
     assert result.exit_code == 1
@@ -267,7 +267,7 @@ def test_a_get_that_fails_leaves_the_old_file_and_nothing_else(agent: Agent, tro
 def test_an_interrupted_get_leaves_no_partial(agent: Agent) -> None:
     name = put(agent, "a", os.urandom(LARGE))
     before = sorted(os.listdir())
-    agent.call(agent.door.gate.clear)
+    agent.call(agent.api.gate.clear)
     getting = process("get", name)
     until(lambda: any(entry.endswith(".part") for entry in os.listdir()))
     getting.send_signal(signal.SIGINT)
@@ -304,10 +304,10 @@ def test_progress_tells_rate_time_left_and_why_it_stalls() -> None:
 def test_a_put_that_waits_shows_why_on_a_terminal(agent: Agent) -> None:
     Path("a").write_bytes(b"first")
     put(agent, "a", b"first")
-    agent.call(agent.door.gate.clear)
+    agent.call(agent.api.gate.clear)
     shown = on_a_terminal(
         *("put", "a", "--kind", "model", "--wait", "2"),
         done=lambda shown: b"a: 0 of 2 copies, being sent to node-b" in shown,
-        then=lambda: agent.call(agent.door.gate.set),
+        then=lambda: agent.call(agent.api.gate.set),
     )
     assert b"model/a" in shown

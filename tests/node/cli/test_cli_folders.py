@@ -42,7 +42,7 @@ def test_a_name_that_holds_a_pattern_means_itself(agent: Agent) -> None:
 def test_what_another_writer_had_under_a_name_stays_out(agent: Agent) -> None:
     saved(agent)
     apart = put(agent, "run/step-500/model.safetensors~node-b", b"theirs")
-    agent.door.set_apart = {apart: "model/run/step-500/model.safetensors"}
+    agent.api.set_apart = {apart: "model/run/step-500/model.safetensors"}
     put(agent, "run/step-500/notes~draft", b"a user's own name")
     assert printed("get", "model/run/step-500/")["files"] == len(FILES) + 1
 
@@ -51,7 +51,7 @@ def test_what_another_writer_had_under_a_name_stays_out(agent: Agent) -> None:
 def test_a_folder_that_cannot_be_had_whole_is_not_there_at_all(agent: Agent, trouble: str) -> None:
     if trouble != "nothing there":
         saved(agent)
-    agent.door.wrong_bytes = trouble == "wrong bytes"
+    agent.api.wrong_bytes = trouble == "wrong bytes"
     if trouble == "a file lies there":
         Path("step-500").write_bytes(b"mine")
     if trouble == "a full folder lies there":
@@ -91,7 +91,7 @@ def written(folder: str = "run/step-500") -> Path:
 def test_a_folder_is_one_artifact_and_comes_back_whole(agent: Agent) -> None:
     written().joinpath("latest").symlink_to("optimizer")
     assert printed("put", "run/step-500", "--kind", "model")["name"] == "model/step-500"
-    assert agent.door.puts[0].folder
+    assert agent.api.puts[0].folder
     facts = printed("get", "model/step-500", "-o", "back")
     assert (facts["files"], below(Path("back"))) == (len(FILES), FILES)
     assert os.readlink("back/latest") == "optimizer"
@@ -128,7 +128,7 @@ def test_a_folder_that_cannot_be_carried_whole_is_not_put(agent: Agent) -> None:
     folder = written()
     (folder / "shards").symlink_to("/etc")
     result = spore("put", str(folder), "--kind", "model")
-    assert (result.exit_code, agent.door.puts) == (2, [])
+    assert (result.exit_code, agent.api.puts) == (2, [])
     assert result.stderr.startswith(
         "spore: 'shards' in run/step-500 is a link out of the folder; a folder is put whole"
     )
@@ -190,7 +190,7 @@ def test_an_archive_is_put_as_the_folder_that_it_holds(agent: Agent) -> None:
 )
 def test_an_archive_that_leaves_its_folder_is_refused_in_a_sentence(agent: Agent, content: bytes, why: str) -> None:
     result = spore("put", "-", "--folder", "--kind", "model", "--name", "x", input=content)
-    assert (result.exit_code, len(result.stderr.splitlines()), agent.door.puts) == (2, 1, [])
+    assert (result.exit_code, len(result.stderr.splitlines()), agent.api.puts) == (2, 1, [])
     assert why in result.stderr
 
 

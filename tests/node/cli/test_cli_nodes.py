@@ -73,7 +73,7 @@ def test_token_comes_from_the_agent_or_from_the_issuer_s_folder(directory: Path)
     agent = Agent(directory)
     try:
         assert spore("token", "--ttl", "90s").stdout == "spore1-word\n"
-        assert agent.door.calls[-1] == ("token", (90.0, 1, False))
+        assert agent.api.calls[-1] == ("token", (90.0, 1, False))
     finally:
         agent.stop()
 

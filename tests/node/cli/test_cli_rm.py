@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from node.cli.cmd import rm
-from node.ipc.errors import AgentRefused, CommandFailed
+from node.ipc.errors import AgentResponseError, CommandError
 
 BROAD = ("model/", "model", "*", "*/", "*/*", "model/*", "model/**", "model/?*", "m*")
 
@@ -22,12 +22,12 @@ def test_a_script_needs_yes_to_delete_a_whole_kind(pattern: str, yes: bool, monk
 
     def ask(command: str, **fields: Any) -> dict[str, Any]:
         if command == "rm":
-            raise AgentRefused("there is no such artifact")
+            raise AgentResponseError("there is no such artifact")
         asked.append(command)
         return {"removed": 1, "refused": []}
 
     client: Any = SimpleNamespace(ask=ask, rows=lambda command, **fields: [row])
     refused = pattern in BROAD and not yes
-    with pytest.raises(CommandFailed, match=r"whole kind.*add --yes") if refused else nullcontext():
+    with pytest.raises(CommandError, match=r"whole kind.*add --yes") if refused else nullcontext():
         rm._remove(client, pattern, rm._Options(dry_run=False, yes=yes, as_json=True))
     assert asked == ([] if refused else ["rm_listed"])

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from node.ipc.interface import EXIT_USAGE, DoorError
+from node.ipc.interface import EXIT_USAGE, ApiError
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
 
 DISK = {"used_percent": 68.0, "cap_percent": 70.0, "accepting": True, "max_bytes": 5 << 30, "excess_bytes": 0}
@@ -17,12 +17,12 @@ BYTES = {"held_bytes": 3 << 30, "own_bytes": 1 << 20, "other_bytes": 2 << 40}
 
 def told(agent: Agent, **more: Any) -> str:
     """What `spore status` prints when the agent says this, too."""
-    usual = agent.door.status
+    usual = agent.api.status
 
     async def status(cluster: bool) -> dict[str, Any]:
         return await usual(cluster) | more
 
-    agent.door.status = status  # type: ignore[method-assign]
+    agent.api.status = status  # type: ignore[method-assign]
     return spore("status").stdout
 
 
@@ -66,13 +66,13 @@ def test_copies_outside_say_who_made_them_and_what_comes_next(
 
 
 def test_who_is_down_accepts_nothing_whatever_it_said_last(agent: Agent) -> None:
-    usual = agent.door.peers
+    usual = agent.api.peers
 
     async def peers() -> list[dict[str, Any]]:
         alive, *_ = await usual()
         return [alive | {"capacity_bytes": 200, "used_bytes": 50}, alive | {"node": "node-c", "state": "down"}]
 
-    agent.door.peers = peers  # type: ignore[method-assign]
+    agent.api.peers = peers  # type: ignore[method-assign]
     heading, there, away = (line.split() for line in spore("peers").stdout.splitlines())
     assert heading[-4:] == ["disk", "accepting", "at", "risk"]
     assert there[-3:] == ["25%", "yes", "—"]
@@ -81,7 +81,7 @@ def test_who_is_down_accepts_nothing_whatever_it_said_last(agent: Agent) -> None
 
 def test_what_is_older_than_nothing_is_all_that_matches(agent: Agent) -> None:
     spore("rm", "--expire", "0", "game/*")
-    assert agent.door.calls[-1] == ("expire", ("game/*", 0.0))
+    assert agent.api.calls[-1] == ("expire", ("game/*", 0.0))
 
 
 def group(folder: str, **more: Any) -> dict[str, Any]:
@@ -100,7 +100,7 @@ def test_what_is_not_protected_stands_below_what_is_at_risk(agent: Agent) -> Non
     assert "not protected" not in told_alone
     since = time.mktime((2026, 12, 1, 9, 5, 0, 0, 0, -1))
     opened = {"whole": False, "reason": "open", "why": "is open for writing", "since": since, "add": ""}
-    agent.door.unprotected_groups = [group("data", files=30_000), group("models", files=3, **opened)]
+    agent.api.unprotected_groups = [group("data", files=30_000), group("models", files=3, **opened)]
     assert spore("risk").stdout == told_alone + "\n".join(
         [
             "not protected: 30,003 files in the root, 4.0 KiB",
@@ -115,14 +115,14 @@ def test_what_is_not_protected_stands_below_what_is_at_risk(agent: Agent) -> Non
 
 
 def test_nothing_is_called_protected_before_all_was_looked_at(agent: Agent) -> None:
-    agent.door.looked_at_all = False
+    agent.api.looked_at_all = False
     assert "there may be files that are not protected" in spore("risk").stdout
-    agent.door.unprotected_groups = [group("data")]
+    agent.api.unprotected_groups = [group("data")]
     assert "not protected: at least 1 file in the root" in spore("risk").stdout
 
 
 def test_of_many_folders_the_largest_are_shown_and_all_are_in_the_json(agent: Agent) -> None:
-    agent.door.unprotected_groups = [group(f"run-{number}") for number in range(30)]
+    agent.api.unprotected_groups = [group(f"run-{number}") for number in range(30)]
     shown = spore("risk", "--unprotected").stdout
     assert "run-19/" in shown
     assert "run-20" not in shown
@@ -133,9 +133,9 @@ def test_of_many_folders_the_largest_are_shown_and_all_are_in_the_json(agent: Ag
 
 def test_an_agent_that_does_not_know_what_is_unprotected_says_the_rest(agent: Agent) -> None:
     async def unknown() -> dict[str, Any]:
-        raise DoorError("there is no command 'unprotected'", EXIT_USAGE)
+        raise ApiError("there is no command 'unprotected'", EXIT_USAGE)
 
-    agent.door.unprotected = unknown  # type: ignore[method-assign]
+    agent.api.unprotected = unknown  # type: ignore[method-assign]
     assert spore("risk").exit_code == 0
     refused = spore("risk", "--unprotected")
     assert (refused.exit_code, "too old for this" in refused.stderr) == (EXIT_USAGE, True)
@@ -148,10 +148,10 @@ def test_the_sum_of_what_is_not_protected_is_in_the_status(agent: Agent) -> None
 
 
 def test_peers_says_why_one_cannot_be_reached(agent: Agent) -> None:
-    usual = agent.door.peers
+    usual = agent.api.peers
 
     async def peers() -> list[dict[str, Any]]:
         return [{**row, "unreachable": "10.0.0.2:7946: nothing listens there"} for row in await usual()]
 
-    agent.door.peers = peers  # type: ignore[method-assign]
+    agent.api.peers = peers  # type: ignore[method-assign]
     assert "node-b cannot be reached: 10.0.0.2:7946: nothing listens there" in spore("peers").stdout

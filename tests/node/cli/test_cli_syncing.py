@@ -12,7 +12,7 @@ def test_sync_tells_what_moved_and_is_exit_1_when_something_could_not(agent: Age
         "moved": 1, "moved_bytes": 10, "there": 1, "there_bytes": 10, "left": [], "left_count": 0,
     }  # fmt: skip
     result = spore("sync", "model/*", "--to", "node-b", "--priority", "high", "--timeout", "5m")
-    assert agent.door.calls[-1] == ("sync", ("model/*", "node-b", "high", 300.0))
+    assert agent.api.calls[-1] == ("sync", ("model/*", "node-b", "high", 300.0))
     assert result.exit_code == 1
     assert "1 artifact moved, 10 B; 0 artifacts were there already" in result.stdout
     assert "node-b is excluded from sync" in result.stdout
@@ -28,7 +28,7 @@ def test_limit_shows_sets_and_names_a_node(agent: Agent) -> None:
     assert spore("limit", "node-b", "400 Mbit/s").stdout.splitlines()[1].split() == [
         "to", "node-b", "unlimited", "spore", "limit",
     ]  # fmt: skip
-    assert [call for call in agent.door.calls if call[0] == "limit"][-1] == ("limit", ("node-b", "400 Mbit/s"))
+    assert [call for call in agent.api.calls if call[0] == "limit"][-1] == ("limit", ("node-b", "400 Mbit/s"))
     assert spore("limit", "a", "b", "c").exit_code == 2
 
 

@@ -13,7 +13,7 @@ from node.cli.options import folder_option
 from node.config import parse_fleet
 from node.config.local_host import root_of, unexpanded_root
 from node.objectstore.credentials.issuers import text_of
-from node.pki.load_node import StartRefused
+from node.pki.load_node import StartupError
 from node.preemption.monitor import sources_for
 from protocol.fleet import Host
 from tests.support.folders import write_folder
@@ -49,7 +49,7 @@ def test_a_store_in_a_directory_named_tilde_stays_in_use_with_a_warning(tmp_path
 
 
 def test_a_root_below_the_home_of_an_unknown_user_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(StartRefused, match="there is no such user"):
+    with pytest.raises(StartupError, match="there is no such user"):
         root_of(Host("a", root="~no-such-user/proj"), tmp_path)
 
 

@@ -17,12 +17,12 @@ from node.dashboard import actions, fleet_map, poll_rate
 from node.dashboard.feed import Feed
 from node.dashboard.safety import YES_SECONDS, Check, Evidence, grounds
 from node.dashboard.tokens import TOKENS_MAX, VALID_SECONDS, Tokens
-from node.ipc.interface import DoorError, Facts
+from node.ipc.interface import ApiError, JsonObject
 from node.render import charts
 from tests.support.api_world import until
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401
 
-QUIET: Facts = {
+QUIET: JsonObject = {
     **dict.fromkeys(("node", "cluster", "role", "provider", "domain", "release", "drain_why", "shut_out"), "a"),
     **dict.fromkeys(("ephemeral", "excluded", "healthy", "draining"), False),
     **dict.fromkeys(("artifacts", "bytes", "sent_bytes"), 0),
@@ -35,7 +35,7 @@ QUIET: Facts = {
     "wal": {"waits_seconds": 0},
     "disk": {"used_percent": 50, "cap_percent": 70, "accepting": True, "capacity_bytes": 100, "trouble": ""},
 }
-SAFE: Facts = {"safe": True, "lost": [], "unprotected": [], "complete": True}
+SAFE: JsonObject = {"safe": True, "lost": [], "unprotected": [], "complete": True}
 CHANGES = [
     {"at_risk": {"artifacts": 1, "bytes": 5}},
     {"databases": {"game/a/x.db": "it has changed"}},
@@ -49,7 +49,7 @@ SVG = "{http://www.w3.org/2000/svg}"
 # --- the verdict ---
 
 
-def checked(answer: Facts = SAFE, status: Facts = QUIET) -> Evidence:
+def checked(answer: JsonObject = SAFE, status: JsonObject = QUIET) -> Evidence:
     return Evidence(status, check=Check(answer, 100.0, grounds(status)))
 
 
@@ -67,7 +67,7 @@ def test_a_yes_has_its_time_and_ends_by_itself_also_when_the_clock_goes_back() -
 
 
 @pytest.mark.parametrize("change", CHANGES, ids=lambda change: next(iter(change)))
-def test_a_yes_is_taken_back_when_its_grounds_change_and_does_not_return_with_them(change: Facts) -> None:
+def test_a_yes_is_taken_back_when_its_grounds_change_and_does_not_return_with_them(change: JsonObject) -> None:
     evidence = checked()
     for status in (QUIET | change, QUIET):
         assert evidence.take_status(status)
@@ -75,7 +75,7 @@ def test_a_yes_is_taken_back_when_its_grounds_change_and_does_not_return_with_th
 
 
 @pytest.mark.parametrize("change", CHANGES[:3], ids=lambda change: next(iter(change)))
-def test_what_was_written_during_a_check_makes_it_a_no_and_is_not_pushed_by_an_open_tab(change: Facts) -> None:
+def test_what_was_written_during_a_check_makes_it_a_no_and_is_not_pushed_by_an_open_tab(change: JsonObject) -> None:
     evidence = checked(status=QUIET | change)
     assert evidence.verdict(101.0)["state"] == "no"
     assert not evidence.is_quiet()
@@ -98,24 +98,24 @@ def test_what_a_bucket_has_is_not_lost_but_only_a_check_says_yes() -> None:
     assert (both.verdict(101.0)["state"], both.is_quiet()) == ("unknown", True)
 
 
-class SlowDoor:
+class SlowApi:
     """Its `safe` says yes, and meanwhile a session may end."""
 
     def __init__(self, event: str) -> None:
         self.event, self.asked, self.told = event, asyncio.Event(), asyncio.Event()
         self.fleets = 0  # how often it was asked for its peers
 
-    async def status(self, cluster: bool, brief: bool = False) -> Facts:
+    async def status(self, cluster: bool, brief: bool = False) -> JsonObject:
         return QUIET
 
-    async def peers(self) -> list[Facts]:
+    async def peers(self) -> list[JsonObject]:
         self.fleets += 1
         return []
 
-    async def age(self, glob: None) -> list[Facts]:
+    async def age(self, glob: None) -> list[JsonObject]:
         return []
 
-    async def safe(self, seconds: float, brief: bool) -> Facts:
+    async def safe(self, seconds: float, brief: bool) -> JsonObject:
         if self.asked.is_set():
             await asyncio.Event().wait()
         self.asked.set()
@@ -131,11 +131,11 @@ class SlowDoor:
 @pytest.mark.parametrize(("event", "state"), [("session_down", "unknown"), ("renewed", "yes")])
 def test_a_check_during_which_a_session_ended_is_no_yes(event: str, state: str) -> None:
     async def story() -> bytes:
-        door: Any = SlowDoor(event)
-        feed, verdict = Feed(door), b""
+        api: Any = SlowApi(event)
+        feed, verdict = Feed(api), b""
         async for block in feed.frames():
             verdict = next((each for each in block.split(b"\n\n") if each.startswith(b"event: verdict")), verdict)
-            if door.told.is_set() and (not feed._checking.locked() or feed._paces[feed._own_check]._ended > 0):
+            if api.told.is_set() and (not feed._checking.locked() or feed._paces[feed._own_check]._ended > 0):
                 await feed.stop()
                 return verdict
         return b""
@@ -145,13 +145,13 @@ def test_a_check_during_which_a_session_ended_is_no_yes(event: str, state: str) 
 
 def test_tabs_share_their_questions_and_none_is_asked_once_they_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
-        door: Any = SlowDoor("")
-        feed, before = Feed(door), asyncio.all_tasks()
+        api: Any = SlowApi("")
+        feed, before = Feed(api), asyncio.all_tasks()
         tabs = [feed.frames() for _ in range(20)]
         for tab in tabs:
             while b"event: fleet" not in await anext(tab):
                 pass
-        assert door.fleets < len(tabs) / 2
+        assert api.fleets < len(tabs) / 2
         for tab in tabs:
             await tab.aclose()
         await until(lambda: asyncio.all_tasks() == before)
@@ -164,8 +164,8 @@ def test_answers_that_come_in_a_burst_are_drawn_once(monkeypatch: pytest.MonkeyP
     """No pause ends here: the map comes without one, and no later answer wakes the tab."""
 
     async def story() -> None:
-        door: Any = SlowDoor("")
-        feed = Feed(door)
+        api: Any = SlowApi("")
+        feed = Feed(api)
         tab = feed.frames()
         while b"event: fleet" not in await anext(tab):
             pass
@@ -183,7 +183,7 @@ def test_answers_that_come_in_a_burst_are_drawn_once(monkeypatch: pytest.MonkeyP
 # --- the map ---
 
 
-def fleet(count: int, domains: int) -> list[Facts]:
+def fleet(count: int, domains: int) -> list[JsonObject]:
     peers = [
         {
             **{"node": f"n-{at:05}", "state": "down" if at % 1000 == 999 else "alive", "role": "worker"},
@@ -211,7 +211,7 @@ def test_the_list_has_every_node_once_and_finds_by_text_and_domain() -> None:
     assert (paged[0], sorted(paged)) == ("n-00005", sorted(row["node"] for row in rows))
     assert fleet_map.listed(rows, {"domain": "p/1", "text": " N-0001 "})["count"] == 4
     for first in ("-1", "x", "", "²", "9" * 5_000):
-        with pytest.raises(DoorError, match="whole number"):
+        with pytest.raises(ApiError, match="whole number"):
             fleet_map.listed(rows, {"first": first})
 
 
@@ -258,7 +258,7 @@ def test_a_damaged_file_of_tokens_lets_nobody_in(tmp_path_factory: pytest.TempPa
 
 @pytest.mark.parametrize("body", [b'{"do":"rm","name":"a/b"}', b'{"do":"browse"}\n{"do":"rm","name":"a/b"}', b"\xff"])
 def test_only_one_request_passes_and_only_what_the_page_offers(body: bytes) -> None:
-    with pytest.raises(DoorError):
+    with pytest.raises(ApiError):
         actions.checked(body)
 
 

@@ -22,7 +22,7 @@ import psutil
 import pytest
 
 from node.cli.cmd import ui
-from node.dashboard.launcher import Entrance
+from node.dashboard.launcher import DashboardLauncher
 from node.dashboard.server import CONNECTIONS_MAX
 from node.demo.local_fleet import LocalFleet
 from protocol.effects import Report
@@ -30,7 +30,7 @@ from tests.support import api_world
 from tests.support.agents import GENEROUS_SECONDS, durable, process_id, running, written
 from tests.support.command_line import spore
 from tests.support.dashboards import Visitor
-from tests.support.fake_api import FakeDoor
+from tests.support.fake_api import FakeApi
 from tests.support.paths import ROOT
 
 FILES = sorted(path.name for path in (ROOT / "node/dashboard/files").iterdir())
@@ -209,13 +209,13 @@ def test_a_log_that_is_open_is_checked_only_when_a_person_asks() -> None:
 def test_a_member_of_the_group_has_the_rights_that_the_socket_gives_him(tmp_path: Path) -> None:
     async def story(world: api_world.World) -> None:
         await (await world.talk()).ask(id=1, do="page")
-        assert world.door.calls == [("page", (False, 1234))]
-        entrance = Entrance(world.door, tmp_path, "a", print)
+        assert world.api.calls == [("page", (False, 1234))]
+        entrance = DashboardLauncher(world.api, tmp_path, "a", print)
         member, owner = [Visitor((await entrance.ask(False, user))["url"]) for user in (1234, 0)]
         assert "only the agent's user and root" in (await asyncio.to_thread(member.ask, do="drain"))["error"]
         assert "answer" in await asyncio.to_thread(member.ask, do="pin", name="model/a")
         assert "answer" in await asyncio.to_thread(owner.ask, do="drain")
-        ordered = [command for command, _ in world.door.calls if command not in ("events", "status", "peers")]
+        ordered = [command for command, _ in world.api.calls if command not in ("events", "status", "peers")]
         assert ordered == ["page", "pin", "drain"]
         await entrance.stop()
 
@@ -225,9 +225,11 @@ def test_a_member_of_the_group_has_the_rights_that_the_socket_gives_him(tmp_path
 def test_agents_of_one_name_get_two_ports_and_tokens_end_where_a_port_was_taken(tmp_path: Path) -> None:
     async def story() -> None:
         reports: list[Report] = []
-        door: Any = FakeDoor()
+        api: Any = FakeApi()
         (tmp_path / "other").mkdir()
-        one, two = (Entrance(door, each, str(tmp_path), reports.append) for each in (tmp_path, tmp_path / "other"))
+        one, two = (
+            DashboardLauncher(api, each, str(tmp_path), reports.append) for each in (tmp_path, tmp_path / "other")
+        )
         first, second = [await entrance.ask(False, 0) for entrance in (one, two)]
         assert first["port"] != second["port"]
         mixed = Visitor(first["url"].replace(str(first["port"]), str(second["port"]), 1))

@@ -41,8 +41,8 @@ def blob_of(path: Path) -> Blob:
 
 
 def copies_of(path: Path, opening: Any = blob_of) -> Copies:
-    depot = SimpleNamespace(store=SimpleNamespace(root=path.parent), open_blob=lambda digest: opening(path))
-    return Copies(cast(Any, depot), lambda: False)
+    blobstore = SimpleNamespace(store=SimpleNamespace(root=path.parent), open_blob=lambda digest: opening(path))
+    return Copies(cast(Any, blobstore), lambda: False)
 
 
 def look(path: Path, key: str | None, table: str = "games", column: str = "id", opening: Any = blob_of) -> Looked:

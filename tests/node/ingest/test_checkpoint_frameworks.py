@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.checkpoints.frameworks import WRITERS, Checkpoint, is_draft, will_be_renamed, writer_of
+from node.ingest.checkpoints.frameworks import WRITERS, Checkpoint, is_temp_file, will_be_renamed, writer_of
 from storage.archive.tree import read_tree
 from tests.support.checkpoints import (
     COMPLETE,
@@ -266,14 +266,14 @@ def test_lightning_with_deepspeed_has_no_metadata_of_its_own(tmp_path: Path) -> 
     ],
 )
 def test_a_temporary_name(name: str) -> None:
-    assert is_draft(name)
+    assert is_temp_file(name)
 
 
 @pytest.mark.parametrize(
     "name", ["checkpoint-500", "step_1000", "tmpfs", "template", "run-temp-0.7", "lora-partial", "atmp", ""]
 )
 def test_a_name_that_stays(name: str) -> None:
-    assert not is_draft(name)
+    assert not is_temp_file(name)
 
 
 @pytest.mark.parametrize(

@@ -30,8 +30,8 @@ def close_after_first_copy(node: Node, name: str, log: BinaryIO, last: bytes) ->
     """Run the intake until it has copied the open log, then close the log, and run until there is another version."""
 
     def has_second_version() -> bool:
-        assert node.intake is not None
-        folders = node.intake.folders
+        assert node.ingestor is not None
+        folders = node.ingestor.folders
         is_idle = not folders._busy and all(each.due > time.monotonic() + 600 for each in folders._waiting.values())
         if is_idle and not log.closed:  # only the close can cause another look now
             log.write(last)

@@ -72,21 +72,21 @@ def test_a_large_database_that_is_opened_while_it_is_hashed_keeps_no_second_name
     with writing(node.root / STUDY, "wal") as writer:
         writer.tell("fill")
         writer.end("leave")
-    accept_file = node.bench.depot.accept_file
+    accept_file = node.bench.blobstore.accept_file
     held: list[str] = []
     with ExitStack() as programs:
 
         def meanwhile(*args: Any, **more: Any) -> Accepted:
             accepted = accept_file(*args, **more)
-            held.extend(node.bench.depot.held())
+            held.extend(node.bench.blobstore.held())
             programs.enter_context(writing(node.root / STUDY, "wal")).tell("play")
             return accepted
 
-        monkeypatch.setattr(node.bench.depot, "accept_file", meanwhile)
+        monkeypatch.setattr(node.bench.blobstore, "accept_file", meanwhile)
         node.live(NAME)
     assert SNAPSHOT_MARK in node.puts[NAME].meta
     assert held
-    assert node.bench.depot.held() == ()
+    assert node.bench.blobstore.held() == ()
 
 
 @pytest.mark.parametrize("in_use", [False, True])

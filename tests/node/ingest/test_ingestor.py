@@ -15,7 +15,7 @@ import pytest
 
 from node.ingest import ingestor
 from node.ingest.found import Found
-from node.ingest.ingestor import TOGETHER_MAX, Intake
+from node.ingest.ingestor import TOGETHER_MAX, Ingestor
 from protocol.effects import Answer, Inline, PrivateCopy, Report
 from protocol.events import Event, Put, Withdrawn
 from protocol.fleet import Fleet, Host, Kind, Routing
@@ -38,7 +38,7 @@ class Empty:
 
     def __init__(self) -> None:
         self.queries = SimpleNamespace(places=self._places)
-        self.shelf = SimpleNamespace(stats_at=lambda paths: ())
+        self.thread_catalog = SimpleNamespace(stats_at=lambda paths: ())
 
     def scanned(self) -> bool:
         return False
@@ -74,22 +74,22 @@ def test_small_files_are_taken_in_together_and_one_that_fails_holds_up_no_other(
         bench.write(f"runs/{number % 7}/{number}", b"%d" % number)
     bench.write("runs/0/odd", b"odd")
     bench.write("runs/1/large", bytes(INLINE_BYTES_MAX + 1))
-    accept_file = bench.depot.accept_file
+    accept_file = bench.blobstore.accept_file
 
     def accepted(relpath: str, *args: Any, **more: Any) -> Accepted:
         if relpath.endswith("odd"):
             raise KeyError("nobody expected this")
         return accept_file(relpath, *args, **more)
 
-    bench.depot.accept_file = accepted  # type: ignore[method-assign]
+    bench.blobstore.accept_file = accepted  # type: ignore[method-assign]
     events: list[Event] = []
     reports: list[Report] = []
 
     async def story() -> None:
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         with Counting() as threads:
-            taking = Intake(
-                *("here", bench.root, lambda: FLEET, bench.depot, cast(Manifest, Empty()), threads),
+            taking = Ingestor(
+                *("here", bench.root, lambda: FLEET, bench.blobstore, cast(Manifest, Empty()), threads),
                 *(events.append, reports.append, lambda: True, lambda: (1, answer)),
             )
             await taking.start()
@@ -124,18 +124,18 @@ def test_what_only_a_dead_member_had_recorded_is_taken_in_and_outranks_nothing(
     dead.live("run/runs/best")
     accepted = dead.puts["run/runs/best"].place
     assert accepted is not None
-    dead.bench.depot.recorded(accepted)
+    dead.bench.blobstore.recorded(accepted)
     for claim in dead.bench.store.claims.iterdir():
         os.utime(claim, (ingestors.LONG_AGO, ingestors.LONG_AGO))
     survivor.live("run/runs/best")
     assert not survivor.puts["run/runs/best"].known
 
 
-def idle(bench: Bench, events: list[Event], threads: ThreadPoolExecutor) -> Intake:
+def idle(bench: Bench, events: list[Event], threads: ThreadPoolExecutor) -> Ingestor:
     """An intake that does what it is told, and watches nothing."""
     answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-    return Intake(
-        *("here", bench.root, lambda: FLEET, bench.depot, cast(Manifest, Empty()), threads),
+    return Ingestor(
+        *("here", bench.root, lambda: FLEET, bench.blobstore, cast(Manifest, Empty()), threads),
         *(events.append, lambda report: None, lambda: True, lambda: (1, answer)),
     )
 
@@ -176,8 +176,8 @@ def test_nor_is_a_large_file_that_is_found_while_its_record_is_on_its_way_to_the
     size = 2 * INLINE_BYTES_MAX
     status = bench.write("runs/a", bytes(size)).stat()
     found = Found("checkpoint", "runs/a", status.st_dev, status.st_ino, size, status.st_mtime_ns, 0o644, live=True)
-    accept = bench.depot.accept_file
-    bench.depot.accept_file = lambda path, stamp, **_: accept(path, stamp, copy_max_bytes=0)  # type: ignore[method-assign, assignment, misc]
+    accept = bench.blobstore.accept_file
+    bench.blobstore.accept_file = lambda path, stamp, **_: accept(path, stamp, copy_max_bytes=0)  # type: ignore[method-assign, assignment, misc]
 
     async def story() -> None:
         with ThreadPoolExecutor(1) as threads:
@@ -213,7 +213,7 @@ def test_what_was_not_taken_in_is_taken_when_it_is_found_again(tmp_path: Path) -
 def test_a_second_name_that_was_let_go_is_withdrawn_though_the_word_of_who_did_it_was_lost(tmp_path: Path) -> None:
     bench, events = Bench(tmp_path), list[Event]()
     held = Place(held_path(b"d" * 32, "here", 1), b"d" * 32, 1, 1, 1, 1)
-    bench.depot.let_go(held.path)
+    bench.blobstore.let_go(held.path)
 
     async def story() -> None:
         with ThreadPoolExecutor(1) as threads:

@@ -29,7 +29,7 @@ def test_a_name_that_we_gave_is_no_news_but_all_that_a_user_does_there_is(tmp_pa
     theirs, ours = bench.write("theirs", b"a user's"), bench.root / "best.pth"
 
     async def story():
-        watches = Watches(str(bench.root), bench.depot.is_own_link)
+        watches = Watches(str(bench.root), bench.blobstore.is_own_link)
         watches.open()
         watches.watch("", modifications=False)
         bench.publish(bench.arrive(b"weights"), "best.pth")

@@ -86,7 +86,7 @@ def test_a_stored_checkpoint_is_not_replaced_when_the_target_of_its_link_is_dele
     checkpoint(node, "{cache}/blobs/0a1b")
     node.live(NAME)
     shutil.rmtree(node.root.parent / "cache")
-    node.live(until_then=lambda: node.intake is not None and STEP in node.intake.folders._settled)
+    node.live(until_then=lambda: node.ingestor is not None and STEP in node.ingestor.folders._settled)
     assert list(node.puts) == []
 
 

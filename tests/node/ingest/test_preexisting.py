@@ -17,11 +17,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.ingest import ingestor, initial_scan, provenance, scan, watcher
-from node.ingest.preexisting import Latecomers
+from node.ingest.preexisting import PreexistingFiles
 from node.ingest.stability import FileIdentity
 from protocol.fleet import DEFAULT_KINDS, Kind
 from protocol.values import Place
-from storage.errors import StorageFailed
+from storage.errors import StorageFailedError
 from tests.support.ingestors import FLEET, LONG_AGO, Node
 
 
@@ -205,11 +205,11 @@ def test_a_file_that_cannot_be_taken_in_is_told_of_once(node: Node, monkeypatch:
     free = count(1)
 
     def full(path: str, *asked: object, **more: object) -> None:
-        raise StorageFailed(f"the disk has {next(free)} bytes free")
+        raise StorageFailedError(f"the disk has {next(free)} bytes free")
 
     node.old("runs/epoch-1")
     monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)
-    monkeypatch.setattr(node.bench.depot, "accept_file", full)
+    monkeypatch.setattr(node.bench.blobstore, "accept_file", full)
     tries: list[None] = []
     node.live(until_then=lambda: (tries.append(None), len(tries) > 50)[1])
     assert [report.message for report in node.reports] == ["runs/epoch-1 was not accepted: the disk has 1 bytes free"]
@@ -229,7 +229,7 @@ def test_a_manifest_that_cannot_be_read_for_a_moment_ends_no_taking_in(
     node.old("runs/epoch-1")
     monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)
     monkeypatch.setattr(node.memory, "place", unreadable)
-    node.live("run/runs/epoch-1", until_then=lambda: bool(node.intake and [ended.extend(node.intake.ended())]))
+    node.live("run/runs/epoch-1", until_then=lambda: bool(node.ingestor and [ended.extend(node.ingestor.ended())]))
     assert (problems, ended) == ([], [])
 
 
@@ -242,7 +242,7 @@ def test_a_file_that_cannot_be_looked_up_now_is_looked_at_again(tmp_path: Path) 
 
 
 def test_a_folder_that_was_read_is_noted_at_once_though_a_file_of_it_still_waits() -> None:
-    late = Latecomers.all_there_is(5)
+    late = PreexistingFiles.all_there_is(5)
     late.scanned({}, ["private"], True, 8)
     late.noted = late.to_note()
     late.scanned({"private/old": FileIdentity(1, 1, 1, 1)}, [], True, 8)
@@ -259,8 +259,8 @@ def test_a_file_that_a_thread_finds_taken_in_while_the_note_is_written_does_not_
             late.taken_in("a")
             return super().__iter__()
 
-    late = Latecomers(5, {"a": State((1, 1)), "b": (2, 2)})
-    assert Latecomers.read(late.note()).files == {"a": (1, 1), "b": (2, 2)}
+    late = PreexistingFiles(5, {"a": State((1, 1)), "b": (2, 2)})
+    assert PreexistingFiles.read(late.note()).files == {"a": (1, 1), "b": (2, 2)}
     assert late.files == {"b": (2, 2)}
 
 
@@ -273,9 +273,9 @@ STATES = st.builds(FileIdentity, st.just(1), st.just(1), TIMES, TIMES)
 def test_a_note_tells_the_next_life_what_this_one_knew(
     old: dict[str, FileIdentity], unread: set[str], complete: bool, asked: dict[str, FileIdentity]
 ) -> None:
-    late = Latecomers.all_there_is(5)
+    late = PreexistingFiles.all_there_is(5)
     late.scanned(old, unread, complete, 8)
-    read = Latecomers.read(late.note())
+    read = PreexistingFiles.read(late.note())
     for path, state in {**asked, **old}.items():
         said = late.include(path, state.size_bytes, state.mtime_ns, 8)
         assert read.include(path, state.size_bytes, state.mtime_ns, 8) == said
@@ -289,4 +289,4 @@ def test_a_note_tells_the_next_life_what_this_one_knew(
 
 @given(st.text())
 def test_a_note_of_anything_else_names_nobody(text: str) -> None:
-    assert not Latecomers.read(text).include("a", 1, 1, 2) or text.startswith("[")
+    assert not PreexistingFiles.read(text).include("a", 1, 1, 2) or text.startswith("[")

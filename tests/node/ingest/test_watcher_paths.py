@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import node.ingest.scan
-from node.ingest.patterns import KindPatterns, PatternRefused
+from node.ingest.patterns import InvalidPatternError, KindPatterns
 from node.ingest.watcher import Watcher
 from tests.support.watched_folders import (  # noqa: F401 - fixtures
     PATTERNS,
@@ -166,7 +166,7 @@ def test_folders_that_cannot_hold_a_match_are_left_alone() -> None:
 
 @pytest.mark.parametrize("glob", ["", "/abs/*", "a/../b", "a//b", "./a", ".spore/*", "peers/**", "a[z-a]"])
 def test_a_glob_that_cannot_be_meant_is_refused_with_a_sentence(glob: str) -> None:
-    with pytest.raises(PatternRefused, match="pattern"):
+    with pytest.raises(InvalidPatternError, match="pattern"):
         KindPatterns({"kind": [glob]})
 
 

@@ -19,7 +19,7 @@ from protocol.fleet import Host, Kind
 from protocol.names import called, folder_name
 from protocol.values import OPEN_MARK
 from storage.archive.tree import Tree
-from storage.blobstore.blobstore import Depot
+from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.ingest import Accepted
 from tests.support.checkpoints import COMPLETE, EXIT, STATE, WEIGHTS, wandb_log
 from tests.support.folders import read_folder, write_folder
@@ -66,7 +66,7 @@ def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node
     node.without_folders = ()
 
     def save() -> bool:
-        watcher = node.intake.watcher if node.intake is not None else None
+        watcher = node.ingestor.watcher if node.ingestor is not None else None
         if watcher is not None and "checkpoints/run" in watcher.units.found and not (run / "checkpoint-500").exists():
             write_folder(run / "checkpoint-500", FILES)
         return folder_name("checkpoint/checkpoints/run/checkpoint-500") in node.puts
@@ -83,13 +83,13 @@ def test_a_checkpoint_beside_an_older_model_is_an_artifact_of_its_own(node: Node
     ],
 )
 def test_nothing_is_taken_from_a_folder_that_is_renamed_when_it_is_complete(
-    node: Node, draft: str, path: str, inside: str
+    node: Node, temp_file: str, path: str, inside: str
 ) -> None:
-    writer = "Orbax" if "orbax" in draft else "Hugging Face Trainer"
-    half = write_folder(node.root / "checkpoints" / draft, COMPLETE[writer][1] | {inside: STATE})
+    writer = "Orbax" if "orbax" in temp_file else "Hugging Face Trainer"
+    half = write_folder(node.root / "checkpoints" / temp_file, COMPLETE[writer][1] | {inside: STATE})
 
     def rename() -> bool:
-        if half.exists() and node.lacks(f"checkpoints/{draft}") == "is incomplete: its name is a temporary one":
+        if half.exists() and node.lacks(f"checkpoints/{temp_file}") == "is incomplete: its name is a temporary one":
             half.rename(node.root / path)
         return folder_name(f"checkpoint/{path}") in node.puts
 
@@ -169,7 +169,7 @@ def test_a_manifest_that_cannot_be_read_for_a_moment_does_not_end_the_taking_in_
     ended: list[str] = []
 
     def taken_in() -> bool:
-        ended.extend(node.intake.ended() if node.intake is not None else ())
+        ended.extend(node.ingestor.ended() if node.ingestor is not None else ())
         return bool(ended) or NAME in node.puts
 
     node.live(known=False, until_then=taken_in)
@@ -229,13 +229,13 @@ def test_a_checkpoint_that_is_half_deleted_is_no_new_version(node: Node, killed:
 def test_what_its_trainer_deletes_while_it_is_read_is_kept(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """It lay there at the start, and `save_total_limit=1` takes it away: by then its files have names of ours."""
 
-    def accept(depot: Depot, path: str, found: Tree, *, take_over: bool) -> Accepted:
-        accepted = accept_folder(depot, path, found, take_over=take_over)
+    def accept(blobstore: BlobStore, path: str, found: Tree, *, take_over: bool) -> Accepted:
+        accepted = accept_folder(blobstore, path, found, take_over=take_over)
         shutil.rmtree(node.root / path)
         return accepted
 
-    accept_folder = Depot.accept_folder
-    monkeypatch.setattr(Depot, "accept_folder", accept)
+    accept_folder = BlobStore.accept_folder
+    monkeypatch.setattr(BlobStore, "accept_folder", accept)
     write_folder(node.root / STEP, FILES)
     node.live(NAME)
 
@@ -296,12 +296,12 @@ def test_what_a_running_program_has_written_is_copied_when_somebody_asks(node: N
     digests: list[bytes] = []
 
     async def ask() -> None:
-        assert node.intake is not None
+        assert node.ingestor is not None
         for line in ("1\n", "2\n"):
             with log.open("a") as file:
                 file.write(line)
                 file.flush()
-                assert await look(node.intake, asyncio.get_running_loop().time() + 60) == {}
+                assert await look(node.ingestor, asyncio.get_running_loop().time() + 60) == {}
                 digests.append(node.puts[folder_name(f"checkpoint/{path}")].digest)
 
     asked: list[asyncio.Task[None]] = []

@@ -288,7 +288,7 @@ def test_no_folder_is_mirrored_into_itself(here: Path) -> None:
 
 
 def test_what_another_sender_has_read_is_used_only_while_the_file_is_unchanged(here: Path) -> None:
-    source, recent = tree.Tree(str(here)), tree.Recent()
+    source, recent = tree.Tree(str(here)), tree.RecentChanges()
     source.look()
     recent.keep(source.entries["a"], "digest", b"one")
     with source.open() as folder:

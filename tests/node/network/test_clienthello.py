@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from node.network.clienthello import HELLO_BYTES_MAX, ClientHello, HelloRefused, parse
+from node.network.clienthello import HELLO_BYTES_MAX, ClientHello, HelloRejectedError, parse
 
 
 def real_hello(*alpn: str, server_name: str | None = None) -> bytes:
@@ -72,7 +72,7 @@ def test_what_follows_the_hello_is_left_alone() -> None:
     ],
 )
 def test_other_openings_are_refused_with_a_reason(opening: bytes, reason: str) -> None:
-    with pytest.raises(HelloRefused) as refusal:
+    with pytest.raises(HelloRejectedError) as refusal:
         parse(opening)
     assert refusal.value.reason == reason
 
@@ -80,7 +80,7 @@ def test_other_openings_are_refused_with_a_reason(opening: bytes, reason: str) -
 def test_a_hello_that_never_ends_is_refused_at_the_bound() -> None:
     endless = in_records(b"\x16\x03\x01\x00\x00" + b"\x01\x00\x3f\xf0" + bytes(HELLO_BYTES_MAX), 1)
     assert parse(endless[: HELLO_BYTES_MAX - 1]) is None
-    with pytest.raises(HelloRefused, match="longer than"):
+    with pytest.raises(HelloRejectedError, match="longer than"):
         parse(endless[:HELLO_BYTES_MAX])
 
 
@@ -90,7 +90,7 @@ def test_any_bytes_are_a_hello_or_refused_or_waited_for(content: bytes) -> None:
     for opening in (content, b"\x16\x03\x01" + len(content).to_bytes(2, "big") + content):
         try:
             found = parse(opening)
-        except HelloRefused:
+        except HelloRejectedError:
             continue
         assert found is None or isinstance(found, ClientHello)
 
@@ -101,6 +101,6 @@ def test_a_hello_with_any_byte_changed_breaks_nothing(position: int, value: int)
     changed[position] = value
     try:
         found = parse(bytes(changed))
-    except HelloRefused:
+    except HelloRejectedError:
         return
     assert found is None or isinstance(found, ClientHello)

@@ -15,7 +15,7 @@ from node.network.listener import BULK_ALPN, Listener, ListenError
 from node.pki.certificates import DAY_SECONDS
 from node.pki.identity import Identity
 from node.pki.rejection_log import RefusalLog
-from node.pki.renewal import RenewalFailed, renew_certificate
+from node.pki.renewal import RenewalFailedError, renew_certificate
 from node.pki.tls import JOIN_ALPN, unverified_join_context
 from protocol.effects import Report
 from tests.support.net import (
@@ -393,10 +393,10 @@ def test_a_renewal_that_no_issuer_grants_keeps_the_old_certificate(a: Identity, 
                 ([("c", free)], "this node is no issuer"),
                 ([("a", free)], "the node expected at this address is 'a'"),
             ]:
-                with pytest.raises(RenewalFailed, match=words):
+                with pytest.raises(RenewalFailedError, match=words):
                     await asyncio.to_thread(renew_certificate, member.contexts, issuers, now=NOW + 1)
             issuer.revocations["b"] = NOW + 1
-            with pytest.raises(RenewalFailed, match="its log says why"):
+            with pytest.raises(RenewalFailedError, match="its log says why"):
                 await asyncio.to_thread(renew_certificate, member.contexts, [("a", issuer.address)], now=NOW + 10)
             assert member.contexts.identity == b
 

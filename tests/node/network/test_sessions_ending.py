@@ -163,8 +163,8 @@ def test_an_oversized_frame_ends_the_session_and_the_largest_allowed_one_does_no
     async def story() -> None:
         async with Node(a) as first, raw_session(first, b) as large:
             await large.send_bytes(hello_frame())
-            room = wire.MESSAGE_BYTES_MAX - len(msgpack.packb([wire.VERSION, 77, b""])) - 3  # a longer length field
-            frame = msgpack.packb([wire.VERSION, 77, bytes(room)])
+            space = wire.MESSAGE_BYTES_MAX - len(msgpack.packb([wire.VERSION, 77, b""])) - 3  # a longer length field
+            frame = msgpack.packb([wire.VERSION, 77, bytes(space)])
             assert len(frame) == wire.MESSAGE_BYTES_MAX
             await large.send_bytes(frame)
             await until(lambda: first.told("refused-unknown-message"))

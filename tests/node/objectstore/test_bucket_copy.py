@@ -17,7 +17,7 @@ from node.objectstore.values import BucketError, InMemory
 from protocol.chunks import CHUNK_BYTES, Hasher, digest_of
 from protocol.values import NO_DIGEST, Record, RecordKey, State
 from storage.blobstore.blobs import InlineBlob
-from storage.errors import BlobChanged
+from storage.errors import BlobChangedError
 from tests.support.buckets import STORES, Store
 from tests.support.gates import Asked, Reply
 
@@ -143,7 +143,7 @@ def test_bytes_that_have_rotted_are_not_given_out() -> None:
     leaves, view = hasher.finish()[2], memoryview(bytearray(CHUNK_BYTES + 9))
     assert CheckedBytes(InlineBlob(content), leaves).read_into(view, CHUNK_BYTES - 2) == CHUNK_BYTES + 7
     assert view[: CHUNK_BYTES + 7] == content[CHUNK_BYTES - 2 :]
-    with pytest.raises(BlobChanged):
+    with pytest.raises(BlobChangedError):
         CheckedBytes(InlineBlob(content[:-1] + bytes([content[-1] ^ 1])), leaves).read_into(view, CHUNK_BYTES)
 
 

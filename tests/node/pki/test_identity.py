@@ -29,7 +29,7 @@ from node.pki.certificates import (
     renewal_due,
 )
 from node.pki.identity import Identity, IdentityError, begin_join, init_identity, install_identity, replace_certificate
-from protocol.names import NameRefused
+from protocol.names import InvalidNameError
 
 NOW = 1_800_000_000
 
@@ -92,7 +92,7 @@ def test_node_ids_that_are_no_host_names_get_a_certificate_without_one() -> None
 def test_an_unusable_node_name_is_never_certified(node: str) -> None:
     ca_key, ca_pem = create_ca("fleet", now=NOW)
     csr = create_csr("a1")[1]
-    with pytest.raises(NameRefused, match="not usable"):
+    with pytest.raises(InvalidNameError, match="not usable"):
         issue(ca_key, ca_pem, csr, node, ephemeral=False, now=NOW)
 
 

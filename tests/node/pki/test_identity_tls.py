@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from node.pki.admission import PeerRefused, check_peer, explain_handshake_error
+from node.pki.admission import PeerRejectedError, check_peer, explain_handshake_error
 from node.pki.certificates import BACKDATED_SECONDS, DAY_SECONDS, create_csr, describe
 from node.pki.identity import Identity, IdentityError, begin_join, init_identity, install_identity, replace_certificate
 from node.pki.tls import (
@@ -197,7 +197,7 @@ def test_a_revoked_node_is_refused_from_the_next_handshake_on_and_may_join_anew(
 
 def test_a_listener_that_is_not_who_was_dialled_is_misnamed(a: Node, b: Node) -> None:
     meeting = meet(a.contexts.server(ALPN), b.contexts.client(ALPN))
-    with pytest.raises(PeerRefused, match="the node expected at this address is 'c'") as refused:
+    with pytest.raises(PeerRejectedError, match="the node expected at this address is 'c'") as refused:
         b.contexts.check(meeting.seen_by_client, "c")
     assert refused.value.reason == "misnamed"
 
@@ -212,10 +212,10 @@ def test_a_client_without_a_certificate_is_anonymous(a: Node) -> None:
 
 
 def test_a_certificate_that_is_no_nodes_is_foreign_although_our_authority_signed_it(a: Node) -> None:
-    with pytest.raises(PeerRefused) as refused:
+    with pytest.raises(PeerRejectedError) as refused:
         a.contexts.check(a.identity.ca_pem)
     assert refused.value.reason == "foreign"
-    with pytest.raises(PeerRefused, match="of another cluster than 'other'") as refused:
+    with pytest.raises(PeerRejectedError, match="of another cluster than 'other'") as refused:
         check_peer(a.identity.certificate_pem, expected_node=None, cluster="other", now=NOW, revocations={})
     assert refused.value.reason == "foreign"
 
@@ -299,7 +299,7 @@ def test_a_joiner_fetches_the_authority_then_speaks_only_to_the_pinned_issuer(tm
     assert meet(b.contexts.join_server(), pinned).client_says[0] == "misnamed"
     other = Node(init_identity(tmp_path / "x", "fleet", "a", now=NOW))
     assert meet(other.contexts.join_server(), pinned).client_says[0] == "foreign"
-    with pytest.raises(PeerRefused, match="is not the token's") as refused:
+    with pytest.raises(PeerRejectedError, match="is not the token's") as refused:
         pinned_join_context(other.identity.ca_pem, a.identity.ca_pin, "a", lambda: NOW)
     assert refused.value.reason == "foreign"
 
@@ -332,7 +332,7 @@ def test_asyncio_sees_a_refused_peer_as_a_failed_handshake_with_the_whole_senten
 
     served: list[str] = []
     error = asyncio.run(accept(lambda _reader, _writer: served.append("served")))
-    assert isinstance(error, PeerRefused)
+    assert isinstance(error, PeerRejectedError)
     assert explain_handshake_error(error).reason == "revoked"
     assert not served
 
@@ -403,14 +403,14 @@ def test_renewal_while_other_threads_connect_disturbs_none_of_them(a: Node, b: N
         (ssl.SSLEOFError(), "closed"),
         (TimeoutError(), "timeout"),
         (OSError(5, "Input/output error"), "other"),
-        (PeerRefused("revoked", "because"), "revoked"),
+        (PeerRejectedError("revoked", "because"), "revoked"),
     ],
 )
 def test_every_failure_of_a_handshake_gets_a_reason_and_a_sentence(error: OSError, reason: str) -> None:
     fault = explain_handshake_error(error)
     assert fault.reason == reason
     assert fault.sentence
-    assert str(PeerRefused("revoked", "because")) == "because"
+    assert str(PeerRejectedError("revoked", "because")) == "because"
 
 
 def test_a_stolen_certificate_without_its_key_is_of_no_use(tmp_path: Path, a: Node, b: Node) -> None:

@@ -14,7 +14,15 @@ from hypothesis import strategies as st
 
 from node.pki.certificates import csr_key_sha256
 from node.pki.identity import begin_join, init_identity, install_identity
-from node.pki.tokens import BOOK_FILE, Token, TokenBook, TokenBookDamaged, TokenError, TokenRefused, parse_token
+from node.pki.tokens import (
+    BOOK_FILE,
+    Token,
+    TokenError,
+    TokenRejectedError,
+    TokenStore,
+    TokenStoreDamagedError,
+    parse_token,
+)
 
 NOW = 1_800_000_000
 PIN = "ab" * 32
@@ -22,12 +30,12 @@ KEY = "cd" * 32
 
 
 @pytest.fixture
-def book(tmp_path: Path) -> TokenBook:
-    return TokenBook(tmp_path / BOOK_FILE)
+def book(tmp_path: Path) -> TokenStore:
+    return TokenStore(tmp_path / BOOK_FILE)
 
 
 def create(
-    book: TokenBook,
+    book: TokenStore,
     *,
     ttl_seconds: float = 3600,
     uses: int = 1,
@@ -41,20 +49,20 @@ def create(
 
 
 def redeem(
-    book: TokenBook, token: Token, node: str = "b1", *, key: str = KEY, listed: bool = True, now: float = NOW
+    book: TokenStore, token: Token, node: str = "b1", *, key: str = KEY, listed: bool = True, now: float = NOW
 ) -> tuple[bool, bool]:
     with book.redeem(token.token_id, token.secret, node, key, listed=listed, now=now) as grant:
         return grant.ephemeral, grant.repeated
 
 
-def refusal(book: TokenBook, token: Token, node: str = "b1", **terms: object) -> str:
-    with pytest.raises(TokenRefused) as refused:
+def refusal(book: TokenStore, token: Token, node: str = "b1", **terms: object) -> str:
+    with pytest.raises(TokenRejectedError) as refused:
         redeem(book, token, node, **terms)  # type: ignore[arg-type]
     assert "`" in str(refused.value) or "again" in str(refused.value), "the sentence says what to do"
     return refused.value.reason
 
 
-def test_a_token_is_one_word_that_says_everything_a_joiner_needs(book: TokenBook) -> None:
+def test_a_token_is_one_word_that_says_everything_a_joiner_needs(book: TokenStore) -> None:
     addresses = ("10.0.0.5:7946", "[fd00::1]:7946", "gpu-7.example.com:1")
     token = create(book, ephemeral=True, addresses=addresses)
     word = token.encode()
@@ -65,7 +73,7 @@ def test_a_token_is_one_word_that_says_everything_a_joiner_needs(book: TokenBook
     assert len(create(book).encode()) < 200
 
 
-def test_spaces_line_breaks_and_quotes_from_copying_are_forgiven(book: TokenBook) -> None:
+def test_spaces_line_breaks_and_quotes_from_copying_are_forgiven(book: TokenStore) -> None:
     token = create(book)
     word = token.encode()
     assert parse_token(f"  {word[:80]}\n  {word[80:]}\r\n") == token
@@ -73,11 +81,11 @@ def test_spaces_line_breaks_and_quotes_from_copying_are_forgiven(book: TokenBook
         assert parse_token(quoted) == token
 
 
-def test_a_token_does_not_show_its_secret_in_logs(book: TokenBook) -> None:
+def test_a_token_does_not_show_its_secret_in_logs(book: TokenStore) -> None:
     assert "secret" not in repr(create(book))
 
 
-def test_a_cut_or_mistyped_token_is_refused_at_every_place(book: TokenBook) -> None:
+def test_a_cut_or_mistyped_token_is_refused_at_every_place(book: TokenStore) -> None:
     word = create(book).encode()
     for end in range(len(word)):
         with pytest.raises(TokenError):
@@ -95,7 +103,7 @@ def test_arbitrary_text_is_no_token_and_raises_nothing_else(text: str) -> None:
             parse_token(word)
 
 
-def test_a_joiner_with_a_hostile_word_gets_no_unusable_address(book: TokenBook) -> None:
+def test_a_joiner_with_a_hostile_word_gets_no_unusable_address(book: TokenStore) -> None:
     good = create(book)
     for address in ("", "host", "host:0", "host:70000", "ho st:1", "fe80::1:7946", "u@h:1", "h/x:1", "x" * 300 + ":1"):
         hostile = Token((address,), good.ca_pin, good.token_id, good.secret, "c", "a1", NOW, False)
@@ -103,14 +111,14 @@ def test_a_joiner_with_a_hostile_word_gets_no_unusable_address(book: TokenBook) 
             parse_token(hostile.encode())
 
 
-def test_a_token_lets_in_as_often_as_it_says_and_no_more(book: TokenBook) -> None:
+def test_a_token_lets_in_as_often_as_it_says_and_no_more(book: TokenStore) -> None:
     token = create(book, uses=2)
     assert redeem(book, token, "b1") == (False, False)
     assert redeem(book, token, "b2") == (False, False)
     assert refusal(book, token, "b3") == "used_up"
 
 
-def test_the_same_joiner_asking_again_takes_no_second_use(book: TokenBook) -> None:
+def test_the_same_joiner_asking_again_takes_no_second_use(book: TokenStore) -> None:
     token = create(book, uses=1)
     assert redeem(book, token, "b1") == (False, False)
     assert redeem(book, token, "b1") == (False, True)
@@ -119,37 +127,37 @@ def test_the_same_joiner_asking_again_takes_no_second_use(book: TokenBook) -> No
     assert refusal(book, token, "b1", now=NOW + 3601) == "expired"
 
 
-def test_expired_unknown_and_wrong_tokens_are_refused_each_with_its_reason(tmp_path: Path, book: TokenBook) -> None:
+def test_expired_unknown_and_wrong_tokens_are_refused_each_with_its_reason(tmp_path: Path, book: TokenStore) -> None:
     token = create(book)
     wrong = Token(token.addresses, PIN, token.token_id, bytes(32), "my-fleet", "a1", token.expires_at, False)
     assert refusal(book, token, now=NOW + 3601) == "expired"
-    assert refusal(TokenBook(tmp_path / "other.json"), token) == "unknown"
+    assert refusal(TokenStore(tmp_path / "other.json"), token) == "unknown"
     assert refusal(book, wrong) == "wrong_secret"
     assert refusal(book, wrong, now=NOW + 3601) == "wrong_secret"
     assert redeem(book, token, now=NOW + 3600) == (False, False)
 
 
-def test_a_name_outside_the_hosts_file_needs_an_ephemeral_token_and_takes_no_use(book: TokenBook) -> None:
+def test_a_name_outside_the_hosts_file_needs_an_ephemeral_token_and_takes_no_use(book: TokenStore) -> None:
     token = create(book)
     assert refusal(book, token, "vast-1", listed=False) == "unlisted"
     assert redeem(book, token, "b1") == (False, False)
     assert redeem(book, create(book, ephemeral=True), "vast-1", listed=False) == (True, False)
 
 
-def test_the_book_survives_a_restart_and_holds_no_secret(tmp_path: Path, book: TokenBook) -> None:
+def test_the_book_survives_a_restart_and_holds_no_secret(tmp_path: Path, book: TokenStore) -> None:
     token = create(book, uses=2)
     redeem(book, token, "b1")
     path = tmp_path / BOOK_FILE
     assert token.secret.hex() not in path.read_text()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    reopened = TokenBook(path)
+    reopened = TokenStore(path)
     assert redeem(reopened, token, "b1") == (False, True)
     assert redeem(reopened, token, "b2") == (False, False)
     assert refusal(reopened, token, "b3") == "used_up"
 
 
 def test_a_use_that_cannot_be_written_down_is_not_granted_and_not_taken(
-    book: TokenBook, monkeypatch: pytest.MonkeyPatch
+    book: TokenStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = create(book)
 
@@ -163,13 +171,13 @@ def test_a_use_that_cannot_be_written_down_is_not_granted_and_not_taken(
     assert redeem(book, token) == (False, False)
 
 
-def test_joins_at_the_same_moment_never_take_more_uses_than_there_are(tmp_path: Path, book: TokenBook) -> None:
+def test_joins_at_the_same_moment_never_take_more_uses_than_there_are(tmp_path: Path, book: TokenStore) -> None:
     token = create(book, uses=5)
 
     def join(number: int) -> bool:
         try:
-            redeem(TokenBook(tmp_path / BOOK_FILE), token, f"b{number}")
-        except TokenRefused:
+            redeem(TokenStore(tmp_path / BOOK_FILE), token, f"b{number}")
+        except TokenRejectedError:
             return False
         return True
 
@@ -178,7 +186,7 @@ def test_joins_at_the_same_moment_never_take_more_uses_than_there_are(tmp_path: 
 
 
 def test_expired_tokens_are_forgotten_after_a_week_and_the_number_is_bounded(
-    tmp_path: Path, book: TokenBook, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, book: TokenStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.pki.tokens.TOKENS_MAX", 2)
     old = create(book, ttl_seconds=60)
@@ -201,7 +209,7 @@ def test_expired_tokens_are_forgotten_after_a_week_and_the_number_is_bounded(
         ({"addresses": ("nonsense",)}, "write host:port"),
     ],
 )
-def test_unreasonable_terms_make_no_token(book: TokenBook, terms: dict[str, object], sentence: str) -> None:
+def test_unreasonable_terms_make_no_token(book: TokenStore, terms: dict[str, object], sentence: str) -> None:
     with pytest.raises(TokenError, match=sentence):
         create(book, **terms)  # type: ignore[arg-type]
 
@@ -209,27 +217,27 @@ def test_unreasonable_terms_make_no_token(book: TokenBook, terms: dict[str, obje
 @pytest.mark.parametrize(
     "content", ["", "{}", "[]", '{"tokens": {"a": {}}}', '{"tokens": {"a": 1}}', '{"tokens": []}', "\x00\xff"]
 )
-def test_a_damaged_book_grants_nothing_and_says_so(tmp_path: Path, book: TokenBook, content: str) -> None:
+def test_a_damaged_book_grants_nothing_and_says_so(tmp_path: Path, book: TokenStore, content: str) -> None:
     token = create(book)
     (tmp_path / BOOK_FILE).write_text(content)
-    with pytest.raises(TokenBookDamaged, match="is damaged: remove it"):
+    with pytest.raises(TokenStoreDamagedError, match="is damaged: remove it"):
         redeem(book, token)
 
 
-def test_a_book_with_a_field_of_the_wrong_kind_is_damaged(tmp_path: Path, book: TokenBook) -> None:
+def test_a_book_with_a_field_of_the_wrong_kind_is_damaged(tmp_path: Path, book: TokenStore) -> None:
     token = create(book)
     path = tmp_path / BOOK_FILE
     for name, value in (("uses_left", "9"), ("ephemeral", "yes"), ("salt", "zz"), ("check", 1), ("joins", [1])):
         written = json.loads(path.read_text())
         written["tokens"][token.token_id][name] = value
         (tmp_path / "copy.json").write_text(json.dumps(written))
-        with pytest.raises(TokenBookDamaged):
-            redeem(TokenBook(tmp_path / "copy.json"), token)
+        with pytest.raises(TokenStoreDamagedError):
+            redeem(TokenStore(tmp_path / "copy.json"), token)
 
 
 def test_the_whole_way_from_token_to_identity_is_crash_safe_for_the_joiner(tmp_path: Path) -> None:
     issuer = init_identity(tmp_path / "a", "my-fleet", "a1", now=NOW)
-    book = TokenBook(issuer.folder / BOOK_FILE)
+    book = TokenStore(issuer.folder / BOOK_FILE)
     word = book.create(
         ttl_seconds=3600,
         uses=1,

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from node.enrollment.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRefused, JoinRequest, Standing
+from node.enrollment.issuer import FAILURES_PER_ADDRESS_MAX, Issuer, JoinRejectedError, JoinRequest, Standing
 from node.enrollment.join import HOSTS_FILE, Joined, JoinError, join_cluster
 from node.pki.certificates import DAY_SECONDS, create_csr
 from node.pki.identity import Identity, IdentityError, begin_join
 from node.pki.tls import join_server_context, unverified_join_context
-from node.pki.tokens import BOOK_FILE, TokenBook, parse_token
+from node.pki.tokens import BOOK_FILE, TokenStore, parse_token
 from tests.support.net import NOW, Node, get, issuer_identity, plain_socket, read_to_end, run, until
 
 
@@ -116,7 +116,7 @@ def test_every_refusal_of_the_issuer_is_a_sentence_and_leaves_no_identity(a: Ide
             old = issuer.token(ttl_seconds=60)
             issuer.now = NOW + 61
             assert "the token has expired: make a new one" in await refused(old, tmp_path / "f", "c")
-            elsewhere = TokenBook(tmp_path / "other.json").create(
+            elsewhere = TokenStore(tmp_path / "other.json").create(
                 ttl_seconds=60,
                 uses=1,
                 ephemeral=False,
@@ -435,7 +435,7 @@ def test_an_issuer_whose_disk_fails_says_so_and_takes_no_use_of_the_token(a: Ide
 
 
 def test_the_issuer_decides_alone_with_its_book_and_its_clock(a: Identity, tmp_path: Path) -> None:
-    book = TokenBook(tmp_path / "book.json")
+    book = TokenStore(tmp_path / "book.json")
     token = parse_token(
         book.create(
             ttl_seconds=60,
@@ -456,7 +456,7 @@ def test_the_issuer_decides_alone_with_its_book_and_its_clock(a: Identity, tmp_p
     assert issuer.join(request)
     assert issuer.join(request)  # asked again with the same key: the same join
     other = JoinRequest(token.token_id, token.secret, "b", create_csr("b")[1])
-    with pytest.raises(JoinRefused, match="no uses left"):
+    with pytest.raises(JoinRejectedError, match="no uses left"):
         issuer.join(other)
 
 

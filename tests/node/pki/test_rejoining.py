@@ -61,7 +61,7 @@ def put(world: World, node: SimNode, name: str, number: int) -> None:
 
 
 def versions(node: SimNode, name: str) -> tuple[Record, ...]:
-    return node.disk.catalogue.versions(name)
+    return node.disk.catalog.versions(name)
 
 
 def away_node(world: World) -> SimNode:
@@ -85,14 +85,14 @@ def test_a_node_that_joins_anew_brings_nothing_back_to_life_and_delivers_what_it
     away_node(world).disk.forget_cluster()
     away_node(world).start()
     world.schedule.run_until(world.schedule.now_ms + 90_000)
-    assert {node.disk.catalogue.sketch().fold() for node in world.nodes.values()} == {
-        away_node(world).disk.catalogue.sketch().fold()
+    assert {node.disk.catalog.sketch().fold() for node in world.nodes.values()} == {
+        away_node(world).disk.catalog.sketch().fold()
     }
     for node in world.nodes.values():
         assert versions(node, GONE) == ()
         assert [record.name for record in versions(node, LATE)] == [LATE]
         assert [record.name for record in versions(node, KEPT)] == [KEPT]
-    holders = {holding.node for holding in away_node(world).disk.catalogue.holdings(bytes([2]) * 32)}
+    holders = {holding.node for holding in away_node(world).disk.catalog.holdings(bytes([2]) * 32)}
     assert away_node(world).name in holders  # its file was not fetched again, and counts again
     assert sum(node.store.holds(bytes([3]) * 32) for node in world.nodes.values()) >= 3
     assert world.oracle.violations == []

@@ -15,7 +15,7 @@ from node.preemption.gcp import Gcp
 from node.preemption.hooks import CommandHook, FileHook
 from node.preemption.metadata import Metadata
 from node.preemption.monitor import NoticePoller, notice_seconds, sources_for
-from node.preemption.seen import Coming, Seen, SourceTrouble, read_time
+from node.preemption.seen import Coming, Seen, SourceError, read_time
 from protocol.effects import Report
 from tests.support.metadata_servers import AwsService, AzureService, GcpService, serving
 
@@ -82,7 +82,7 @@ def test_an_instance_of_aws_that_is_no_spot_one_is_not_called_one(aws: tuple[Aws
 def test_what_aws_says_unreadably_is_trouble_and_no_notice(aws: tuple[AwsService, Aws], text: str) -> None:
     service, source = aws
     service.put(ACTION, text)
-    with pytest.raises(SourceTrouble, match="cannot be read"):
+    with pytest.raises(SourceError, match="cannot be read"):
         source.look()
 
 
@@ -91,10 +91,10 @@ def test_a_service_that_fails_or_is_gone_is_trouble() -> None:
     with serving(service) as url:
         source = Aws(Metadata(url))
         service.broken = 1
-        with pytest.raises(SourceTrouble, match="503"):
+        with pytest.raises(SourceError, match="503"):
             source.look()
         assert source.look().coming is None
-    with pytest.raises(SourceTrouble, match="did not answer"):
+    with pytest.raises(SourceError, match="did not answer"):
         source.look()
 
 
@@ -102,7 +102,7 @@ def test_a_service_that_is_slow_is_trouble_and_not_waited_for(monkeypatch: pytes
     monkeypatch.setattr("node.preemption.aws.ASK_SECONDS_MAX", 0.2)
     service = AwsService()
     service.delay_seconds = 3.0
-    with serving(service) as url, pytest.raises(SourceTrouble, match="timed out"):
+    with serving(service) as url, pytest.raises(SourceError, match="timed out"):
         Aws(Metadata(url)).look()
 
 
@@ -111,7 +111,7 @@ def test_a_token_that_never_arrives_is_explained(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("node.preemption.aws.ASK_SECONDS_MAX", 0.2)
     service = AwsService()
     service.delay_seconds = 3.0
-    with serving(service) as url, pytest.raises(SourceTrouble, match="--http-put-response-hop-limit 2"):
+    with serving(service) as url, pytest.raises(SourceError, match="--http-put-response-hop-limit 2"):
         Aws(Metadata(url)).look()
 
 
@@ -185,7 +185,7 @@ def test_a_machine_of_gcp_that_moves_while_it_runs_stays(gcp: tuple[GcpService, 
 def test_who_answers_without_the_flavour_is_not_gcp(gcp: tuple[GcpService, Gcp]) -> None:
     service, source = gcp
     service.flavour = "Vanilla"
-    with pytest.raises(SourceTrouble, match="not the metadata server"):
+    with pytest.raises(SourceError, match="not the metadata server"):
         source.look()
 
 
@@ -267,7 +267,7 @@ def test_the_first_question_to_azure_has_patience(monkeypatch: pytest.MonkeyPatc
 def test_a_document_of_azure_that_is_none_is_trouble(azure: tuple[AzureService, Azure]) -> None:
     service, source = azure
     service.events.append({"EventType": "Preempt"})
-    with pytest.raises(SourceTrouble, match="cannot be read"):
+    with pytest.raises(SourceError, match="cannot be read"):
         source.look()
 
 
@@ -303,7 +303,7 @@ def test_a_command_that_ends_with_0_says_that_the_end_is_coming(command: str, le
 
 def test_a_command_that_ends_with_1_says_nothing_and_any_other_end_is_trouble() -> None:
     assert CommandHook("exit 1", 60.0).look() == Seen()
-    with pytest.raises(SourceTrouble, match="ended with 7"):
+    with pytest.raises(SourceError, match="ended with 7"):
         CommandHook("exit 7", 60.0).look()
 
 
@@ -388,7 +388,7 @@ class Script:
             return self.last
         step = self.steps.pop(0)
         if isinstance(step, str):
-            raise SourceTrouble(step)
+            raise SourceError(step)
         self.last = step
         return step
 

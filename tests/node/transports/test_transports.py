@@ -10,7 +10,7 @@ import pytest
 
 from node.bulk.client import Job
 from node.transports import aria2, rsync, selection
-from node.transports.relay_server import RelayDesk
+from node.transports.relay_server import RelayServer
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import Record
 from tests.support.bulk_world import MIB, Node, World, leaves_of, record_of
@@ -32,8 +32,8 @@ def two_sources(world: World, monkeypatch: pytest.MonkeyPatch) -> tuple[Fetcher,
         pytest.skip("aria2c is not installed")
     monkeypatch.setattr(selection, "ARIA2_BYTES_MIN", 4 * MIB)
     a, c, b = world.node("a"), world.node("c"), world.node("b")
-    record = a.shelf.hold(CONTENT)
-    c.shelf.hold(CONTENT)
+    record = a.thread_catalog.hold(CONTENT)
+    c.thread_catalog.hold(CONTENT)
     return Fetcher(b), record, a, c
 
 
@@ -114,9 +114,9 @@ class CarryingNode:
         def bring(digest: bytes) -> Future[Record]:
             return self.futures.setdefault(digest, Future())
 
-        self.desk = node.server.desk = RelayDesk(
+        self.desk = node.server.desk = RelayServer(
             node.name,
-            node.shelf.depot,
+            node.thread_catalog.blobstore,
             bring,
             lambda digest: 0,
             lambda: self.most,
@@ -124,9 +124,9 @@ class CarryingNode:
         )
 
     def come(self, record: Record, content: bytes) -> None:
-        partial = self.node.shelf.partial(record)
+        partial = self.node.thread_catalog.partial(record)
         if record.size <= CHUNK_BYTES:
-            assert self.node.shelf.arrive_small([(record, content)]) == []
+            assert self.node.thread_catalog.arrive_small([(record, content)]) == []
         else:
             partial.set_leaves(leaves_of(content))
             for index in range(0, -(-record.size // CHUNK_BYTES)):
@@ -149,7 +149,7 @@ def test_a_node_that_both_reach_carries_an_artifact_and_does_not_keep_it(world: 
     assert fetcher.by(record) == [("relay", True)]
     assert (carrying.desk.carried, carrying.desk.carried_bytes, carrying.desk.facts()) == (1, size, [])
     assert {"relay", "relayed"} <= {report.event for report in c.heard.reports}
-    assert c.shelf.depot.open_blob(record.digest) is None  # not a holder
+    assert c.thread_catalog.blobstore.open_blob(record.digest) is None  # not a holder
 
 
 def test_a_carrier_serves_an_errand_only_to_whom_it_was_run_for(world: World) -> None:
@@ -239,12 +239,12 @@ def test_a_program_gets_no_environment_of_ours(tmp_path: Path, monkeypatch: pyte
 
 
 def test_a_program_that_says_nothing_for_too_long_is_ended_with_all_it_started(tmp_path: Path) -> None:
-    from node.transports.subprocesses import Program, ProgramFailed
+    from node.transports.subprocesses import Program, ProgramFailedError
 
     script = "sleep 600 & echo $! > started; mv started child; wait"
     with Program(["sh", "-c", script], Job(), tmp_path) as program:
         _when((tmp_path / "child").exists, lambda: None).join()
-        with pytest.raises(ProgramFailed, match="made no progress for 1 s and was ended"):
+        with pytest.raises(ProgramFailedError, match="made no progress for 1 s and was ended"):
             program.wait(1.0)
     child = Path("/proc", (tmp_path / "child").read_text().strip(), "stat")
     _when(lambda: not child.exists() or child.read_text().split()[2] == "Z", lambda: None).join()

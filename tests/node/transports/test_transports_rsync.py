@@ -78,7 +78,7 @@ def test_the_confined_login_of_the_manual_lends_and_does_nothing_else(world: Wor
 def test_rsync_begins_with_what_staging_has_verified(only_ssh: tuple[Fetcher, Record]) -> None:
     """Nine of ten chunks are there: what comes over SSH is one chunk, not the file."""
     fetcher, record = only_ssh
-    partial = fetcher.node.shelf.partial(record)
+    partial = fetcher.node.thread_catalog.partial(record)
     partial.set_leaves(leaves_of(CONTENT))
     for index in range(9):
         if index != 4:
@@ -104,8 +104,8 @@ def test_wrong_bytes_over_ssh_are_dropped_chunk_by_chunk_and_told_of(
     (tmp_path / "held.bin").write_bytes(lie)
     why = fetcher.fetch(record, "a")
     assert "1 chunks of" in why
-    assert not fetcher.node.shelf.is_staged(record)
-    assert [stripe.count for stripe in fetcher.node.shelf.missing(record)] == [1]
+    assert not fetcher.node.thread_catalog.is_staged(record)
+    assert [stripe.count for stripe in fetcher.node.thread_catalog.missing(record)] == [1]
     ((peer, digest, _),) = [told for told in fetcher.node.heard.wrong if told[0] == "a"]
     assert (peer, digest, fetcher.reserved) == ("a", record.digest, {})
 
@@ -122,7 +122,7 @@ def test_a_loan_that_is_not_what_was_asked_for_is_refused(world: World, sshd: Ss
     assert ("lends another file" if lie == "size" else "chunk list that came over SSH is wrong") in fetcher.fetch(
         record, "a"
     )
-    assert len(fetcher.node.shelf.missing(record)) == 0  # all of it, as before
+    assert len(fetcher.node.thread_catalog.missing(record)) == 0  # all of it, as before
 
 
 def test_a_changed_host_key_ends_it_before_a_byte(only_ssh: tuple[Fetcher, Record], tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_a_source_that_dies_leaves_what_came_and_the_next_way_brings_the_rest(
 ) -> None:
     """rsync is killed in the middle of a slow transfer; the port is back by then."""
     a, b = world.node("a"), world.node("b")
-    record = a.shelf.hold(CONTENT)
+    record = a.thread_catalog.hold(CONTENT)
     b.addresses["a"] = closed_port()
     (tmp_path / "held").write_bytes(CONTENT)
     command = lender(tmp_path / "loan", tmp_path / "held", CONTENT, rate=6 * MIB)
@@ -182,7 +182,7 @@ def test_a_source_that_dies_leaves_what_came_and_the_next_way_brings_the_rest(
     why = fetcher.fetch(record, "a")
     timer.join()
     assert "rsync ended" in why or why == ""
-    got = MIB * sum(10 - sum(s.count for s in b.shelf.missing(record)) for _ in range(1))
+    got = MIB * sum(10 - sum(s.count for s in b.thread_catalog.missing(record)) for _ in range(1))
     assert got >= MIB
     assert fetcher.fetch(record, "a") == ""
     assert fetcher.has(record, CONTENT)

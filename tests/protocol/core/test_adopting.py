@@ -38,7 +38,7 @@ def test_what_is_adopted_is_logged_told_and_offered_as_it_was_made() -> None:
     assert answer(out).error == ""
     assert made in [r for _, rows in sent(out, m.RowsMessage) for r in rows.rows.records]
     assert made in [parcel.record for _, offer in sent(out, m.Offer) for parcel in offer.parcels]
-    assert alpha.replica.debts.own_open()[0].record == made
+    assert alpha.core.backlog.own_open()[0].record == made
 
 
 def test_it_is_let_go_when_enough_others_have_it() -> None:
@@ -50,7 +50,7 @@ def test_it_is_let_go_when_enough_others_have_it() -> None:
         done = tuple((item.record, alpha.published_at(item)) for item in publish.items)
         out += alpha.done(e.Published(publish.op, done))
     assert f.Release((made,)) in out
-    assert alpha.replica.ctx.adopted == {}
+    assert alpha.core.ctx.adopted == {}
 
 
 def test_the_next_sweep_retries_a_failed_publication_of_an_adopted_version() -> None:
@@ -64,8 +64,8 @@ def test_the_next_sweep_retries_a_failed_publication_of_an_adopted_version() -> 
 def test_after_a_crash_of_the_adopter_it_is_still_owed() -> None:
     alpha, made = ready(), lost()
     again = Bench(boot=2).boot((f.Entry(made, f.PrivateCopy(private(5))),)).connect("beta", "gamma")
-    assert [debt.record for debt in again.replica.debts.own_open()] == [made]
-    assert alpha.replica.debts.own_open() == []
+    assert [pending.record for pending in again.core.backlog.own_open()] == [made]
+    assert alpha.core.backlog.own_open() == []
 
 
 @pytest.mark.parametrize("origin", ["alpha", "zeta"])
@@ -78,7 +78,7 @@ def test_a_new_node_of_the_same_name_is_no_obstacle(origin: str) -> None:
 
 
 def standing(alpha: Bench, made: Record, left_ms: int = 0) -> str:
-    return alpha.replica.adoption.judge(made, left_ms).standing
+    return alpha.core.adoption.judge(made, left_ms).standing
 
 
 def test_missing_is_what_fewer_live_stores_hold_than_its_kind_asks_for() -> None:
@@ -111,7 +111,7 @@ def test_a_version_whose_name_others_went_on_with_comes_back_under_its_own() -> 
     apart = set_apart(made, "zeta")
     assert (apart.name, answer(out).record) == (f"{NAME}~zeta", apart)
     assert [effect.entry.record for effect in only(out, f.Log)] == [apart]
-    assert alpha.replica.ctx.current(NAME) == newer
+    assert alpha.core.ctx.current(NAME) == newer
     assert standing(alpha, made) == "there"
 
 
@@ -149,8 +149,8 @@ def test_what_was_deleted_since_stays_deleted() -> None:
     from protocol.values import NO_DIGEST, State
 
     made = lost()
-    grave = Record(NAME, made.hlc + 1, "beta", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
-    out = adopt(ready().has(grave), made)
+    tombstone = Record(NAME, made.hlc + 1, "beta", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
+    out = adopt(ready().has(tombstone), made)
     assert "was deleted since" in answer(out).error
 
 
@@ -166,6 +166,6 @@ def test_an_adoption_that_does_not_reach_the_disk_is_refused_and_forgotten() -> 
     alpha.handle(e.Adopt(3, made, f.PrivateCopy(private(5))))
     out = alpha.fail()
     assert "was not adopted" in answer(out).error
-    assert alpha.replica.ctx.adopted == {}
+    assert alpha.core.ctx.adopted == {}
     assert fleet().host("zeta").name == "zeta"
     assert store_of("zeta") != alpha.store

@@ -212,7 +212,7 @@ def test_an_audited_node_justifies_no_eviction_for_some_minutes():
     Auditing(alpha, having=["beta"]).run()
     assert checked(alpha, m.Confirm((digest(1),))) == ()
     assert checked(alpha, m.Confirm((digest(1),), 9, ("beta", "gamma"))) == (digest(1),)
-    assert [alpha.replica.members.may_end(node) for node in ("beta", "gamma")] == [True, True]
+    assert [alpha.core.members.may_end(node) for node in ("beta", "gamma")] == [True, True]
     alpha.now_ms += MAY_END_MS
     assert checked(alpha, m.Confirm((digest(1),))) == (digest(1),)
 
@@ -225,12 +225,12 @@ def test_an_audited_node_justifies_no_eviction_for_some_minutes():
 )
 def test_a_replaced_or_failed_store_stops_counting_and_repair_begins(row):
     alpha, made = holding_node(small_fleet("alpha", "beta", "gamma", "delta"), origin="alpha")
-    assert alpha.replica.debts.enough(made, 0, 0)
+    assert alpha.core.backlog.enough(made, 0, 0)
     before = member("beta", **row, accepting=False)
     alpha.told("beta", replace(before, seq=before.seq + 1))
-    assert not alpha.replica.debts.enough(made, 0, 0)
+    assert not alpha.core.backlog.enough(made, 0, 0)
     (scan,) = only(alpha.tick(), f.Scan)
-    out = alpha.done(e.Scanned(scan.op, *alpha.catalogue.scan(scan.after, scan.limit)))
+    out = alpha.done(e.Scanned(scan.op, *alpha.catalog.scan(scan.after, scan.limit)))
     assert offers(out) == [("delta", (made,))]
 
 
@@ -238,20 +238,20 @@ def test_a_node_reports_its_store_as_failed_after_a_grace_and_takes_that_back():
     alpha, _ = holding_node(THREE)
     alpha.done(e.DiskChanged(False, False, 100, 10, trouble=True))
     alpha.tick(STORE_FAILED_MS - 1)
-    assert not alpha.replica.members.own.failed
+    assert not alpha.core.members.own.failed
     assert [row.failed for _, said in sent(alpha.tick(1), m.RowsMessage) for row in said.rows.members] == [True] * 2
     alpha.done(e.DiskChanged(False, False, 100, 10, trouble=True))
-    assert alpha.replica.members.own.failed
+    assert alpha.core.members.own.failed
     alpha.done(e.DiskChanged(True, True, 100, 10))
-    assert not alpha.replica.members.own.failed
+    assert not alpha.core.members.own.failed
 
 
 def test_a_node_withdraws_the_holdings_of_its_former_store():
     rows = (record(NAME, 1), holding("alpha", 1), holding("beta", 1))
     alpha = Bench(of=THREE, store=store_of("new")).has(*rows).boot().connect("beta")
     (scan,) = only(alpha.tick(20_000), f.Scan)
-    alpha.done(e.Scanned(scan.op, *alpha.catalogue.scan(scan.after, scan.limit)))
-    assert [each.node for each in alpha.catalogue.holdings(digest(1))] == ["beta"]
+    alpha.done(e.Scanned(scan.op, *alpha.catalog.scan(scan.after, scan.limit)))
+    assert [each.node for each in alpha.catalog.holdings(digest(1))] == ["beta"]
 
 
 @pytest.mark.parametrize(("others", "left"), [(["beta"], ["beta"]), ([], ["alpha"])], ids=["spare", "last"])
@@ -260,9 +260,9 @@ def test_a_former_store_whose_clone_is_alive_keeps_only_the_last_known_copy(othe
     alpha = Bench(of=THREE, store=store_of("new")).has(*rows).boot().connect("beta")
     alpha.connect("gamma", store=store_of("alpha"))
     (scan,) = only(alpha.tick(20_000), f.Scan)
-    assert alpha.replica.members.counts("alpha", store_of("alpha"))
-    alpha.done(e.Scanned(scan.op, *alpha.catalogue.scan(scan.after, scan.limit)))
-    assert [each.node for each in alpha.catalogue.holdings(digest(1))] == left
+    assert alpha.core.members.counts("alpha", store_of("alpha"))
+    alpha.done(e.Scanned(scan.op, *alpha.catalog.scan(scan.after, scan.limit)))
+    assert [each.node for each in alpha.catalog.holdings(digest(1))] == left
 
 
 # --- a fleet of two ---
@@ -278,13 +278,13 @@ def test_a_former_store_whose_clone_is_alive_keeps_only_the_last_known_copy(othe
     ],
 )
 def test_one_other_copy_is_enough_in_a_fleet_of_two_unless_min_copies_is_stated(of, copies):
-    assert Bench(of=of).boot().replica.ctx.min_copies(record(NAME, 1, "alpha")) == copies
+    assert Bench(of=of).boot().core.ctx.min_copies(record(NAME, 1, "alpha")) == copies
 
 
 def test_a_third_node_that_joins_restores_the_default():
     alpha, made = Bench(of=small_fleet("alpha", min_copies_stated=False)).boot(), record(NAME, 1, "alpha")
-    assert alpha.connect("beta").replica.ctx.min_copies(made) == 1
-    assert alpha.connect("gamma").replica.ctx.min_copies(made) == 2
+    assert alpha.connect("beta").core.ctx.min_copies(made) == 1
+    assert alpha.connect("gamma").core.ctx.min_copies(made) == 2
 
 
 # --- replication that an audit waits for ---

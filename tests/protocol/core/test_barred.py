@@ -34,9 +34,9 @@ def test_an_upload_to_a_host_that_comes_to_be_excluded_stops_and_goes_to_another
     peer, transfer = pushing(alpha)
     out = alpha.done(e.FleetChanged(without(peer)))
     assert [(stop.transfer, "may not hold" in stop.why) for stop in only(out, f.Abandon)] == [(transfer, True)]
-    (debt,) = alpha.replica.debts.own_open()
-    assert peer not in debt.asked
-    assert len(debt.asked) == 2
+    (pending,) = alpha.core.backlog.own_open()
+    assert peer not in pending.asked
+    assert len(pending.asked) == 2
     assert peer not in [to for to, _ in sent(alpha.tick(), m.Offer)]
 
 
@@ -80,7 +80,7 @@ def test_a_fetch_by_policy_stops_and_one_for_a_user_goes_on() -> None:
     alpha.told("beta", large, wanted, holding("beta", 5), holding("beta", 6))
     alpha.handle(e.Want(9, wanted))
     alpha.tick(PUSH_GRACE_MS)
-    fetched = {key for key in alpha.replica.inbound.incoming if key[0] == "alpha"}
+    fetched = {key for key in alpha.core.inbound.incoming if key[0] == "alpha"}
     assert len(fetched) == 2
     alpha.done(e.FleetChanged(without("alpha")))
-    assert [incoming.request for incoming in alpha.replica.inbound.incoming.values()] == [9]
+    assert [incoming.request for incoming in alpha.core.inbound.incoming.values()] == [9]

@@ -29,7 +29,7 @@ def records(first: int, count: int) -> list[Record]:
 
 
 def cells(bench: Bench, count: int = PREFIX_CELLS) -> m.CellsMessage:
-    return m.CellsMessage(bench.catalogue.sketch().cells(0, count))
+    return m.CellsMessage(bench.catalog.sketch().cells(0, count))
 
 
 def performed(bench: Bench, effect: f.Effect) -> list[m.Message]:
@@ -38,13 +38,13 @@ def performed(bench: Bench, effect: f.Effect) -> list[m.Message]:
         case f.Send():
             return [effect.message]
         case f.StreamRows(only=None):
-            return [m.RowsMessage(page, backlog=True) for page in bench.catalogue.rows_pages()]
+            return [m.RowsMessage(page, backlog=True) for page in bench.catalog.rows_pages()]
         case f.StreamRows():
-            return [m.RowsMessage(page, effect.backlog) for page in pages(bench.catalogue.rows_of(effect.only))]
+            return [m.RowsMessage(page, effect.backlog) for page in pages(bench.catalog.rows_of(effect.only))]
         case f.StreamPrints():
-            return list(bench.catalogue.prints_pages())
+            return list(bench.catalog.prints_pages())
         case f.ComparePrints():
-            rows, lacking = bench.catalogue.compare(effect.prints)
+            rows, lacking = bench.catalog.compare(effect.prints)
             messages: list[m.Message] = [m.RowsMessage(page, backlog=True) for page in pages(rows)] if rows else []
             return [*messages, m.Lacking(lacking, backlog=True)] if lacking else messages
         case _:
@@ -67,7 +67,7 @@ def converse(alpha: Bench, beta: Bench, first: m.Message) -> list[m.Message]:
 
 
 def same(alpha: Bench, beta: Bench) -> bool:
-    known = [{row for page in bench.catalogue.rows_pages() for row in page.records} for bench in (alpha, beta)]
+    known = [{row for page in bench.catalog.rows_pages() for row in page.records} for bench in (alpha, beta)]
     return known[0] == known[1]
 
 
@@ -94,7 +94,7 @@ def test_after_news_those_behind_the_neighbours_are_compared_with() -> None:
     alpha.accepted(NAME, 5)
     told = {peer for peer, _ in sent(alpha.effects, m.RowsMessage)}
     sketches = {peer for peer, _ in sent(alpha.tick(QUIET_MS) + alpha.tick(QUIET_MS), m.CellsMessage)}
-    assert sketches == set(alpha.replica.members.beyond())
+    assert sketches == set(alpha.core.members.beyond())
     assert len(sketches) == 2
     assert sketches - told
 
@@ -102,7 +102,7 @@ def test_after_news_those_behind_the_neighbours_are_compared_with() -> None:
 def test_of_two_that_meet_and_differ_the_one_with_the_smaller_id_begins() -> None:
     alpha, beta = (Bench(node).boot() for node in ("alpha", "beta"))
     begun = [
-        sent(bench.done(e.SessionUp(peer.node, peer.replica.hello())), m.CellsMessage)
+        sent(bench.done(e.SessionUp(peer.node, peer.core.hello())), m.CellsMessage)
         for bench, peer in ((alpha, beta), (beta, alpha))
     ]
     assert [len(messages) for messages in begun] == [1, 0]
@@ -211,8 +211,8 @@ def test_a_withdrawn_holding_that_a_peer_still_counts_is_withdrawn_there_too() -
     alpha.has(holding("gamma", 7, seq=9, present=False))
     beta.has(holding("gamma", 7, seq=5))
     converse(alpha, beta, cells(alpha))
-    assert beta.catalogue.holdings(holding("gamma", 7).digest) == ()
-    assert alpha.catalogue.sketch().fold() == beta.catalogue.sketch().fold()
+    assert beta.catalog.holdings(holding("gamma", 7).digest) == ()
+    assert alpha.catalog.sketch().fold() == beta.catalog.sketch().fold()
 
 
 # --- a backlog ---
@@ -248,9 +248,9 @@ def test_a_newcomer_asks_one_of_those_that_it_meets_and_shows_nobody_that_it_has
 def test_a_newcomer_says_that_it_is_catching_up_until_it_has_what_a_peer_has() -> None:
     beta = newcomer("alpha")
     beta.tick(60_000)
-    assert beta.replica.anti_entropy.is_catching_up()
+    assert beta.core.anti_entropy.is_catching_up()
     beta.hears("alpha", cells(beta))
-    assert not beta.replica.anti_entropy.is_catching_up()
+    assert not beta.core.anti_entropy.is_catching_up()
 
 
 def test_while_a_backlog_comes_nobody_else_is_asked_for_it() -> None:
@@ -279,7 +279,7 @@ def test_what_a_newcomer_is_sent_it_tells_those_alone_who_began_with_it() -> Non
     for elders, knowing in ((("alpha",), set()), (("alpha", "epsilon", "zeta"), {"epsilon", "zeta"})):
         beta = newcomer(*elders)
         told = {peer for peer, _ in sent(feed(beta, seconds=3), m.RowsMessage)}
-        assert told == {*beta.replica.members.neighbours()} - {"alpha"} - knowing
+        assert told == {*beta.core.members.neighbours()} - {"alpha"} - knowing
 
 
 def test_once_it_agrees_with_a_peer_it_is_no_newcomer() -> None:
@@ -300,7 +300,7 @@ def test_the_regular_sweep_waits_for_the_end_of_a_backlog_and_then_begins_at_onc
 def test_a_sweep_during_a_backlog_is_followed_by_one_after_it() -> None:
     beta = newcomer("alpha")
     feed(beta, seconds=2)
-    beta.replica.sweep.hurry(beta.now_ms)  # a node died
+    beta.core.sweep.hurry(beta.now_ms)  # a node died
     (scan,) = only(feed(beta, seconds=1), f.Scan)
     feed(beta, seconds=300)
     beta.handle(e.Scanned(scan.op, (), last=True))  # it took five minutes: the next one would be due in an hour

@@ -45,8 +45,8 @@ def deleted_by(node: str, name: str, what: Record, at_ms: int) -> Record:
 
 def names(alpha: Bench, *prefixes: str) -> list[tuple[str, str]]:
     """What is known of these names: each with who wrote its newest version."""
-    tables = alpha.catalogue.tables.names
-    found = [alpha.catalogue.versions(name)[0] for name in sorted(tables) if name.startswith(prefixes)]
+    tables = alpha.catalog.tables.names
+    found = [alpha.catalog.versions(name)[0] for name in sorted(tables) if name.startswith(prefixes)]
     return [(version.name, version.origin) for version in found if version.state is State.LIVE]
 
 
@@ -57,7 +57,7 @@ def test_whoever_saves_a_name_that_another_saved_last_keeps_that_version_in_the_
     sibling, own = commit.batch.rows.records
     assert (sibling.name, own.name) == ("one/x.pth~beta", NAME)
     assert replace(sibling, name=NAME, meta=()) == theirs
-    assert sibling.sibling_of == NAME
+    assert sibling.conflict_of == NAME
 
 
 def test_both_outlast_everything_that_either_saves_later() -> None:
@@ -66,11 +66,11 @@ def test_both_outlast_everything_that_either_saves_later() -> None:
     for number in (6, 7, 8):
         durable(alpha, alpha.accepted(NAME, number))
     assert names(alpha, NAME) == [(NAME, "alpha"), (f"{NAME}~beta", "beta")]
-    assert alpha.catalogue.sharers(theirs.digest) == (set_apart(theirs, "beta"),)
+    assert alpha.catalog.sharers(theirs.digest) == (set_apart(theirs, "beta"),)
     newer = told_by_beta(alpha, number=9, at_ms=alpha.now_ms + 1)
     alpha.tick()
     assert names(alpha, NAME) == [(NAME, "beta"), (f"{NAME}~alpha", "alpha"), (f"{NAME}~beta", "beta")]
-    assert newer.key == alpha.catalogue.versions(NAME)[0].key
+    assert newer.key == alpha.catalog.versions(NAME)[0].key
 
 
 def test_one_writer_replaces_its_own_versions_and_nothing_stays() -> None:
@@ -112,7 +112,7 @@ def test_after_a_partition_the_outranked_writer_names_its_version_and_nobody_dro
     ours = alpha.accepted(NAME, 6)
     durable(alpha, ours)
     told_by_beta(alpha, at_ms=alpha.now_ms + 5)
-    assert NAME in [version.name for version in alpha.catalogue.sharers(ours.digest)]
+    assert NAME in [version.name for version in alpha.catalog.sharers(ours.digest)]
     alpha.tick()
     assert names(alpha, NAME) == [(NAME, "beta"), (f"{NAME}~alpha", "alpha")]
 
@@ -131,7 +131,7 @@ def test_where_the_writer_says_nothing_whoever_holds_the_bytes_names_them_after_
     assert names(alpha, NAME) == [(NAME, "gamma")]
     alpha.tick(WRITER_MS)
     alpha.tick()
-    assert older in alpha.catalogue.versions(NAME) or holds
+    assert older in alpha.catalog.versions(NAME) or holds
     assert names(alpha, f"{NAME}~") == [(f"{NAME}~beta", "beta")] * holds
 
 
@@ -146,7 +146,7 @@ def test_anybody_names_what_only_a_machine_that_is_away_has() -> None:
     alpha.tick(WRITER_MS)
     alpha.tick()
     assert names(alpha, f"{NAME}~") == [(f"{NAME}~omega", "omega")]
-    assert alpha.catalogue.versions(NAME) == (newer,)
+    assert alpha.catalog.versions(NAME) == (newer,)
 
 
 def test_a_file_found_without_history_beside_newer_versions_is_its_writers_last_one() -> None:
@@ -167,7 +167,7 @@ def test_a_delete_means_the_newest_version_and_leaves_what_others_wrote() -> Non
     alpha.done(e.Remove(4, f"{NAME}~beta"))
     alpha.tick()
     assert names(alpha, NAME) == []
-    assert alpha.catalogue.sharers(theirs.digest) == ()
+    assert alpha.catalog.sharers(theirs.digest) == ()
 
 
 def test_a_sibling_of_bytes_that_were_deleted_at_that_moment_goes_once_nobody_has_them() -> None:
@@ -180,7 +180,7 @@ def test_a_sibling_of_bytes_that_were_deleted_at_that_moment_goes_once_nobody_ha
     ours = (f"{NAME}~alpha", "alpha")  # nor has whoever deleted it heard of this one
     assert names(alpha, f"{NAME}~") == [ours, (f"{NAME}~beta", "beta")]
     alpha.told("beta", *(holding(node, 5, seq=NOW << 17, present=False) for node in HOLDERS))
-    alpha.replica.retention.committed(set_apart(theirs, "beta"))  # as each sweep does
+    alpha.core.retention.committed(set_apart(theirs, "beta"))  # as each sweep does
     alpha.tick()
     assert names(alpha, f"{NAME}~") == [ours]
 
@@ -192,20 +192,20 @@ def test_a_delete_by_a_node_that_had_not_heard_of_the_newest_version_leaves_it_a
     alpha.told("beta", deleted_by("beta", NAME, older, at_ms=alpha.now_ms + 9))
     assert [unlink.places for _ in range(3) for unlink in only(alpha.tick(), f.Unlink) if unlink.places] == []
     assert names(alpha, NAME) == [(f"{NAME}~alpha", "alpha"), (f"{NAME}~beta", "beta")]
-    assert PATH in [place.path for place in alpha.catalogue.places(ours.digest)]
-    assert [debt.record.name for debt in alpha.replica.debts.own_open()] == [f"{NAME}~alpha"]
+    assert PATH in [place.path for place in alpha.catalog.places(ours.digest)]
+    assert [pending.record.name for pending in alpha.core.backlog.own_open()] == [f"{NAME}~alpha"]
 
 
 def test_a_delete_by_a_release_that_knows_no_siblings_leaves_what_others_wrote_before() -> None:
     alpha = ready()
     ours = alpha.accepted("three/x.pth", 6)
-    alpha.catalogue.tables.names.pop("three/x.pth~alpha", None)
+    alpha.catalog.tables.names.pop("three/x.pth~alpha", None)
     newest = record("three/x.pth", 7, "beta", at_ms=alpha.now_ms + 5)
     alpha.told("beta", newest, deleted_by("beta", "three/x.pth", newest, at_ms=alpha.now_ms + 9))
     alpha.tick()
     alpha.tick()
     assert names(alpha, "three/") == [("three/x.pth~alpha", "alpha")]
-    assert alpha.catalogue.sharers(ours.digest)
+    assert alpha.catalog.sharers(ours.digest)
 
 
 def test_a_delete_of_a_writers_older_version_never_means_its_later_one() -> None:
@@ -218,7 +218,7 @@ def test_a_delete_of_a_writers_older_version_never_means_its_later_one() -> None
     alpha.tick()
     durable(alpha, alpha.accepted(NAME, 8))
     assert (f"{NAME}~beta~2", "beta") in names(alpha, NAME)
-    assert alpha.catalogue.sharers(last.digest)
+    assert alpha.catalog.sharers(last.digest)
 
 
 def test_a_users_own_name_that_looks_like_a_siblings_takes_the_place_of_none() -> None:
@@ -226,7 +226,7 @@ def test_a_users_own_name_that_looks_like_a_siblings_takes_the_place_of_none() -
     theirs = told_by_beta(alpha)
     durable(alpha, alpha.accepted(f"{NAME}~beta", 9))
     durable(alpha, alpha.accepted(NAME, 6))
-    assert [sharer.name for sharer in alpha.catalogue.sharers(theirs.digest)] == [f"{NAME}~beta~2"]
+    assert [sharer.name for sharer in alpha.catalog.sharers(theirs.digest)] == [f"{NAME}~beta~2"]
     assert (f"{NAME}~beta", "alpha") in names(alpha, NAME)
 
 
@@ -238,7 +238,7 @@ def test_a_delete_of_a_sibling_removes_no_file_of_its_user() -> None:
     alpha.tick()
     alpha.told("beta", deleted_by("beta", f"{NAME}~alpha", ours, at_ms=alpha.now_ms + 9))
     removed = [place.path for _ in range(3) for unlink in only(alpha.tick(), f.Unlink) for place in unlink.places]
-    assert alpha.catalogue.sharers(ours.digest) == ()
+    assert alpha.catalog.sharers(ours.digest) == ()
     assert PATH not in removed
 
 
@@ -252,7 +252,7 @@ def test_a_file_that_a_new_machine_found_is_not_succeeded_by_the_old_ones_versio
     for _ in range(3):
         assert only(alpha.tick(), f.Publish) == []
     assert names(alpha, NAME) == [(NAME, "alpha"), (f"{NAME}~alpha", "alpha")]
-    assert PATH in [place.path for place in alpha.catalogue.places(fresh.digest)]
+    assert PATH in [place.path for place in alpha.catalog.places(fresh.digest)]
 
 
 def test_new_times_alone_do_not_make_an_outranked_file_the_newest() -> None:
@@ -261,7 +261,7 @@ def test_new_times_alone_do_not_make_an_outranked_file_the_newest() -> None:
     newest = told_by_beta(alpha, number=6, at_ms=alpha.now_ms + 5)
     alpha.tick()
     alpha.done(replace(alpha.put(NAME, 5), request=0))
-    assert alpha.catalogue.versions(NAME)[0] == newest
+    assert alpha.catalog.versions(NAME)[0] == newest
 
 
 def test_older_bytes_that_are_saved_again_over_what_a_mate_saved_are_the_newest() -> None:
@@ -273,7 +273,7 @@ def test_older_bytes_that_are_saved_again_over_what_a_mate_saved_are_the_newest(
     alpha.told("beta", record("three/x.pth", 6, "beta", at_ms=alpha.now_ms + 5))
     alpha.tick()
     alpha.done(replace(alpha.put("three/x.pth", 5, request=1), watched=True))
-    assert alpha.catalogue.versions("three/x.pth")[0].digest == digest(5)
+    assert alpha.catalog.versions("three/x.pth")[0].digest == digest(5)
 
 
 @pytest.mark.parametrize("outranked", [False, True])
@@ -284,7 +284,7 @@ def test_a_touched_file_that_is_durable_is_not_kept_twice(outranked: bool) -> No
         told_by_beta(alpha, "three/x.pth", 6, at_ms=alpha.now_ms + 5)
     alpha.done(replace(alpha.put("three/x.pth", 5, request=1), watched=True))
     alpha.tick()
-    assert [there.path for there in alpha.catalogue.places(digest(5))] == [PATH]
+    assert [there.path for there in alpha.catalog.places(digest(5))] == [PATH]
 
 
 def test_who_waits_for_a_name_waits_for_what_was_written_here() -> None:
@@ -309,7 +309,7 @@ def test_what_a_version_does_not_continue_stays_under_the_label_given() -> None:
         ("three/games.db", "alpha"),
         ("three/games.db~20261220T231500Z", "alpha"),
     ]
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_old_games_are_owed_though_the_name_of_the_database_is_deleted() -> None:
@@ -320,7 +320,7 @@ def test_old_games_are_owed_though_the_name_of_the_database_is_deleted() -> None
     alpha.done(e.Remove(3, "three/games.db"))
     released = [entry for _ in range(3) for release in only(alpha.tick(), f.Release) for entry in release.records]
     assert old not in released
-    assert [debt.record.name for debt in alpha.replica.debts.own_open()] == ["three/games.db~20261220T231500Z"]
+    assert [pending.record.name for pending in alpha.core.backlog.own_open()] == ["three/games.db~20261220T231500Z"]
 
 
 def test_the_log_lets_go_of_what_another_writer_has_saved_as_well() -> None:
@@ -335,7 +335,7 @@ def test_the_log_lets_go_of_what_another_writer_has_saved_as_well() -> None:
 def test_a_sibling_is_never_broadcast_and_has_no_path() -> None:
     model = Kind("model", strategy="broadcast", versions=1)
     alpha = Bench(of=fleet(kinds=(model,))).boot().connect("beta", "gamma", "delta")
-    policy = alpha.replica.policy
+    policy = alpha.core.policy
     theirs = record("model/best.pth", 5)
     assert policy.wants(theirs)
     assert not policy.wants(set_apart(theirs, "beta"))
@@ -359,10 +359,10 @@ def test_what_is_not_safe_yet_when_its_name_is_deleted_is_owed_under_its_own_and
     newer = record(NAME, 6, "beta", at_ms=NOW + 5)
     sibling = set_apart(ours, "alpha")
     alpha.told("beta", sibling, newer)
-    grave = Record(NAME, NOW + 9 << 16, "beta", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
-    out = alpha.told("beta", grave) + alpha.tick()
+    tombstone = Record(NAME, NOW + 9 << 16, "beta", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
+    out = alpha.told("beta", tombstone) + alpha.tick()
     assert only(out, f.Release) == []
-    assert [debt.record.name for debt in alpha.replica.debts.own_open()] == [sibling.name]
+    assert [pending.record.name for pending in alpha.core.backlog.own_open()] == [sibling.name]
     released = [r.key for peer in HOLDERS for e in only(alpha.receipt(peer, sibling), f.Release) for r in e.records]
     assert ours.key in released
 
@@ -372,12 +372,12 @@ def test_a_start_owes_it_as_well(holders: tuple[str, ...]) -> None:
     """Others may have the same bytes for another name, and not know of this one: found by `swarm --seed 391`."""
     alpha = ready()
     ours = alpha.accepted(NAME, 5)
-    grave = Record(NAME, NOW + 9 << 16, "beta", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
+    tombstone = Record(NAME, NOW + 9 << 16, "beta", NO_DIGEST, NO_DIGEST, 0, state=State.DELETED)
     others = [row for node in holders for row in (member(node), holding(node, 5))]
-    again = Bench(of=fleet(kinds=KINDS)).has(set_apart(ours, "alpha"), grave, record("one/y", 5), *others)
+    again = Bench(of=fleet(kinds=KINDS)).has(set_apart(ours, "alpha"), tombstone, record("one/y", 5), *others)
     again.boot([f.Entry(ours, f.Inline(b"five"))])
     assert only(again.effects, f.Release) == []
-    assert [debt.record.name for debt in again.replica.debts.own_open()] == [f"{NAME}~alpha"]
+    assert [pending.record.name for pending in again.core.backlog.own_open()] == [f"{NAME}~alpha"]
 
 
 def test_who_deletes_the_second_name_of_a_version_leaves_what_is_owed_for_it_under_the_first() -> None:
@@ -403,4 +403,4 @@ def test_a_delete_means_no_version_of_another_writer_though_the_one_that_it_name
     for _ in range(3):
         alpha.tick()
     assert names(alpha, NAME) == [(f"{NAME}~alpha", "alpha")]
-    assert [version.name for version in alpha.catalogue.sharers(ours.digest)] == [f"{NAME}~alpha"]
+    assert [version.name for version in alpha.catalog.sharers(ours.digest)] == [f"{NAME}~alpha"]

@@ -24,7 +24,7 @@ def ready() -> Bench:
 
 def acknowledged(alpha: Bench, made: Record) -> list[f.Effect]:
     effects = alpha.receipt("beta", made) + alpha.receipt("gamma", made)
-    assert made.key not in alpha.replica.debts.open
+    assert made.key not in alpha.core.backlog.open
     return effects
 
 
@@ -44,7 +44,7 @@ def test_a_file_deleted_before_it_is_replicated_is_not_recreated(source: f.Sourc
     effects = acknowledged(alpha, made)
     assert published_paths(effects) == []
     assert [release.records for release in only(effects, f.Release)] == [(made,)]
-    assert alpha.catalogue.places(made.digest) == ()
+    assert alpha.catalog.places(made.digest) == ()
 
 
 @SOURCES
@@ -63,7 +63,7 @@ def test_a_renamed_file_is_not_recreated_at_its_old_path(source: f.Source) -> No
     alpha.done(e.Withdrawn(place(PATH, 5), "moved", removed=True))
     alpha.accepted("npz/training/b.npz", 5, source=source)
     assert published_paths(acknowledged(alpha, made)) == []
-    assert alpha.catalogue.place("training/b.npz") is not None
+    assert alpha.catalog.place("training/b.npz") is not None
 
 
 def test_a_put_from_outside_the_root_is_published() -> None:
@@ -86,13 +86,13 @@ def test_a_rescued_replica_stays_held_and_is_not_published_again() -> None:
     alpha.has(theirs, holding("alpha", 5), holding("beta", 5), places=[place(PATH, 5)])
     alpha.done(e.Withdrawn(place(PATH, 5), "deleted", aside=rescued(5)))
     assert published_paths(alpha.offer("beta", theirs) + alpha.settle()) == []
-    assert alpha.replica.ctx.states(theirs.digest)
+    assert alpha.core.ctx.states(theirs.digest)
 
 
 def test_a_rescued_replica_survives_the_replication_of_its_renamed_file() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[rescued(5)])
     acknowledged(alpha, alpha.accepted("npz/renamed/a.npz", 5))
-    assert [each.path for each in alpha.catalogue.places(digest(5))] == [rescued(5).path, "renamed/a.npz"]
+    assert [each.path for each in alpha.catalog.places(digest(5))] == [rescued(5).path, "renamed/a.npz"]
 
 
 def test_a_found_copy_counts_unless_its_version_was_dropped_or_its_path_was_taken() -> None:
@@ -100,8 +100,8 @@ def test_a_found_copy_counts_unless_its_version_was_dropped_or_its_path_was_take
     alpha = ready().has(known, outdated, places=[place("c.npz", 8)])
     found = ((known, replace(place(PATH, 5), published=True)), (dropped, place("b.npz", 6)))
     alpha.done(e.Published(FOUND, (*found, (outdated, place("c.npz", 7)))))
-    assert [alpha.replica.ctx.states(digest(number)) for number in (5, 6, 7)] == [True, False, False]
-    assert [alpha.catalogue.place(path) for path in (PATH, "b.npz", "c.npz")] == [
+    assert [alpha.core.ctx.states(digest(number)) for number in (5, 6, 7)] == [True, False, False]
+    assert [alpha.catalog.place(path) for path in (PATH, "b.npz", "c.npz")] == [
         place(PATH, 5),
         None,
         place("c.npz", 8),

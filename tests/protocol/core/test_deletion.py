@@ -58,7 +58,7 @@ def test_an_expired_replica_goes_to_the_trash_and_is_logged() -> None:
     aged = record("brief/x", 5, at_ms=NOW - 50_000)
     alpha = Bench(of=fleet(kinds=KINDS)).has(aged, holding("alpha", 5), places=[private(5)]).boot().connect("beta")
     (scan,) = only(alpha.tick(20_000), f.Scan)
-    out = alpha.done(e.Scanned(scan.op, *alpha.catalogue.scan(scan.after, scan.limit))) + alpha.tick()
+    out = alpha.done(e.Scanned(scan.op, *alpha.catalog.scan(scan.after, scan.limit))) + alpha.tick()
     assert (unlinked(out), trashed(out)) == ([private(5)], [aged])
     assert [report.event for report in only(out, f.Report)] == ["expired"]
     assert [unlink.replicas for unlink in only(out, f.Unlink)] == [(aged.digest,)]
@@ -67,14 +67,14 @@ def test_an_expired_replica_goes_to_the_trash_and_is_logged() -> None:
 @pytest.mark.parametrize(("confirmed", "evicted"), [((), False), (("alpha",), False), (("beta",), True)])
 def test_eviction_needs_the_confirmation_of_another_store(confirmed: tuple[str, ...], evicted: bool) -> None:
     alpha = Bench().has(record("npz/x", 5), holding("alpha", 5), places=[private(5)]).boot()
-    assert alpha.replica.deletions.evict(digest(5), [store_of(node) for node in confirmed], lambda: None) is evicted
+    assert alpha.core.deletions.evict(digest(5), [store_of(node) for node in confirmed], lambda: None) is evicted
     out = alpha.tick()
     assert (unlinked(out), trashed(out)) == ([private(5)] * evicted, [])
 
 
 def test_a_user_s_file_is_never_a_spare_copy() -> None:
     alpha = Bench().boot()
-    alpha.replica.deletions.unlink_spare([place("x", 5), private(5)])
+    alpha.core.deletions.unlink_spare([place("x", 5), private(5)])
     assert unlinked(alpha.tick()) == [private(5)]
 
 
@@ -83,7 +83,7 @@ def test_a_lone_node_deletes_its_copy_of_a_removed_file_once_a_bucket_has_it() -
     assert unlinked(alpha.tick(5_000)) == []
     out = alpha.done(e.BackupVerified("bucket", (made.key,))) + alpha.tick(5_000)
     assert (unlinked(out), only(out, f.Release)) == ([private(5)], [f.Release((made,))])
-    assert (alpha.catalogue.holdings(made.digest), alpha.catalogue.record(made.key)) == ((), made)
+    assert (alpha.catalog.holdings(made.digest), alpha.catalog.record(made.key)) == ((), made)
     assert [report for report in only(alpha.effects, f.Report) if report.event == "lost"] == []
 
 
@@ -136,5 +136,5 @@ def test_a_restart_reports_a_removed_file_as_lost_unless_a_bucket_has_it(backed_
 @pytest.mark.parametrize("audited", [False, True])
 def test_old_checkpoints_are_not_thinned_for_newer_copies_on_a_node_that_may_end(audited: bool) -> None:
     alpha = holder(step(1), step(2), step(3))
-    alpha.replica.members.expect_end(["gamma"] * audited)
+    alpha.core.members.expect_end(["gamma"] * audited)
     assert bool(asked(swept(alpha))) is not audited

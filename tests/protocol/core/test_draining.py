@@ -26,7 +26,7 @@ def read(alpha: Bench, effects: list[f.Effect]) -> list[f.Effect]:
     pages = [scan for scan in only(effects, f.Scan) if scan.op < 0]
     while pages:
         scan = pages.pop()
-        page, last = alpha.catalogue.scan(scan.after, scan.limit)
+        page, last = alpha.catalog.scan(scan.after, scan.limit)
         followed = alpha.done(e.Scanned(scan.op, page, last))
         pages += [scan for scan in only(followed, f.Scan) if scan.op < 0]
         out += followed
@@ -68,7 +68,7 @@ def test_what_would_have_too_few_copies_is_sent_to_others_first() -> None:
 def test_a_drained_node_takes_nothing_for_others() -> None:
     alpha = ready()
     drain(alpha)
-    assert not alpha.replica.members.own.accepting
+    assert not alpha.core.members.own.accepting
     (answer,) = sent(alpha.offer("beta", record(NAME, 6)), m.Take)
     assert answer[1].refused == (m.LEAVING,)
 
@@ -179,7 +179,7 @@ def test_where_the_other_nodes_are_too_few_it_says_so_at_once_and_what_to_do_ins
     assert f"{NAME} needs 2 copies beside this node's and its origin's, and there are nodes for 1." in error
     assert "For a short stop: `spore drain --copies 1`." in error
     alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 30))
-    assert alpha.replica.members.own.accepting  # nothing was changed
+    assert alpha.core.members.own.accepting  # nothing was changed
     assert answers(drain(alpha, copies=1)) == [(9, "", True)]
 
 
@@ -214,7 +214,7 @@ def test_undone_it_accepts_again_and_counts_its_own_copies() -> None:
     drain(alpha)
     assert answers(alpha.done(e.Drain(10, 0, 0, undo=True)))[-1][:2] == (10, "")
     alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 30))
-    assert alpha.replica.members.own.accepting
+    assert alpha.core.members.own.accepting
     assert alpha.accepted("checkpoint/checkpoints/b", 6)
 
 
@@ -222,7 +222,7 @@ def test_the_look_at_the_disk_does_not_make_a_drained_node_accept() -> None:
     alpha = ready()
     drain(alpha)
     alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 30))
-    assert not alpha.replica.members.own.accepting
+    assert not alpha.core.members.own.accepting
 
 
 def test_a_page_at_a_time_is_owed_and_the_last_pass_finds_nothing() -> None:
@@ -230,7 +230,7 @@ def test_a_page_at_a_time_is_owed_and_the_last_pass_finds_nothing() -> None:
     rows = [record(f"checkpoint/checkpoints/{number:04}", number) for number in range(1, 1_203)]
     alpha.has(*rows, *(holding(node, r) for r in range(1, 1_203) for node in ("alpha", "beta", "gamma")))
     drain(alpha)
-    assert len(alpha.replica.drain._short) == 500
+    assert len(alpha.core.drain._short) == 500
     for first in (1, 501, 1_001):
         alpha.told("delta", *(holding("delta", n) for n in range(first, min(first + 500, 1_203))))
         out = tick(alpha)

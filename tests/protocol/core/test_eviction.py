@@ -38,7 +38,7 @@ def swept(alpha: Bench, *events: e.Event, after_ms: int = FIRST_MS) -> list[f.Ef
     out = [effect for event in events for effect in alpha.done(event)]
     out += alpha.tick(after_ms)
     for scan in only(out, f.Scan):
-        page, last = alpha.catalogue.scan(scan.after, scan.limit)
+        page, last = alpha.catalog.scan(scan.after, scan.limit)
         out += alpha.done(e.Scanned(scan.op, page, last))
     return out + alpha.tick()
 
@@ -63,7 +63,7 @@ def test_when_others_fill_the_disk_a_copy_goes_once_enough_others_confirm_theirs
     assert questions(swept(alpha, FULL)) == ["delta", "gamma"]
     assert unlinked(confirms(alpha, "delta")) == []
     assert unlinked(confirms(alpha, "gamma")) == ["x"]
-    assert not alpha.replica.ctx.holds(digest(5))
+    assert not alpha.core.ctx.holds(digest(5))
 
 
 def test_the_withdrawal_is_written_before_the_file_goes() -> None:
@@ -82,7 +82,7 @@ def test_a_withdrawal_that_cannot_be_written_removes_nothing() -> None:
     confirms(alpha, "delta")
     alpha.handle(e.Received("gamma", m.Confirmed((digest(5),), (digest(5),))))
     assert unlinked(alpha.fail()) == []
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_who_has_lost_its_copy_does_not_count() -> None:
@@ -174,7 +174,7 @@ def test_no_more_goes_than_must() -> None:
     more = [record(f"one/{number}", number) for number in range(10, 20)]
     places = [replace(place(made.name[4:], number), published=True) for number, made in enumerate(more, 10)]
     rows = [holding(node, number) for node in ("alpha", "gamma", "delta") for number in range(10, 20)]
-    alpha.catalogue.apply([Batch(rows_of(*more, *rows), tuple(places))])
+    alpha.catalog.apply([Batch(rows_of(*more, *rows), tuple(places))])
     out = swept(alpha, replace(FULL, excess_bytes=2_000))
     asked = {each for peer, question in sent(out, m.Confirm) for each in question.digests}
     assert len(asked) == 2  # of a thousand bytes each
@@ -187,7 +187,7 @@ def untargeted(alpha: Bench, **facts: Any) -> Record:
     return next(
         made
         for made in (record(f"one/{number}", 5, **facts) for number in range(200))
-        if not alpha.replica.policy.is_target(made)
+        if not alpha.core.policy.is_target(made)
     )
 
 
@@ -201,7 +201,7 @@ def test_a_copy_too_many_goes_late_unless_the_strategy_wants_it(strategy: str) -
     kinds = (Kind("one", strategy=strategy, versions=1, roles=()),)  # type: ignore[arg-type]
     rows = [record(NAME, 5), *(holding(node, 5) for node in ("alpha", "gamma", "delta"))]
     alpha = Bench(of=fleet(kinds=kinds)).has(*rows, places=(ours(),)).boot().connect("beta", "gamma", "delta")
-    targeted = alpha.replica.policy.is_target(record(NAME, 5))
+    targeted = alpha.core.policy.is_target(record(NAME, 5))
     assert questions(swept(alpha, FINE)) == []
     asked = questions(trimmed(alpha))
     assert bool(asked) == (strategy == "hybrid" and not targeted)
@@ -214,7 +214,7 @@ def test_what_the_strategy_of_another_name_wants_here_is_not_given_up_and_fetche
         rows = [one, *(holding(node, number) for node in ("alpha", "gamma", "delta"))]
         alpha = Bench(of=fleet(kinds=KINDS)).has(*rows, places=(ours(number=number),)).boot()
         alpha.connect("beta", "gamma", "delta", "epsilon")
-        if not alpha.replica.policy.is_target(one):
+        if not alpha.core.policy.is_target(one):
             alpha.has(every)
             assert questions(trimmed(alpha)) == []
             return

@@ -29,7 +29,7 @@ def ready() -> Bench:
 def swept(alpha: Bench) -> list[f.Effect]:
     out = alpha.tick(FIRST_MS)
     for scan in only(out, f.Scan):
-        page, last = alpha.catalogue.scan(scan.after, scan.limit)
+        page, last = alpha.catalog.scan(scan.after, scan.limit)
         out += alpha.done(e.Scanned(scan.op, page, last))
     return out + alpha.tick()
 
@@ -49,7 +49,7 @@ def test_what_is_older_than_its_kind_allows_goes_the_newest_too_and_its_bytes_wi
     out = swept(alpha)
     assert forgotten(out) == ["one/old"]
     assert unlinked(out) == ["5"]
-    assert not alpha.replica.ctx.holds(digest(5))
+    assert not alpha.core.ctx.holds(digest(5))
 
 
 def test_a_users_own_file_stays_though_its_version_goes() -> None:
@@ -65,7 +65,7 @@ def test_what_is_at_risk_is_not_dropped_by_age() -> None:
     alpha.now_ms += 2 * DAY_MS
     alpha.connect("beta", "gamma")
     assert forgotten(swept(alpha)) == []
-    assert [debt.record for debt in alpha.replica.debts.own_open()] == [made]
+    assert [pending.record for pending in alpha.core.backlog.own_open()] == [made]
 
 
 def test_who_is_offered_what_is_too_old_says_so() -> None:
@@ -85,7 +85,7 @@ def test_an_entry_of_the_log_is_not_released_for_its_age() -> None:
     alpha = Bench(of=fleet(kinds=KINDS))
     alpha.done(e.Boot((f.Entry(made, f.PrivateCopy(private(5))),), 0))
     assert only(alpha.effects, f.Release) == []
-    assert [debt.record for debt in alpha.replica.debts.own_open()] == [made]
+    assert [pending.record for pending in alpha.core.backlog.own_open()] == [made]
 
 
 def test_while_a_hosts_file_is_rolled_out_nothing_goes_by_age() -> None:

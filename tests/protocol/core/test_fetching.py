@@ -14,7 +14,7 @@ from protocol.replication.control_records import pin_name
 from protocol.transfers.inbound import ASK_COUNT, ASK_MS, RETRY_MS
 from protocol.transfers.inbound_state import PUSH_GRACE_MS
 from protocol.transfers.outbound import SMALL_BYTES
-from protocol.values import NO_DIGEST, Parcel, Record, Rows
+from protocol.values import NO_DIGEST, OfferItem, Record, Rows
 from tests.support.cores import (
     NAMES,
     Bench,
@@ -52,7 +52,7 @@ def untargeted(name: str, alpha: Bench, **facts: Any) -> Record:
     """An artifact of beta's that its origin would not push to alpha."""
     for number in range(100, 200):
         made = record(name, number, **facts)
-        if not alpha.replica.policy.is_target(made):
+        if not alpha.core.policy.is_target(made):
             return made
     raise AssertionError("alpha is a target of everything")
 
@@ -61,7 +61,7 @@ def targeted(name: str, alpha: Bench, **facts: Any) -> Record:
     return next(
         made
         for made in (record(name, number, **facts) for number in range(100, 200))
-        if alpha.replica.policy.is_target(made)
+        if alpha.core.policy.is_target(made)
     )
 
 
@@ -100,7 +100,7 @@ def test_what_a_holder_was_asked_for_and_did_not_bring_is_asked_of_the_next_one(
     made = untargeted("model/models/a.pth", alpha)
     said = [holding(node, number_of(made)) for node in ("beta", "gamma")]
     ((first, ask),) = sent(alpha.told("beta", made, *said) + alpha.tick(), m.UploadRequest)
-    alpha.done(e.Received(first, m.Offer(7, (Parcel(made),), ask.transfer)))
+    alpha.done(e.Received(first, m.Offer(7, (OfferItem(made),), ask.transfer)))
     alpha.done(e.Reserved(first, 7, ((),), ("",)))
     out = alpha.done(e.Arrived(first, 7, (), ((made, "its bytes are no longer there"),))) + alpha.tick(RETRY_MS)
     assert [(peer, again.digests) for peer, again in sent(out, m.UploadRequest)] == [
@@ -183,7 +183,7 @@ def test_a_large_artifact_is_pulled_piece_by_piece_from_every_live_holder() -> N
     alpha, made = ready("beta", "gamma", "delta"), large("model/a", 5)
     alpha.told("beta", made, holding("beta", 5), holding("gamma", 5), holding("zeta", 5))
     (reserve,) = only(alpha.tick(PUSH_GRACE_MS), f.Reserve)
-    assert (reserve.peer, reserve.parcels) == ("alpha", (Parcel(made),))
+    assert (reserve.peer, reserve.parcels) == ("alpha", (OfferItem(made),))
     (first,) = only(alpha.handle(e.Reserved("alpha", reserve.transfer, ((),), ("",))), f.Pull)
     (second,) = only(alpha.handle(e.Pulled(first.number)), f.Pull)  # the chunk list is here: now from both
     assert {first.source, second.source} == {"beta", "gamma"}
@@ -191,7 +191,7 @@ def test_a_large_artifact_is_pulled_piece_by_piece_from_every_live_holder() -> N
     (publish,) = only(alpha.handle(e.Pulled(second.number)), f.Publish)
     out = alpha.done(e.Published(publish.op, ((made, place("a", 5)),)))
     assert sent(out, m.Receipt) == []  # nobody sent it: nobody waits
-    assert alpha.replica.ctx.holds(made.digest)
+    assert alpha.core.ctx.holds(made.digest)
 
 
 def test_fetches_at_once_are_bounded_by_the_hosts_file() -> None:
@@ -199,7 +199,7 @@ def test_fetches_at_once_are_bounded_by_the_hosts_file() -> None:
     alpha.told(
         "beta", *(large(f"model/{at}", at + 10) for at in range(9)), *(holding("beta", at + 10) for at in range(9))
     )
-    assert len(only(alpha.tick(PUSH_GRACE_MS), f.Reserve)) == alpha.replica.ctx.routing.max_concurrent_syncs
+    assert len(only(alpha.tick(PUSH_GRACE_MS), f.Reserve)) == alpha.core.ctx.routing.max_concurrent_syncs
 
 
 def test_a_fetch_that_fails_is_made_again_later() -> None:
@@ -237,8 +237,8 @@ def test_a_fetch_of_our_own_may_take_as_long_as_its_driver_lets_it() -> None:
 def test_of_a_shared_store_the_first_in_name_order_fetches() -> None:
     of = fleet(*(Host(name, address=f"{name}:7946", nfs_group="alpha") for name in ("alpha", "beta")))
     shared, made = store_of("nfs"), record("model/models/a.pth", 5, origin="gamma")
-    for node, mate, fetches in (("alpha", "beta", True), ("beta", "alpha", False)):
-        bench = Bench(node, of, shared).boot().connect(mate, store=shared).connect("gamma")
+    for node, root_peer, fetches in (("alpha", "beta", True), ("beta", "alpha", False)):
+        bench = Bench(node, of, shared).boot().connect(root_peer, store=shared).connect("gamma")
         bench.told("gamma", made, holding("gamma", 5))
         assert bool(sent(bench.tick(PUSH_GRACE_MS), m.UploadRequest)) is fetches
 
@@ -264,7 +264,7 @@ def test_what_was_damaged_here_is_fetched_again_where_copies_are_too_few() -> No
     alpha, made = ready("beta"), record(NAME, 5)
     alpha.holds_from("beta", made)
     alpha.told("beta", holding("beta", 5))
-    (lost,) = alpha.catalogue.places(digest(5))
+    (lost,) = alpha.catalog.places(digest(5))
     alpha.done(e.Withdrawn(lost, "its bytes are damaged"))
     assert [ask.digests for _, ask in sent(alpha.tick(), m.UploadRequest)] == [(digest(5),)]
 
@@ -273,7 +273,7 @@ def test_what_a_user_deleted_here_is_not_fetched_again_where_copies_are_enough()
     alpha, made = ready("beta", "gamma", "delta"), record(NAME, 5)
     alpha.holds_from("beta", made)
     alpha.told("beta", holding("beta", 5), holding("gamma", 5), holding("delta", 5))
-    (lost,) = alpha.catalogue.places(digest(5))
+    (lost,) = alpha.catalog.places(digest(5))
     alpha.done(e.Withdrawn(lost, "it was deleted"))
     assert sent(alpha.tick(60_000), m.UploadRequest) == []
 
@@ -292,7 +292,7 @@ def test_bytes_for_a_user_are_fetched_into_staging_and_held_by_nobody() -> None:
         f.Answer(3, "", made),
         f.Unreserve("alpha", reserve.transfer),
     ]
-    assert not alpha.replica.ctx.holds(made.digest)
+    assert not alpha.core.ctx.holds(made.digest)
 
 
 def test_a_user_is_told_when_nobody_has_it() -> None:

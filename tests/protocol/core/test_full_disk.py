@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from node.agent.effects import Performer
+from node.agent.effects import EffectExecutor
 from protocol import effects as f
 from protocol import events as e
 from protocol.names import held_path
@@ -37,7 +37,7 @@ def removed(*names: str) -> Bench:
 
 def freed(alpha: Bench, missing_bytes: int, sole: tuple[int, ...] = (1, 2, 3), trouble: bool = False) -> list[Place]:
     """Return the files that are unlinked before any commit has reached the disk."""
-    used_bytes = CAPACITY_BYTES - alpha.replica.ctx.routing.min_free_bytes + missing_bytes
+    used_bytes = CAPACITY_BYTES - alpha.core.ctx.routing.min_free_bytes + missing_bytes
     paths = tuple(link(number).path for number in sole)
     out = alpha.handle(e.DiskChanged(False, False, CAPACITY_BYTES, used_bytes, 1, trouble, paths))
     assert all(unlink.why == DISK_FULL for unlink in only(out, f.Unlink))
@@ -51,7 +51,7 @@ def test_the_oldest_files_are_unlinked_and_no_more_than_needed(missing_bytes: in
 
 def test_a_file_that_another_store_has_is_unlinked_first() -> None:
     alpha = removed(*STEPS)
-    alpha.receipt("beta", alpha.catalogue.versions(STEPS[1])[0])
+    alpha.receipt("beta", alpha.catalog.versions(STEPS[1])[0])
     assert freed(alpha, 1) == [link(2)]
 
 
@@ -79,20 +79,20 @@ def test_a_failing_store_and_a_file_with_another_link_lose_nothing() -> None:
 
 def test_the_depot_lists_a_held_file_only_after_its_last_other_link_is_removed(tmp_path: Path) -> None:
     story = Story(tmp_path)
-    depot, moved = story.bench.depot, story.file.rename(tmp_path / "moved")
-    assert depot.sole_links() == ()
+    blobstore, moved = story.bench.blobstore, story.file.rename(tmp_path / "moved")
+    assert blobstore.sole_links() == ()
     moved.unlink()
-    assert depot.sole_links() == depot.held() != ()
+    assert blobstore.sole_links() == blobstore.held() != ()
 
 
 def test_the_driver_unlinks_a_held_file_and_reports_it_as_withdrawn(tmp_path: Path) -> None:
     story, posted = Story(tmp_path), list[object]()
     story.file.unlink()
-    depot = story.bench.depot
-    (path,) = depot.sole_links()
-    held = depot.place_at(path)
+    blobstore = story.bench.blobstore
+    (path,) = blobstore.sole_links()
+    held = blobstore.place_at(path)
     assert held is not None
-    core = SimpleNamespace(depot=depot, in_thread=asyncio.to_thread, post=posted.append, report=posted.append)
-    performer: Any = SimpleNamespace(core=core)
-    asyncio.run(Performer._unlink(performer, f.Unlink((held,), why=DISK_FULL)))
-    assert (posted, depot.held()) == ([e.Withdrawn(held, DISK_FULL)], ())
+    core = SimpleNamespace(blobstore=blobstore, in_thread=asyncio.to_thread, post=posted.append, report=posted.append)
+    executor: Any = SimpleNamespace(core=core)
+    asyncio.run(EffectExecutor._unlink(executor, f.Unlink((held,), why=DISK_FULL)))
+    assert (posted, blobstore.held()) == ([e.Withdrawn(held, DISK_FULL)], ())

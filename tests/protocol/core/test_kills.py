@@ -14,13 +14,13 @@ from tests.support.cores import NOW, Bench, fleet, holding, only, place, private
 NAME = "checkpoint/checkpoints/step-5"
 
 
-def owed(bench: Bench) -> set[int]:
+def unreplicated(bench: Bench) -> set[int]:
     """The stamps of the versions that are at risk at this node."""
-    return {debt.record.hlc for debt in bench.replica.debts.own_open()}
+    return {pending.record.hlc for pending in bench.core.backlog.own_open()}
 
 
 def kept(bench: Bench) -> set[int]:
-    return {version.hlc for version in bench.catalogue.versions(NAME)}
+    return {version.hlc for version in bench.catalog.versions(NAME)}
 
 
 def test_a_version_is_not_dropped_between_its_row_and_the_news_of_it() -> None:
@@ -29,10 +29,10 @@ def test_a_version_is_not_dropped_between_its_row_and_the_news_of_it() -> None:
     alpha.has(holding("beta", 5), holding("gamma", 5))  # under another name: the last version is durable at once
     alpha.accepted(NAME, 9)
     commits = [effect for number in range(1, 6) for effect in only(alpha.handle(alpha.put(NAME, number)), f.Commit)]
-    alpha.catalogue.apply([commit.batch for commit in commits])
+    alpha.catalog.apply([commit.batch for commit in commits])
     alpha.handle(e.Timer("tick"))
     alpha.settle()
-    assert owed(alpha) <= kept(alpha)
+    assert unreplicated(alpha) <= kept(alpha)
 
 
 def test_a_version_that_a_sweep_read_before_it_was_dropped_is_not_owed_afterwards() -> None:
@@ -47,7 +47,7 @@ def test_a_version_that_a_sweep_read_before_it_was_dropped_is_not_owed_afterward
     alpha.handle(alpha.put(NAME, 7))  # and now the newest is not durable: the rule alone would not drop the first
     alpha.handle(e.Scanned(scan.op, tuple(page), last=True))
     alpha.settle()
-    assert owed(alpha) <= kept(alpha)
+    assert unreplicated(alpha) <= kept(alpha)
 
 
 def drop_under_way(bench: Bench) -> set[int]:
@@ -61,7 +61,7 @@ def test_what_the_disk_damaged_is_fetched_again_though_enough_others_hold_it() -
     made = alpha.accepted(NAME, 5)
     for peer in ("beta", "gamma"):
         alpha.receipt(peer, made)
-    (named,) = [place for place in alpha.catalogue.places(made.digest) if not place.private]
+    (named,) = [place for place in alpha.catalog.places(made.digest) if not place.private]
     alpha.done(e.Withdrawn(named, "it was deleted by a user"))
     assert made.digest not in wanted(alpha)
     alpha.done(e.Withdrawn(named, "its bytes are not those of its digest", damaged=True))
@@ -70,7 +70,7 @@ def test_what_the_disk_damaged_is_fetched_again_though_enough_others_hold_it() -
 
 def wanted(bench: Bench) -> set[bytes]:
     """The digests that a replica has begun to fetch, or means to."""
-    receiving = bench.replica.inbound
+    receiving = bench.core.inbound
     return {*receiving.wanted, *receiving.arriving}
 
 
@@ -79,10 +79,10 @@ def test_what_a_path_held_before_a_crash_is_withdrawn_when_it_did_not_make_room(
     alpha = Bench().boot().connect("beta", "gamma")
     older, newer = record(NAME, 5), record(NAME, 6, at_ms=NOW + 1)
     alpha.holds_from("beta", older)
-    assert alpha.replica.ctx.holds(older.digest)
+    assert alpha.core.ctx.holds(older.digest)
     out = alpha.holds_from("beta", newer)  # nothing made room: the file was found to be the newer one already
-    assert alpha.replica.ctx.holds(newer.digest)
-    assert not alpha.replica.ctx.holds(older.digest)
+    assert alpha.core.ctx.holds(newer.digest)
+    assert not alpha.core.ctx.holds(older.digest)
     (receipt,) = [message for _, message in sent(out, m.Receipt)]
     assert [holding.digest for holding in receipt.holdings] == [newer.digest]
 
@@ -94,8 +94,8 @@ def test_what_made_room_is_still_held() -> None:
     (publish,) = only(alpha.arrives("beta", newer), f.Publish)
     done = tuple((item.record, alpha.published_at(item)) for item in publish.items)
     alpha.done(e.Published(publish.op, done, moved=(("checkpoints/step-5", private(5)),)))
-    assert alpha.replica.ctx.holds(newer.digest)
-    assert alpha.replica.ctx.holds(older.digest)
+    assert alpha.core.ctx.holds(newer.digest)
+    assert alpha.core.ctx.holds(older.digest)
 
 
 @pytest.mark.parametrize(("group", "removed"), [(None, [private(9)]), ("alpha", [])])
@@ -165,17 +165,17 @@ def test_a_deleted_file_stays_known_until_it_is_gone_and_is_removed_again_after_
     """Unknown and still there, it would be taken for a user's new file and rise from its grave."""
     alpha = Bench().boot().connect("beta", "gamma")
     made = alpha.accepted(NAME, 5)
-    named = next(found for found in alpha.catalogue.places(made.digest) if not found.private)
+    named = next(found for found in alpha.catalog.places(made.digest) if not found.private)
     alpha.done(e.Remove(4, NAME))
     alpha.tick()
-    assert alpha.catalogue.place(named.path) == named
-    again = Bench().has(*alpha.catalogue.versions(NAME), places=[named]).boot()
+    assert alpha.catalog.place(named.path) == named
+    again = Bench().has(*alpha.catalog.versions(NAME), places=[named]).boot()
     (scan,) = only(again.tick(FIRST_MS), f.Scan)
-    again.done(e.Scanned(scan.op, tuple((version, ()) for version in again.catalogue.versions(NAME)), last=True))
+    again.done(e.Scanned(scan.op, tuple((version, ()) for version in again.catalog.versions(NAME)), last=True))
     (unlink,) = only(again.tick(), f.Unlink)
     assert (unlink.places, [version.digest for version in unlink.trash]) == ((named,), [named.digest])
     again.done(e.Withdrawn(named, "it was removed"))
-    assert again.catalogue.place(named.path) is None
+    assert again.catalog.place(named.path) is None
 
 
 def test_what_the_log_says_of_where_bytes_lie_is_known_after_a_start() -> None:
@@ -184,7 +184,7 @@ def test_what_the_log_says_of_where_bytes_lie_is_known_after_a_start() -> None:
     made = before.accepted(NAME, 5, source=f.Referenced(place("checkpoints/step-5", 5)))
     alpha = Bench().has(made, holding("alpha", 5), places=[place("checkpoints/step-5", 5)])
     alpha.boot([f.Entry(made, f.PrivateCopy(private(5)))])
-    assert alpha.catalogue.place(private(5).path) == private(5)
+    assert alpha.catalog.place(private(5).path) == private(5)
     alpha.done(e.Withdrawn(place("checkpoints/step-5", 5), "it was changed"))
-    assert alpha.replica.ctx.holds(made.digest)
-    assert owed(alpha) == {made.hlc}
+    assert alpha.core.ctx.holds(made.digest)
+    assert unreplicated(alpha) == {made.hlc}

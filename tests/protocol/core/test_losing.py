@@ -31,8 +31,8 @@ def test_a_private_copy_goes_with_the_last_version_that_owed_it_though_that_was_
         alpha.receipt(peer, named_file)
     for _ in range(4):
         alpha.tick()
-    assert [v.key for v in alpha.catalogue.versions(latest)][:1] == [newest.key]
-    assert [there.path for there in alpha.catalogue.places(digest(5))] == ["checkpoints/latest", PATH]
+    assert [v.key for v in alpha.catalog.versions(latest)][:1] == [newest.key]
+    assert [there.path for there in alpha.catalog.places(digest(5))] == ["checkpoints/latest", PATH]
 
 
 @pytest.mark.parametrize("replaced", [False, True])
@@ -45,10 +45,10 @@ def test_a_file_that_goes_while_its_last_receipt_is_written_is_stated_no_longer(
     assert offer is not None
     (written,) = only(alpha.hears("gamma", m.Receipt(offer.transfer, (holding("gamma", 5),))), f.Commit)
     alpha.handle(alpha.put(NAME, 6) if replaced else e.Withdrawn(place(PATH, 5), "it was removed"))
-    alpha.catalogue.apply([written.batch])
+    alpha.catalog.apply([written.batch])
     alpha.done(e.Durable(written.seq))
-    assert list(alpha.catalogue.places(digest(5))) == []
-    assert sorted(each.node for each in alpha.catalogue.holdings(digest(5))) == ["beta", "gamma"]
+    assert list(alpha.catalog.places(digest(5))) == []
+    assert sorted(each.node for each in alpha.catalog.holdings(digest(5))) == ["beta", "gamma"]
 
 
 # --- deletes ---
@@ -79,8 +79,8 @@ def test_after_a_delete_the_versions_the_holding_and_the_files_go() -> None:
     assert [(h.digest, h.present) for batch in dropped for h in batch.rows.holdings] == [(digest(5), False)]
     assert [set(unlink.places) for unlink in only(out, f.Unlink) if unlink.places] == [{place(PATH, 5), private(5)}]
     assert f.Release((made,)) in out
-    assert alpha.replica.debts.open == {}
-    assert [v.state for v in alpha.catalogue.versions(NAME)] == [State.DELETED]
+    assert alpha.core.backlog.open == {}
+    assert [v.state for v in alpha.catalog.versions(NAME)] == [State.DELETED]
 
 
 def test_files_go_only_after_the_delete_is_on_the_disk() -> None:
@@ -106,7 +106,7 @@ def test_what_is_put_after_a_delete_is_there_again() -> None:
     alpha.accepted(NAME, 5)
     alpha.done(e.Remove(4, NAME))
     again = alpha.accepted(NAME, 5)
-    assert alpha.replica.ctx.current(NAME) == again
+    assert alpha.core.ctx.current(NAME) == again
 
 
 def test_there_is_nothing_to_delete_twice() -> None:
@@ -135,8 +135,8 @@ def test_nothing_is_deleted_by_absence() -> None:
         alpha.receipt(peer, made)
     out = alpha.done(e.Withdrawn(place(PATH, 5), "it was deleted")) + alpha.done(e.Withdrawn(private(5), "gone too"))
     assert [r.state for commit in only(out, f.Commit) for r in commit.batch.rows.records] == []
-    assert alpha.catalogue.versions(NAME) == (made,)
-    assert not alpha.replica.ctx.holds(digest(5))
+    assert alpha.catalog.versions(NAME) == (made,)
+    assert not alpha.core.ctx.holds(digest(5))
 
 
 # --- losses ---
@@ -159,9 +159,9 @@ def test_a_file_at_risk_that_a_mate_moved_aside_is_not_lost() -> None:
     made = alpha.accepted(NAME, 5, source=f.Referenced(place(PATH, 5)))
     out = alpha.done(e.Withdrawn(place(PATH, 5), "a mate has changed it", aside=private(5)))
     assert only(out, f.Report) == []
-    assert list(alpha.replica.debts.open) == [made.key]
-    assert alpha.replica.ctx.places(digest(5)) == [private(5)]
-    assert alpha.replica.ctx.holds(digest(5))
+    assert list(alpha.core.backlog.open) == [made.key]
+    assert alpha.core.ctx.places(digest(5)) == [private(5)]
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_a_file_that_another_with_its_bytes_has_replaced_goes_on_counting() -> None:
@@ -170,8 +170,8 @@ def test_a_file_that_another_with_its_bytes_has_replaced_goes_on_counting() -> N
     now = replace(place(PATH, 5), inode=77)
     out = alpha.done(e.Withdrawn(place(PATH, 5), "it was restored", aside=now))
     assert [(commit.batch.rows, commit.batch.places) for commit in only(out, f.Commit)] == [(Rows(), (now,))]
-    assert alpha.catalogue.place(PATH) == now
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.catalog.place(PATH) == now
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_bytes_that_were_recognised_do_not_come_back_where_others_were_accepted_meanwhile() -> None:
@@ -179,14 +179,14 @@ def test_bytes_that_were_recognised_do_not_come_back_where_others_were_accepted_
     alpha.handle(alpha.put(NAME, 6))
     alpha.handle(e.Withdrawn(place(PATH, 5), "it was restored", aside=replace(place(PATH, 5), inode=77)))
     alpha.settle()
-    assert alpha.catalogue.place(PATH) == place(PATH, 6)
+    assert alpha.catalog.place(PATH) == place(PATH, 6)
 
 
 def test_a_holding_stays_while_another_file_of_ours_has_the_bytes() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5), place("copy", 5)])
     out = alpha.done(e.Withdrawn(place(PATH, 5), "it changed"))
     assert [(commit.batch.rows, commit.batch.forget_places) for commit in only(out, f.Commit)] == [(Rows(), (PATH,))]
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_a_holding_stays_while_another_file_with_the_bytes_is_on_its_way_to_the_disk() -> None:
@@ -195,8 +195,8 @@ def test_a_holding_stays_while_another_file_with_the_bytes_is_on_its_way_to_the_
     alpha.handle(alpha.put("checkpoint/checkpoints/moved", 5, source=f.Inline(b"x")))
     alpha.handle(e.Withdrawn(place(PATH, 5), "it was moved"))
     alpha.settle()
-    assert alpha.replica.ctx.holds(digest(5))
-    assert alpha.catalogue.places(digest(5)) == (place("checkpoints/moved", 5),)
+    assert alpha.core.ctx.holds(digest(5))
+    assert alpha.catalog.places(digest(5)) == (place("checkpoints/moved", 5),)
 
 
 def test_two_files_with_the_same_bytes_that_vanish_together_withdraw_their_holding() -> None:
@@ -204,15 +204,15 @@ def test_two_files_with_the_same_bytes_that_vanish_together_withdraw_their_holdi
     alpha.handle(e.Withdrawn(place(PATH, 5), "it was deleted"))
     alpha.handle(e.Withdrawn(place("copy", 5), "it was deleted"))
     alpha.settle()
-    assert alpha.catalogue.places(digest(5)) == ()
-    assert not alpha.replica.ctx.holds(digest(5))
+    assert alpha.catalog.places(digest(5)) == ()
+    assert not alpha.core.ctx.holds(digest(5))
 
 
 def test_a_file_overwritten_while_its_copy_vanishes_withdraws_the_holding_of_both() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5), place("copy", 5)])
     alpha.handle(e.Withdrawn(place("copy", 5), "it was deleted"))
     alpha.done(alpha.put(NAME, 6))
-    assert not alpha.replica.ctx.holds(digest(5))
+    assert not alpha.core.ctx.holds(digest(5))
 
 
 def test_a_loss_told_late_does_not_forget_what_lies_at_the_path_by_now() -> None:
@@ -220,14 +220,14 @@ def test_a_loss_told_late_does_not_forget_what_lies_at_the_path_by_now() -> None
     alpha.handle(alpha.put(NAME, 6))
     alpha.handle(e.Withdrawn(place(PATH, 5), "it changed"))
     alpha.settle()
-    assert alpha.catalogue.place(PATH) == place(PATH, 6)
+    assert alpha.catalog.place(PATH) == place(PATH, 6)
 
 
 def test_a_loss_that_cannot_be_written_is_forgotten_and_the_place_is_known_again() -> None:
     alpha = ready().has(record(NAME, 5), holding("alpha", 5), places=[place(PATH, 5)])
     alpha.handle(e.Withdrawn(place(PATH, 5), "it was deleted"))
     alpha.fail()
-    assert alpha.replica.ctx.places(digest(5)) == [place(PATH, 5)]
+    assert alpha.core.ctx.places(digest(5)) == [place(PATH, 5)]
 
 
 def test_a_put_of_bytes_of_which_only_our_statement_is_left_is_written_to_the_log() -> None:
@@ -255,7 +255,7 @@ def test_what_changed_before_it_was_sent_is_reported_as_lost_by_name() -> None:
     assert lost.level == "error"
     assert NAME in lost.message
     assert f.Release((made,)) in out
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
 
 
 def test_what_stands_in_the_log_is_not_lost_with_its_file() -> None:
@@ -264,7 +264,7 @@ def test_what_stands_in_the_log_is_not_lost_with_its_file() -> None:
     out = alpha.done(e.Withdrawn(place(PATH, 5), "it changed"))
     assert only(out, f.Release) == []
     assert [report.event for report in only(out, f.Report)] == []
-    assert list(alpha.replica.debts.open) == [made.key]
+    assert list(alpha.core.backlog.open) == [made.key]
 
 
 @pytest.mark.parametrize("lives", [1, 2])
@@ -278,7 +278,7 @@ def test_what_stands_in_a_private_file_is_not_given_up_when_that_is_missing(live
     out = alpha.done(e.Withdrawn(place(PATH, 5), "it is gone")) + alpha.done(e.Withdrawn(private(5), "it is gone"))
     assert only(out, f.Release) == []
     assert [report.event for report in only(out, f.Report)] == []
-    assert list(alpha.replica.debts.open) == [made.key]
+    assert list(alpha.core.backlog.open) == [made.key]
 
 
 def test_a_loss_that_was_written_down_just_before_a_crash_is_reported_by_the_next_start() -> None:
@@ -289,7 +289,7 @@ def test_a_loss_that_was_written_down_just_before_a_crash_is_reported_by_the_nex
     out = alpha.done(e.Boot((f.Entry(made, source),), 0))
     assert [report.event for report in only(out, f.Report) if report.level == "error"] == ["lost"]
     assert f.Release((made,)) in out
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
 
 
 @pytest.mark.parametrize("peers", ["there", "said goodbye", "had it before"])
@@ -301,11 +301,11 @@ def test_an_entry_whose_release_a_power_cut_has_swallowed_is_no_loss(peers: str)
     assert f.Release((made,)) in alpha.receipt("beta", made) + alpha.receipt("gamma", made)
     presence = Presence.LEFT if peers == "said goodbye" else Presence.IN
     rows = [member(node, presence=presence) for node in ("beta", "gamma")]
-    again = Bench(boot=2).has(made, *rows, *(h for h in alpha.catalogue.holdings(digest(5)) if h.node != "alpha"))
+    again = Bench(boot=2).has(made, *rows, *(h for h in alpha.catalog.holdings(digest(5)) if h.node != "alpha"))
     out = again.done(e.Boot((f.Entry(made, source),), 0))
     assert [report.event for report in only(out, f.Report)] == []
     assert f.Release((made,)) in out
-    assert again.replica.debts.open == {}
+    assert again.core.backlog.open == {}
 
 
 def test_what_a_node_that_is_gone_once_had_of_the_same_bytes_hides_no_loss() -> None:
@@ -323,7 +323,7 @@ def test_a_referenced_file_that_is_saved_anew_before_it_was_sent_is_a_loss(exclu
     out = alpha.done(alpha.put(NAME, 6))
     assert [report.event for report in only(out, f.Report) if report.level == "error"] == ["lost"]
     assert f.Release((made,)) in out
-    assert made.key not in alpha.replica.debts.open
+    assert made.key not in alpha.core.backlog.open
 
 
 def test_what_one_other_node_has_is_not_lost() -> None:

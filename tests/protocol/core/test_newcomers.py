@@ -50,7 +50,7 @@ def test_a_newcomer_is_let_in_at_once_when_the_session_is_gone_by_then() -> None
 
 def test_a_start_builds_the_rings_once_however_many_have_joined_before(monkeypatch: pytest.MonkeyPatch) -> None:
     alpha, sizes, build = Bench(), [], Rings.build
-    alpha.catalogue.apply([Batch(rows_of(*(member(f"spot-{number}") for number in range(200))))])
+    alpha.catalog.apply([Batch(rows_of(*(member(f"spot-{number}") for number in range(200))))])
     monkeypatch.setattr(Rings, "build", lambda places: sizes.append(len(places)) or build(places))
     alpha.boot()
     assert sizes == [206]

@@ -31,7 +31,7 @@ def holder(*versions: Record, uncopied: int = 0, **settings: Any) -> Bench:
 def left(*versions: Record, **settings: Any) -> list[Record]:
     alpha = holder(*versions, **settings)
     swept(alpha)
-    return [version for version in versions if alpha.catalogue.record(version.key)]
+    return [version for version in versions if alpha.catalog.record(version.key)]
 
 
 @pytest.mark.parametrize(
@@ -109,4 +109,4 @@ def test_an_expired_version_that_the_peers_refuse_does_not_count_toward_the_vers
     swept(alpha.connect("beta", "gamma", "delta"))
     alpha.told("beta", complete, holding("gamma", 1))
     swept(alpha)
-    assert list(alpha.catalogue.versions("checkpoint/step-1")) == [truncated, unsent, complete]
+    assert list(alpha.catalog.versions("checkpoint/step-1")) == [truncated, unsent, complete]

@@ -88,7 +88,7 @@ def test_it_does_so_too_once_the_older_version_has_another_name() -> None:
     alpha.told("beta", record(NAME, 7, at_ms=alpha.now_ms + 1), *(holding(node, 7) for node in holders))
     for _ in range(3):
         alpha.tick()
-    assert [version.name for version in alpha.catalogue.sharers(older.digest)] == [f"{NAME}~alpha"]
+    assert [version.name for version in alpha.catalog.sharers(older.digest)] == [f"{NAME}~alpha"]
     newer = alpha.accepted(NAME, 8, watched=False)
     (publish,) = only([effect for peer in holders for effect in alpha.receipt(peer, newer)], f.Publish)
     assert (publish.items[0].path, publish.items[0].over) == (PATH, older.digest)
@@ -115,7 +115,7 @@ def test_what_lies_beside_is_not_published_again() -> None:
     alpha.accepted(NAME, 5)
     newer = record(NAME, 6, at_ms=NOW + 9)
     alpha.holds_from("beta", newer)
-    assert alpha.catalogue.place(BESIDE) is not None
+    assert alpha.catalog.place(BESIDE) is not None
     out = alpha.offer("gamma", newer, transfer=99) + alpha.settle() + alpha.tick()
     assert only(out, f.Publish) == []
 
@@ -125,7 +125,7 @@ def test_what_lies_beside_takes_the_path_once_the_file_there_turns_out_to_be_a_c
     older = alpha.accepted(NAME, 5)  # restored from a backup, say, while the manifest was lost
     newer = record(NAME, 6, at_ms=NOW + 9)
     alpha.holds_from("beta", newer)
-    assert alpha.catalogue.place(BESIDE) is not None
+    assert alpha.catalog.place(BESIDE) is not None
     alpha.told("gamma", record(NAME, 5, "gamma", at_ms=NOW - 9))
     (publish,) = only(alpha.offer("gamma", newer, transfer=99), f.Publish)
     assert (publish.items[0].path, publish.items[0].over) == (PATH, older.digest)
@@ -143,7 +143,7 @@ def test_a_user_may_say_that_a_path_follows_from_now_on() -> None:
     (answer,) = only(out, f.Answer)
     assert (answer.request, answer.error) == (7, "")
     assert [place.path for effect in only(out, f.Unlink) for place in effect.places] == [BESIDE]  # no second copy
-    assert alpha.catalogue.place(BESIDE) is None
+    assert alpha.catalog.place(BESIDE) is None
     assert asked(alpha, record(NAME, 7, at_ms=NOW + 10)).path == PATH
 
 
@@ -166,7 +166,7 @@ def test_a_link_to_a_file_stays_one_and_is_no_copy_of_its_bytes() -> None:
     assert put.place is not None
     (log,) = only(alpha.done(replace(put, place=put.place.left_alone())), f.Log)
     linked = log.entry.record
-    assert not alpha.catalogue.holdings(linked.digest)
+    assert not alpha.catalog.holdings(linked.digest)
     out = [effect for peer in ("beta", "gamma") for effect in alpha.receipt(peer, linked)]
     assert [item.path for publish in only(out, f.Publish) for item in publish.items] == [None]
 
@@ -180,4 +180,4 @@ def test_once_the_file_of_a_link_is_taken_in_nothing_else_is_kept_for_it() -> No
     pairs = [(peer, version) for version in (file, log.entry.record) for peer in ("beta", "gamma")]
     out = [effect for peer, version in pairs for effect in alpha.receipt(peer, version)]
     assert only(out, f.Publish) == []
-    assert [place.path for place in alpha.catalogue.places(file.digest)] == ["training/b.npz"]
+    assert [place.path for place in alpha.catalog.places(file.digest)] == ["training/b.npz"]

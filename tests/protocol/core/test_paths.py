@@ -25,9 +25,9 @@ def test_an_older_version_that_arrives_later_does_not_take_the_name() -> None:
     (publish,) = only(alpha.arrives("beta", older, transfer=8), f.Publish)
     assert publish.items == (f.Publication(older, None),)
     alpha.done(e.Published(publish.op, ((older, private(5)),)))
-    assert alpha.replica.ctx.current("checkpoint/a") == newer
-    assert alpha.catalogue.place("a") is not None
-    assert alpha.replica.ctx.holds(older.digest)
+    assert alpha.core.ctx.current("checkpoint/a") == newer
+    assert alpha.catalog.place("a") is not None
+    assert alpha.core.ctx.holds(older.digest)
 
 
 def test_a_newer_version_of_which_only_the_record_is_here_keeps_the_older_from_the_name() -> None:
@@ -44,9 +44,9 @@ def test_the_file_that_makes_room_is_still_held_at_its_new_place() -> None:
     alpha.holds_from("beta", older)
     alpha.arrives("beta", newer, transfer=8)
     alpha.done(e.Published(2, ((newer, place("a", 6)),), moved=(("a", private(5)),)))
-    assert alpha.catalogue.places(digest(5)) == (private(5),)
-    assert alpha.catalogue.places(digest(6)) == (place("a", 6),)
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.catalog.places(digest(5)) == (private(5),)
+    assert alpha.catalog.places(digest(6)) == (place("a", 6),)
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_the_files_of_another_node_are_published_below_peers() -> None:
@@ -61,8 +61,8 @@ def test_two_nodes_files_of_one_name_do_not_meet() -> None:
     one, other = record("game/beta/games/x.db", 5), record("game/gamma/games/x.db", 6, origin="gamma")
     alpha.holds_from("beta", one)
     alpha.holds_from("gamma", other)
-    assert alpha.catalogue.places(digest(5))[0].path == "peers/beta/games/x.db"
-    assert alpha.catalogue.places(digest(6))[0].path == "peers/gamma/games/x.db"
+    assert alpha.catalog.places(digest(5))[0].path == "peers/beta/games/x.db"
+    assert alpha.catalog.places(digest(6))[0].path == "peers/gamma/games/x.db"
 
 
 def test_two_kinds_with_one_path_do_not_push_each_other_out() -> None:

@@ -32,7 +32,7 @@ def entry(made: Record, source: f.Source | None = None) -> f.Entry:
 def test_what_the_log_kept_is_owed_again_after_a_restart() -> None:
     made = record(NAME, 5, origin="alpha")
     alpha = Bench().has(made).boot(pending=[entry(made)])
-    assert list(alpha.replica.debts.open) == [made.key]
+    assert list(alpha.core.backlog.open) == [made.key]
     alpha.connect("beta", "gamma")
     assert [peer for peer, _ in sent(alpha.effects, m.Offer)] == ["beta", "gamma"]
 
@@ -46,9 +46,9 @@ def test_what_the_log_kept_and_the_manifest_lost_is_committed_first() -> None:
     assert batch.rows.records == (made,)
     assert batch.places == (private(5),)
     assert [h.present for h in batch.rows.holdings] == [True]
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
     alpha.settle()
-    assert list(alpha.replica.debts.open) == [made.key]
+    assert list(alpha.core.backlog.open) == [made.key]
 
 
 def test_what_the_log_kept_and_was_deleted_meanwhile_is_released() -> None:
@@ -57,7 +57,7 @@ def test_what_the_log_kept_and_was_deleted_meanwhile_is_released() -> None:
     alpha = Bench().has(gone)
     out = alpha.handle(e.Boot((entry(made),), 0))
     assert f.Release((made,)) in out
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
 
 
 def test_what_the_log_kept_and_two_others_have_by_now_is_released_once_they_say_so_again() -> None:
@@ -65,12 +65,12 @@ def test_what_the_log_kept_and_two_others_have_by_now_is_released_once_they_say_
     made = record(NAME, 5, origin="alpha")
     alpha = Bench().has(made, holding("beta", 5), holding("gamma", 5), places=[place("checkpoints/a", 5)])
     alpha.boot(pending=[entry(made)])
-    assert list(alpha.replica.debts.open) == [made.key]
+    assert list(alpha.core.backlog.open) == [made.key]
     alpha.connect("beta", "gamma")
     for peer, offer in sent(alpha.effects, m.Offer):
         assert only(alpha.effects, f.Release) == []
         alpha.done(e.Received(peer, m.Take(offer.transfer, (m.HAVE,), ((),))))
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
     assert only(alpha.effects, f.Release) == [f.Release((made,))]
 
 
@@ -87,7 +87,7 @@ def sweep(alpha: Bench, *page: Record) -> list[f.Effect]:
     """The first sweep finds these records."""
     (scan,) = only(alpha.tick(FIRST_MS), f.Scan)
     assert (scan.after, scan.limit) == (("", 0, ""), PAGE)
-    return alpha.done(e.Scanned(scan.op, tuple((r, alpha.catalogue.holdings(r.digest)) for r in page), last=True))
+    return alpha.done(e.Scanned(scan.op, tuple((r, alpha.catalog.holdings(r.digest)) for r in page), last=True))
 
 
 def test_what_made_room_before_its_record_was_known_is_stated_once_it_is_known() -> None:

@@ -14,13 +14,13 @@ from protocol.transfers.outbound import BUSY_MS, RECEIPT_MS_MAX, REFUSED_MS, TAK
 from protocol.values import Holding, Record
 from tests.support.cores import (
     Bench,
-    debt_of,
     digest,
     fleet,
     holding,
     offered_to,
     offers,
     only,
+    pending_of,
     sent,
     store_of,
     take,
@@ -75,7 +75,7 @@ def test_a_store_that_has_it_already_says_so_and_counts_once_its_statement_is_he
     refuse(alpha, "beta", m.HAVE)
     alpha.told("beta", holding("beta", 5))
     alpha.receipt("gamma", made)
-    assert debt_of(alpha, made) is None
+    assert pending_of(alpha, made) is None
     assert offered_to(alpha, made) == ["beta", "gamma"]
 
 
@@ -96,7 +96,7 @@ def test_who_had_the_bytes_and_let_them_go_gets_them_again() -> None:
     made = alpha.accepted(NAME, 5)
     take(alpha, "beta")
     assert only(alpha.effects, f.Upload)
-    assert debt_of(alpha, made) is not None
+    assert pending_of(alpha, made) is not None
 
 
 def test_a_store_that_cannot_be_dialled_and_does_not_dial_keeps_nothing_waiting() -> None:
@@ -138,15 +138,15 @@ def test_one_failure_in_a_batch_leaves_the_others_delivered() -> None:
     alpha.handle(alpha.put("checkpoint/a", 5))
     alpha.handle(alpha.put("checkpoint/b", 6))
     alpha.settle()
-    one, other = alpha.replica.ctx.current("checkpoint/a"), alpha.replica.ctx.current("checkpoint/b")
+    one, other = alpha.core.ctx.current("checkpoint/a"), alpha.core.ctx.current("checkpoint/b")
     assert one is not None
     assert other is not None
     for peer in ("beta", "gamma"):
         transfer = transfer_to(alpha, peer)
         alpha.hears(peer, m.Take(transfer, ("", ""), ((), ())))
         alpha.receipt(peer, one, transfer=transfer)
-    assert debt_of(alpha, one) is None
-    left = debt_of(alpha, other)
+    assert pending_of(alpha, one) is None
+    left = pending_of(alpha, other)
     assert left is not None
     assert left.receipts == {}
     assert [r for release in only(alpha.effects, f.Release) for r in release.records] == [one]
@@ -191,9 +191,9 @@ def test_the_end_of_the_only_session_leaves_it_at_risk_until_it_is_back() -> Non
     made = alpha.accepted(NAME, 5)
     alpha.loses("beta")
     alpha.tick()
-    debt = debt_of(alpha, made)
-    assert debt is not None
-    assert "eligible stores" in alpha.replica.debts.why(debt, alpha.replica.debts.pool_of(made))
+    pending = pending_of(alpha, made)
+    assert pending is not None
+    assert "eligible stores" in alpha.core.backlog.why(pending, alpha.core.backlog.pool_of(made))
     alpha.connect("beta")
     assert offered_to(alpha, made) == ["beta", "beta"]
 
@@ -234,7 +234,7 @@ def swept(alpha: Bench, made: Record) -> list[str]:
     """Whom a sweep over this record makes us offer it to."""
     alpha.tick()
     scan = only(alpha.effects, f.Scan)[-1]
-    page = ((made, alpha.catalogue.holdings(made.digest)),)
+    page = ((made, alpha.catalog.holdings(made.digest)),)
     return [peer for peer, _ in sent(alpha.done(e.Scanned(scan.op, page, last=True)), m.Offer)]
 
 
@@ -243,7 +243,7 @@ def test_copies_of_nodes_that_are_away_for_long_are_made_anew() -> None:
     made = without_its_copies(alpha)
     alpha.now_ms += REPAIR_GRACE_MS
     assert sorted(swept(alpha, made)) == ["delta", "epsilon"]
-    assert list(alpha.replica.debts.open) == [made.key]
+    assert list(alpha.core.backlog.open) == [made.key]
 
 
 def test_copies_of_nodes_that_left_are_made_anew_at_the_next_sweep() -> None:
@@ -267,7 +267,7 @@ def test_a_copy_of_a_dead_node_counts_while_a_mate_of_its_store_is_there() -> No
     alpha.receipt("delta", made)
     alpha.loses("beta")
     alpha.now_ms += REPAIR_GRACE_MS
-    assert len(alpha.replica.debts.receipts(made)) == 2
+    assert len(alpha.core.backlog.receipts(made)) == 2
     assert swept(alpha, made) == []
 
 
@@ -277,7 +277,7 @@ def test_what_was_owed_because_its_copies_were_away_is_settled_when_they_are_bac
     alpha.now_ms += REPAIR_GRACE_MS
     swept(alpha, made)
     alpha.connect("beta", "gamma")
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
 
 
 def test_a_wait_counts_the_copies_of_nodes_that_are_there_and_is_answered_when_they_are_back() -> None:
@@ -309,10 +309,10 @@ def test_debts_that_a_new_hosts_file_settles_are_settled_in_bounded_steps(monkey
     for number in range(1, 8):
         alpha.receipt("beta", alpha.accepted(f"npz/{number}", number))
     alpha.done(e.FleetChanged(fleet(routing=Routing(min_copies=1))))
-    left = [len(alpha.replica.debts.open)]
+    left = [len(alpha.core.backlog.open)]
     while left[-1]:
         alpha.tick()
-        left.append(len(alpha.replica.debts.open))
+        left.append(len(alpha.core.backlog.open))
     assert left == [4, 1, 0]
 
 

@@ -10,10 +10,9 @@ from protocol import events as e
 from protocol import messages as m
 from protocol.fleet import Bandwidth, Host, Kind, Routing
 from protocol.transfers.outbound import ASKED_PER_PEER, BATCH_COUNT, OFFERS_PER_PEER, SMALL_BYTES, TAKE_MS_MAX
-from protocol.values import ChunkRange, Holding, Parcel, Record
+from protocol.values import ChunkRange, Holding, OfferItem, Record
 from tests.support.cores import (
     Bench,
-    debt_of,
     digest,
     fleet,
     holding,
@@ -22,6 +21,7 @@ from tests.support.cores import (
     offered_to,
     offers,
     only,
+    pending_of,
     place,
     private,
     record,
@@ -53,7 +53,7 @@ def test_a_take_starts_one_upload_of_what_is_missing() -> None:
     alpha = ready("beta")
     made = alpha.accepted(NAME, 5)
     missing = (ChunkRange(3, 2),)
-    assert take(alpha, "beta", missing) == [f.Upload(transfer_to(alpha, "beta"), "beta", (Parcel(made, missing),))]
+    assert take(alpha, "beta", missing) == [f.Upload(transfer_to(alpha, "beta"), "beta", (OfferItem(made, missing),))]
     assert take(alpha, "beta", missing) == []  # said twice
 
 
@@ -62,10 +62,10 @@ def test_the_receipts_of_two_stores_settle_it_and_release_its_log_entry() -> Non
     made = alpha.accepted(NAME, 5)
     first, second = offered_to(alpha, made)
     assert only(alpha.receipt(first, made), f.Release) == []
-    assert debt_of(alpha, made) is not None
+    assert pending_of(alpha, made) is not None
     out = alpha.receipt(second, made)
     assert only(out, f.Release) == [f.Release((made,))]
-    assert debt_of(alpha, made) is None
+    assert pending_of(alpha, made) is None
 
 
 def test_a_receipt_counts_only_once_it_is_committed_here() -> None:
@@ -82,7 +82,7 @@ def test_the_end_of_an_upload_promises_nothing() -> None:
     for peer in offered_to(alpha, made):
         take(alpha, peer)
         assert alpha.done(e.Uploaded(transfer_to(alpha, peer), "")) == []
-    assert debt_of(alpha, made) is not None
+    assert pending_of(alpha, made) is not None
     assert only(alpha.effects, f.Release) == []
 
 
@@ -92,9 +92,9 @@ def test_a_receipt_for_an_older_digest_of_the_same_name_counts_for_nothing() -> 
     older, newer = alpha.accepted(NAME, 5), alpha.accepted(NAME, 6)
     for peer in ("beta", "gamma"):
         alpha.receipt(peer, older)
-    debt = debt_of(alpha, newer)
-    assert debt is not None
-    assert debt.receipts == {}
+    pending = pending_of(alpha, newer)
+    assert pending is not None
+    assert pending.receipts == {}
 
 
 def test_the_same_bytes_under_two_names_are_sent_to_each_store_once_and_both_must_be_known_there() -> None:
@@ -103,11 +103,11 @@ def test_the_same_bytes_under_two_names_are_sent_to_each_store_once_and_both_mus
     one, other = alpha.accepted(NAME, 5), alpha.accepted("model/models/x", 5)
     for peer in ("beta", "gamma"):
         alpha.receipt(peer, one)
-    assert debt_of(alpha, one) is None
-    assert debt_of(alpha, other) is not None
+    assert pending_of(alpha, one) is None
+    assert pending_of(alpha, other) is not None
     for peer in ("beta", "gamma"):
         alpha.has_already(peer, other)
-    assert debt_of(alpha, other) is None
+    assert pending_of(alpha, other) is None
     assert only(alpha.effects, f.Upload) == []
 
 
@@ -116,12 +116,12 @@ def test_who_says_that_it_has_the_bytes_counts_once_it_has_answered_an_offer_of_
     made = alpha.accepted(NAME, 5)
     (other,) = {"beta", "gamma", "delta"} - set(offered_to(alpha, made))
     alpha.told(other, holding(other, 5, store=store_of(other)))
-    debt = debt_of(alpha, made)
-    assert debt is not None
-    assert debt.receipts == {}
+    pending = pending_of(alpha, made)
+    assert pending is not None
+    assert pending.receipts == {}
     assert offered_to(alpha, made)[-1] == other  # it is asked at once
     alpha.has_already(other, made)
-    assert list(debt.receipts) == [store_of(other)]
+    assert list(pending.receipts) == [store_of(other)]
 
 
 def test_a_holder_that_cannot_be_reached_is_asked_through_others() -> None:
@@ -133,26 +133,26 @@ def test_a_holder_that_cannot_be_reached_is_asked_through_others() -> None:
     alpha.told("beta", holding("delta", 5, store=store_of("delta")))
     alpha.done(e.DialFailed("delta", "no answer"))
     out = [effect for _ in range(3) for effect in alpha.tick()]
-    (question, *again) = sent(out, m.Inquiry)
-    assert question == ("beta", m.Inquiry("alpha", "delta", (made.key,), answer=False))
+    (question, *again) = sent(out, m.IndirectQuery)
+    assert question == ("beta", m.IndirectQuery("alpha", "delta", (made.key,), answer=False))
     assert again == [question]  # it may not have come through
-    debt = debt_of(alpha, made)
-    assert debt is not None
-    assert list(debt.receipts) == [store_of("beta")]
+    pending = pending_of(alpha, made)
+    assert pending is not None
+    assert list(pending.receipts) == [store_of("beta")]
     alpha.done(e.Received("beta", replace(question[1], answer=True)))
-    assert debt_of(alpha, made) is None
+    assert pending_of(alpha, made) is None
 
 
 def test_a_question_is_answered_for_what_is_held_and_known_and_passed_on_once() -> None:
     known, unknown = record(NAME, 5, origin="alpha"), record("checkpoint/checkpoints/other", 5, origin="alpha")
-    question = m.Inquiry("alpha", "beta", (known.key, unknown.key), answer=False)
+    question = m.IndirectQuery("alpha", "beta", (known.key, unknown.key), answer=False)
     beta = Bench("beta").boot().connect("gamma").has(known, holding("beta", 5), places=[place("a", 5)])
-    (answer,) = sent(beta.done(e.Received("gamma", question)), m.Inquiry)
-    assert answer == ("gamma", m.Inquiry("alpha", "beta", (known.key,), answer=True))
+    (answer,) = sent(beta.done(e.Received("gamma", question)), m.IndirectQuery)
+    assert answer == ("gamma", m.IndirectQuery("alpha", "beta", (known.key,), answer=True))
     gamma = Bench("gamma").boot().connect("alpha", "beta", "delta")
-    assert sent(gamma.done(e.Received("alpha", question)), m.Inquiry) == [("beta", question)]
-    assert sent(gamma.done(e.Received("beta", answer[1])), m.Inquiry) == [("alpha", answer[1])]
-    assert sent(gamma.done(e.Received("delta", question)), m.Inquiry) == []  # it is not delta's question
+    assert sent(gamma.done(e.Received("alpha", question)), m.IndirectQuery) == [("beta", question)]
+    assert sent(gamma.done(e.Received("beta", answer[1])), m.IndirectQuery) == [("alpha", answer[1])]
+    assert sent(gamma.done(e.Received("delta", question)), m.IndirectQuery) == []  # it is not delta's question
 
 
 def test_who_sent_a_receipt_that_the_disk_did_not_take_is_asked_anew() -> None:
@@ -176,9 +176,9 @@ def test_a_receipt_counts_though_its_offer_was_given_up() -> None:
     alpha.done(e.Received("beta", m.Take(transfer, ("",), ((),))))
     alpha.done(e.Uploaded(transfer, "the connection was reset"))
     alpha.receipt("beta", made, transfer=transfer)
-    debt = debt_of(alpha, made)
-    assert debt is not None
-    assert list(debt.receipts) == [store_of("beta")]
+    pending = pending_of(alpha, made)
+    assert pending is not None
+    assert list(pending.receipts) == [store_of("beta")]
 
 
 def test_a_holder_whose_session_ended_before_it_answered_is_asked_again() -> None:
@@ -190,9 +190,9 @@ def test_a_holder_whose_session_ended_before_it_answered_is_asked_again() -> Non
     alpha.connect(other)
     assert offered_to(alpha, made).count(other) == 2
     alpha.has_already(other, made)
-    debt = debt_of(alpha, made)
-    assert debt is not None
-    assert list(debt.receipts) == [store_of(other)]
+    pending = pending_of(alpha, made)
+    assert pending is not None
+    assert list(pending.receipts) == [store_of(other)]
 
 
 def test_two_nodes_of_one_store_are_one_receipt() -> None:
@@ -201,11 +201,11 @@ def test_two_nodes_of_one_store_are_one_receipt() -> None:
     for node in ("beta", "delta"):
         alpha.told(node, holding(node, 5, store=store_of("nfs")))
         alpha.has_already(node, made)
-    debt = debt_of(alpha, made)
-    assert debt is not None
-    assert list(debt.receipts) == [store_of("nfs")]
+    pending = pending_of(alpha, made)
+    assert pending is not None
+    assert list(pending.receipts) == [store_of("nfs")]
     alpha.receipt("gamma", made)
-    assert debt_of(alpha, made) is None
+    assert pending_of(alpha, made) is None
 
 
 def test_the_mate_that_shares_our_store_is_neither_asked_nor_counted() -> None:
@@ -214,9 +214,9 @@ def test_the_mate_that_shares_our_store_is_neither_asked_nor_counted() -> None:
     made = alpha.accepted(NAME, 5)
     assert offered_to(alpha, made) == ["gamma"]
     alpha.told("beta", holding("beta", 5, store=store_of("nfs")))
-    debt = debt_of(alpha, made)
-    assert debt is not None
-    assert debt.receipts == {}
+    pending = pending_of(alpha, made)
+    assert pending is not None
+    assert pending.receipts == {}
 
 
 def test_a_receipt_that_is_withdrawn_no_longer_counts_and_the_next_store_is_asked() -> None:
@@ -225,9 +225,9 @@ def test_a_receipt_that_is_withdrawn_no_longer_counts_and_the_next_store_is_aske
     first, second = offered_to(alpha, made)
     alpha.receipt(first, made)
     out = alpha.told(first, holding(first, 5, seq=alpha.now_ms << 17, present=False))
-    debt = debt_of(alpha, made)
-    assert debt is not None
-    assert debt.receipts == {}
+    pending = pending_of(alpha, made)
+    assert pending is not None
+    assert pending.receipts == {}
     assert [peer for peer, _ in offers(out)] != [second]
     assert len(offers(out)) == 1
 
@@ -239,9 +239,9 @@ def test_when_one_of_a_shared_store_withdraws_and_the_other_does_not_the_copy_co
         alpha.told(node, holding(node, 5, store=store_of("nfs")))
         alpha.has_already(node, made)
     alpha.told("beta", holding("beta", 5, seq=alpha.now_ms << 17, present=False, store=store_of("nfs")))
-    debt = debt_of(alpha, made)
-    assert debt is not None
-    assert list(debt.receipts) == [store_of("nfs")]
+    pending = pending_of(alpha, made)
+    assert pending is not None
+    assert list(pending.receipts) == [store_of("nfs")]
 
 
 # --- who is asked ---
@@ -259,7 +259,7 @@ def test_ephemeral_stores_serve_where_there_are_too_few_others() -> None:
     assert sorted(offered_to(alpha, made)) == ["beta", "delta"]
     alpha.receipt("beta", made)
     alpha.receipt("delta", made)
-    assert debt_of(alpha, made) is None
+    assert pending_of(alpha, made) is None
 
 
 def test_a_persistent_store_that_comes_later_is_asked_although_an_ephemeral_one_has_a_copy() -> None:
@@ -271,7 +271,7 @@ def test_a_persistent_store_that_comes_later_is_asked_although_an_ephemeral_one_
     alpha.receipt("delta", made)
     assert offered_to(alpha, made)[-1] == "gamma"
     alpha.receipt("gamma", made)
-    assert debt_of(alpha, made) is None
+    assert pending_of(alpha, made) is None
 
 
 @pytest.mark.parametrize("facts", [{"accepting": False}, {"excluded": True}, {"store": store_of("alpha")}])
@@ -365,7 +365,7 @@ def test_an_ask_is_answered_with_an_offer_of_what_is_held() -> None:
     alpha = ready().has(here, gone, holding("alpha", 5), places=[place("training/a", 5)])
     out = alpha.hears("beta", m.UploadRequest(44, (digest(5), digest(6), digest(7))))
     assert [(peer, offer.parcels, offer.answers) for peer, offer in sent(out, m.Offer)] == [
-        ("beta", (Parcel(here),), 44)
+        ("beta", (OfferItem(here),), 44)
     ]
     assert len(out) == 1
     (upload,) = take(alpha, "beta")
@@ -402,7 +402,7 @@ def test_bytes_from_the_command_line_take_their_final_path_once_they_are_durable
     ended = alpha.done(e.Published(publish.op, ((made, place("checkpoints/step-5", 5)),)))
     assert only(ended, f.Release) == [f.Release((made,))]
     assert only(ended, f.Unlink) == [f.Unlink((private(5),))]
-    assert alpha.catalogue.places(digest(5)) == (place("checkpoints/step-5", 5),)
+    assert alpha.catalog.places(digest(5)) == (place("checkpoints/step-5", 5),)
 
 
 def test_a_private_copy_beside_a_watched_file_goes_once_it_is_durable() -> None:
@@ -422,7 +422,7 @@ def test_a_publication_that_fails_keeps_the_private_copy() -> None:
     ended = alpha.done(e.Published(publish.op, (), ((made, "the folder cannot be written"),)))
     assert [report.event for report in only(ended, f.Report)] == ["not_published"]
     assert only(ended, f.Unlink) == []
-    assert alpha.catalogue.places(digest(5)) == (private(5),)
+    assert alpha.catalog.places(digest(5)) == (private(5),)
 
 
 def test_the_private_copy_of_a_snapshot_is_the_artifact_and_stays() -> None:
@@ -431,7 +431,7 @@ def test_the_private_copy_of_a_snapshot_is_the_artifact_and_stays() -> None:
     out = [effect for peer in ("beta", "gamma", "delta") for effect in alpha.receipt(peer, made)]
     assert f.Release((made,)) in out
     assert only(out, f.Unlink, f.Publish) == []
-    assert alpha.catalogue.places(digest(5)) == (private(5),)
+    assert alpha.catalog.places(digest(5)) == (private(5),)
 
 
 def test_of_many_files_with_the_same_bytes_the_holding_is_stated_once() -> None:

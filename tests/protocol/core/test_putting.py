@@ -14,7 +14,7 @@ from protocol.fleet import Host
 from protocol.names import check_name
 from protocol.replication.lineage import LINEAGE
 from protocol.replication.user_files import IN_ROOT_MARK
-from protocol.values import MODIFIED, Batch, Holding, Parcel, Record, RecordKey, Rows
+from protocol.values import MODIFIED, Batch, Holding, OfferItem, Record, RecordKey, Rows
 from tests.support.cores import (
     NOW,
     Bench,
@@ -46,7 +46,7 @@ def ready(**facts: object) -> Bench:
 
 def test_a_put_writes_the_log_and_the_manifest_and_tells_nobody() -> None:
     alpha = ready()
-    first = alpha.replica.ctx._seq + 1
+    first = alpha.core.ctx._seq + 1
     modified = (IN_ROOT_MARK, (LINEAGE, sha256(alpha.store).hexdigest()[:10]), (MODIFIED, place(PATH, 5).mtime_ns))
     made = Record(NAME, STAMP + 1, "alpha", digest(5), digest(1_000_005), 1_005, meta=modified)
     held = Holding("alpha", store_of("alpha"), digest(5), STAMP + 2)
@@ -67,8 +67,8 @@ def test_once_it_is_durable_it_is_answered_told_and_offered_in_that_order() -> N
         f.Answer(3, "", made, copies=0),
         f.Send("beta", m.RowsMessage(rows)),
         f.Send("gamma", m.RowsMessage(rows)),
-        f.Send("beta", m.Offer(transfer + 1, (Parcel(made),))),
-        f.Send("gamma", m.Offer(transfer + 2, (Parcel(made),))),
+        f.Send("beta", m.Offer(transfer + 1, (OfferItem(made),))),
+        f.Send("gamma", m.Offer(transfer + 2, (OfferItem(made),))),
     ]
 
 
@@ -121,14 +121,14 @@ def test_a_put_that_cannot_be_written_is_told_to_nobody_and_answered_with_a_sent
     assert only(out, f.Answer) == [f.Answer(3, f"{NAME} was not accepted: no space left on device")]
     assert only(out, f.Send) == []
     assert [report.event for report in only(out, f.Report)] == ["disk_failed"]
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
 
 
 def test_what_was_not_written_is_not_known_afterwards() -> None:
     alpha = ready()
     first = only(alpha.handle(alpha.put(NAME, 5)), f.Log)[0].entry.record
     alpha.fail()
-    assert alpha.replica.ctx.versions(NAME) == []
+    assert alpha.core.ctx.versions(NAME) == []
     heal(alpha)
     again = only(alpha.handle(alpha.put(NAME, 5)), f.Log)[0].entry.record
     assert again.hlc > first.hlc
@@ -173,8 +173,8 @@ def test_what_failed_is_never_told_as_durable_though_telling_of_it_fails_as_well
     def unreadable(error: str) -> None:
         raise sqlite3.OperationalError(error)
 
-    alpha.replica.ctx.commit(Batch(), lambda: told.append("first"), unreadable)
-    alpha.replica.ctx.commit(Batch(), lambda: told.append("second"))
+    alpha.core.ctx.commit(Batch(), lambda: told.append("first"), unreadable)
+    alpha.core.ctx.commit(Batch(), lambda: told.append("second"))
     alpha.handle(alpha.put(NAME, 5, request=3))  # its entry leaves with them
     with pytest.raises(sqlite3.OperationalError):
         alpha.fail()
@@ -235,8 +235,8 @@ def test_a_full_disk_refuses_bytes_from_the_command_line_but_keeps_what_lies_the
     assert "min_free_bytes" in answer.error
     made = alpha.accepted(NAME, 6)
     assert [(peer, offer.parcels) for peer, offer in sent(alpha.effects, m.Offer)] == [
-        ("beta", (Parcel(made),)),
-        ("gamma", (Parcel(made),)),
+        ("beta", (OfferItem(made),)),
+        ("gamma", (OfferItem(made),)),
     ]
 
 
@@ -247,7 +247,7 @@ def test_a_second_file_under_a_name_is_a_new_version_above_the_first() -> None:
     alpha = ready()
     first, second = alpha.accepted(NAME, 5), alpha.accepted(NAME, 6)
     assert second.order > first.order
-    assert alpha.replica.ctx.current(NAME) == second
+    assert alpha.core.ctx.current(NAME) == second
 
 
 def test_a_second_put_ranks_above_the_first_even_while_that_is_on_its_way() -> None:
@@ -291,7 +291,7 @@ def test_the_same_bytes_again_make_no_new_version() -> None:
     out = alpha.done(alpha.put(NAME, 5, request=4))
     assert only(out, f.Log) == []
     assert only(out, f.Answer) == [f.Answer(4, "", first)]
-    assert alpha.catalogue.versions(NAME) == (first,)
+    assert alpha.catalog.versions(NAME) == (first,)
 
 
 def test_the_same_bytes_while_the_first_put_is_on_its_way_make_no_new_version() -> None:
@@ -300,7 +300,7 @@ def test_the_same_bytes_while_the_first_put_is_on_its_way_make_no_new_version() 
     assert only(alpha.handle(alpha.put(NAME, 5, request=4)), f.Log) == []
     answers = only(alpha.settle(), f.Answer)
     assert [(answer.request, answer.error) for answer in answers] == [(3, ""), (4, "")]
-    assert len(alpha.catalogue.versions(NAME)) == 1
+    assert len(alpha.catalog.versions(NAME)) == 1
 
 
 def test_bytes_that_are_known_from_a_peer_become_a_holding_and_no_version() -> None:
@@ -312,14 +312,14 @@ def test_bytes_that_are_known_from_a_peer_become_a_holding_and_no_version() -> N
     assert only(out, f.Log) == []
     (batch,) = [commit.batch for commit in only(out, f.Commit)]
     assert (batch.rows.records, [h.present for h in batch.rows.holdings]) == ((), [True])
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_going_back_to_older_bytes_is_a_new_version() -> None:
     alpha = ready()
     first, _, third = alpha.accepted(NAME, 5), alpha.accepted(NAME, 6), alpha.accepted(NAME, 5)
     assert third.digest == first.digest
-    assert alpha.replica.ctx.current(NAME) == third
+    assert alpha.core.ctx.current(NAME) == third
 
 
 def test_a_file_that_is_overwritten_no_longer_holds_what_it_held() -> None:
@@ -343,7 +343,7 @@ def test_a_file_without_history_never_outranks_a_written_version() -> None:
     out = alpha.done(alpha.put(NAME, 5, known=False))
     (found,) = [log.entry.record for log in only(out, f.Log)]
     assert found.hlc < SCANNED_MAX
-    assert alpha.replica.ctx.current(NAME) == theirs
+    assert alpha.core.ctx.current(NAME) == theirs
     assert "older_file_found" in [report.event for report in only(out, f.Report)]
 
 
@@ -351,7 +351,7 @@ def test_files_without_history_rank_among_themselves_by_modification() -> None:
     alpha = ready()
     older, newest, middle = (alpha.accepted(NAME, at, known=False, mtime_s=1_750_000_000 + at) for at in (5, 9, 7))
     assert older.order < middle.order < newest.order < (SCANNED_MAX, "")
-    assert alpha.replica.ctx.current(NAME) == newest
+    assert alpha.core.ctx.current(NAME) == newest
 
 
 def test_files_without_history_never_share_a_stamp() -> None:
@@ -368,8 +368,8 @@ def test_a_file_without_history_whose_bytes_are_an_older_version_becomes_a_holdi
     alpha.told("beta", older, newer)
     out = alpha.done(alpha.put(NAME, 5, known=False))
     assert only(out, f.Log) == []
-    assert alpha.replica.ctx.holds(digest(5))
-    assert alpha.catalogue.versions(NAME) == (newer, older)
+    assert alpha.core.ctx.holds(digest(5))
+    assert alpha.catalog.versions(NAME) == (newer, older)
 
 
 @pytest.mark.parametrize("live", [True, False])
@@ -379,9 +379,9 @@ def test_what_a_scan_finds_where_nothing_was_known_is_the_version_it_has_the_byt
     alpha = ready().has(old, new)
     out = alpha.done(alpha.put(NAME, 5, live=live))
     assert bool(only(out, f.Log)) is live
-    assert (alpha.replica.ctx.current(NAME) == new) is not live
-    assert alpha.replica.ctx.holds(digest(5))
-    assert alpha.catalogue.place(PATH) == place(PATH, 5)
+    assert (alpha.core.ctx.current(NAME) == new) is not live
+    assert alpha.core.ctx.holds(digest(5))
+    assert alpha.catalog.place(PATH) == place(PATH, 5)
 
 
 def test_older_bytes_that_a_scan_finds_over_a_known_file_are_a_new_version() -> None:

@@ -11,7 +11,7 @@ from protocol import messages as m
 from protocol.fleet import Host
 from protocol.transfers.inbound import ARRIVING_MAX, INCOMING_MAX
 from protocol.transfers.outbound import RECEIPT_MS_MAX
-from protocol.values import Batch, ChunkRange, Holding, Parcel, Record, Rows, State
+from protocol.values import Batch, ChunkRange, Holding, OfferItem, Record, Rows, State
 from tests.support.cores import (
     NOW,
     Bench,
@@ -42,7 +42,7 @@ def ready(*peers: str, **facts: Any) -> Bench:
 
 def test_room_is_reserved_before_a_byte_is_asked_for() -> None:
     alpha, made = ready(), record(NAME, 5)
-    assert alpha.offer("beta", made) == [f.Reserve("beta", 7, (Parcel(made),))]
+    assert alpha.offer("beta", made) == [f.Reserve("beta", 7, (OfferItem(made),))]
 
 
 def test_with_room_the_sender_is_told_what_is_missing() -> None:
@@ -94,7 +94,7 @@ def test_a_published_file_becomes_a_holding_and_nobody_is_told_before_that_is_wr
 def arrived_before_its_record_is_written() -> tuple[Bench, Record]:
     alpha, made = ready(), record(NAME, 5)
     alpha.handle(e.Received("beta", m.RowsMessage(Rows((made,)))))
-    alpha.handle(e.Received("beta", m.Offer(7, (Parcel(made),))))
+    alpha.handle(e.Received("beta", m.Offer(7, (OfferItem(made),))))
     alpha.handle(e.Reserved("beta", 7, ((),), ("",)))
     (waiting,) = alpha.handle(e.Arrived("beta", 7, (made,)))
     assert isinstance(waiting, f.Commit)
@@ -152,7 +152,7 @@ def test_a_holding_that_could_not_be_written_is_no_receipt() -> None:
     (receipt,) = [receipt for _, receipt in sent(out, m.Receipt)]
     assert receipt.holdings == ()
     assert [failed for failed, _ in receipt.failed] == [made.digest]
-    assert not alpha.replica.ctx.holds(made.digest)
+    assert not alpha.core.ctx.holds(made.digest)
 
 
 def test_what_did_not_arrive_is_named_in_the_receipt_with_its_reason() -> None:
@@ -181,7 +181,7 @@ def test_bytes_named_twice_in_an_offer_travel_once() -> None:
     one, other = record(NAME, 5), record("npz/training/b.npz", 5)
     (reserve,) = alpha.offer("beta", one, other)
     assert isinstance(reserve, f.Reserve)
-    assert reserve.parcels == (Parcel(one),)
+    assert reserve.parcels == (OfferItem(one),)
     (take,) = takes(alpha.handle(e.Reserved("beta", 7, ((),), ("",))))
     assert take.refused == ("", m.BUSY)
 
@@ -268,13 +268,13 @@ def test_what_is_held_for_another_name_is_answered_once_this_one_is_written() ->
     alpha.holds_from("beta", record(NAME, 5))
     assert takes(alpha.offer("beta", other, transfer=8)) == []
     assert [take.refused for take in takes(alpha.settle())] == [(m.HAVE,)]
-    assert alpha.catalogue.record(other.key) == other
+    assert alpha.catalog.record(other.key) == other
 
 
 def test_what_is_held_for_another_name_and_cannot_be_written_under_this_one_is_refused() -> None:
     alpha, other = ready(), record("npz/training/b.npz", 5)
     alpha.holds_from("beta", record(NAME, 5))
-    alpha.handle(e.Received("beta", m.Offer(8, (Parcel(other),))))
+    alpha.handle(e.Received("beta", m.Offer(8, (OfferItem(other),))))
     assert "could not be written" in refusal(alpha.fail())
 
 
@@ -327,7 +327,7 @@ def test_what_is_to_be_fetched_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
     alpha = ready("beta")
     numbers = range(10, 50)
     alpha.told("beta", *(large(f"model/{at}", at) for at in numbers), *(holding("beta", at) for at in numbers))
-    assert len(alpha.replica.inbound.wanted) == 20
+    assert len(alpha.core.inbound.wanted) == 20
 
 
 def test_what_was_lost_here_is_fetched_again_within_the_same_bound(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -338,7 +338,7 @@ def test_what_was_lost_here_is_fetched_again_within_the_same_bound(monkeypatch: 
     alpha.has(*(holding("alpha", at) for at in numbers))
     for gone in lost:
         alpha.done(e.Withdrawn(gone, "the disk was cleaned"))
-    assert len(alpha.replica.inbound.wanted) == 20
+    assert len(alpha.core.inbound.wanted) == 20
 
 
 def test_the_end_of_a_session_makes_room_for_the_same_bytes_from_another() -> None:

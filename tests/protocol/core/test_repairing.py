@@ -20,7 +20,7 @@ MBIT = 1_000_000
 def swept(alpha: Bench, after_ms: int = FIRST_MS) -> list[f.Effect]:
     out = alpha.tick(after_ms)
     for scan in only(out, f.Scan):
-        page, last = alpha.catalogue.scan(scan.after, scan.limit)
+        page, last = alpha.catalog.scan(scan.after, scan.limit)
         out += alpha.done(e.Scanned(scan.op, page, last))
     return out
 
@@ -53,7 +53,7 @@ def test_repair_takes_a_share_of_the_egress_and_no_more() -> None:
     alpha = with_copies(dict.fromkeys(range(40), ("beta",)), size, bandwidth_limit=limit)
     at_once = {*offered(swept(alpha))}
     assert len(at_once) == pytest.approx(4 * SHARE * BURST_SECONDS, abs=1)
-    assert alpha.replica.repair.waiting() == 40 - len(at_once)
+    assert alpha.core.repair.waiting() == 40 - len(at_once)
     more = {*offered(alpha.tick(1_000))} - at_once
     assert len(more) <= 4 * SHARE + 1
 
@@ -70,19 +70,19 @@ def test_what_waits_for_its_repair_is_at_risk_and_told() -> None:
     alpha = with_copies(dict.fromkeys(range(40), ("beta",)), size, bandwidth_limit=Bandwidth(size))
     swept(alpha)
     alpha.tick(2_000)
-    assert alpha.replica.members.own.at_risk_count == 40
+    assert alpha.core.members.own.at_risk_count == 40
 
 
 def test_what_has_enough_copies_by_its_turn_is_left_alone() -> None:
     size = 1_000_000
     alpha = with_copies(dict.fromkeys(range(40), ("beta",)), size, bandwidth_limit=Bandwidth(size))
     swept(alpha)
-    waiting = [record for _, record in alpha.replica.repair.worst(40)]
+    waiting = [record for _, record in alpha.core.repair.worst(40)]
     alpha.told("gamma", *(holding("gamma", int(made.name[4:])) for made in waiting))
     for _ in range(60):
         out = alpha.tick()
         assert not {*offered(out)} & {made.name for made in waiting}
-    assert alpha.replica.repair.waiting() == 0
+    assert alpha.core.repair.waiting() == 0
 
 
 def orphan() -> tuple[Bench, Record]:

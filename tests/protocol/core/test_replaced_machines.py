@@ -34,7 +34,7 @@ def kept_by_a_holder(*versions: Record) -> dict[str, list[Record]]:
     for _ in range(3):
         alpha.tick(WRITER_MS)
     kept: dict[str, list[Record]] = {}
-    for version in alpha.catalogue.below("one", 100):
+    for version in alpha.catalog.below("one", 100):
         if version.state is State.LIVE:
             kept.setdefault(version.name, []).append(replace(version, name=NAME, meta=()))
     return kept
@@ -68,7 +68,7 @@ def test_a_new_machine_that_knows_the_old_file_but_never_had_it_names_it_at_once
     old = machine("old").accepted(NAME, 1)
     new = machine("new", 5_000, (old,))
     new.accepted(NAME, 2)
-    assert [version.digest for version in new.catalogue.versions(APART)] == [old.digest]
+    assert [version.digest for version in new.catalog.versions(APART)] == [old.digest]
 
 
 def test_a_new_machine_that_had_the_old_bytes_continues_them() -> None:
@@ -76,7 +76,7 @@ def test_a_new_machine_that_had_the_old_bytes_continues_them() -> None:
     beta = machine("new", 5_000, (old,))
     beta.done(beta.put(NAME, 1))
     new = [beta.accepted(NAME, number) for number in (2, 3)]
-    assert beta.catalogue.versions(APART) == ()
+    assert beta.catalog.versions(APART) == ()
     assert kept_by_a_holder(old, new[-1]) == {NAME: bare(new[-1])}
 
 
@@ -109,7 +109,7 @@ def test_a_delete_on_the_new_machine_does_not_cover_a_version_that_it_never_saw(
     old, beta = machine("old").accepted(NAME, 1), machine("new", 5_000)
     beta.accepted(NAME, 2)
     beta.done(e.Remove(1, NAME))
-    assert kept_by_a_holder(old, beta.catalogue.versions(NAME)[0]) == {APART: bare(old)}
+    assert kept_by_a_holder(old, beta.catalog.versions(NAME)[0]) == {APART: bare(old)}
 
 
 def test_a_name_outlives_more_replacements_than_there_are_numbered_labels() -> None:
@@ -118,7 +118,7 @@ def test_a_name_outlives_more_replacements_than_there_are_numbered_labels() -> N
     for number in range(1, LABELS_MAX + 5):
         beta = machine(f"store-{number}", number * 1_000, rows)
         made.append(beta.accepted(NAME, number))
-        rows = beta.catalogue.below("one", 1_000)
-    siblings = [row for row in rows if row.sibling_of]
+        rows = beta.catalog.below("one", 1_000)
+    siblings = [row for row in rows if row.conflict_of]
     assert sorted(row.digest for row in siblings) == [version.digest for version in made[:-1]]
     assert len({row.name for row in siblings}) == len(siblings)

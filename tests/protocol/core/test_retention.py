@@ -51,7 +51,7 @@ def test_an_older_version_goes_once_the_newest_is_durable_and_not_before(name: s
     assert drops(alpha.tick() + alpha.receipt("beta", newer) + alpha.tick()) == []
     out = alpha.receipt("gamma", newer) + alpha.tick()
     assert forgotten(out) == {older.key}
-    assert alpha.catalogue.versions(name) == (newer,)
+    assert alpha.catalog.versions(name) == (newer,)
 
 
 def test_a_version_that_stands_alone_is_not_looked_at_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,7 +64,7 @@ def test_a_version_that_stands_alone_is_not_looked_at_again(monkeypatch: pytest.
     def expect(names: Iterable[str] = (), digests: Iterable[Digest] = (), paths: Iterable[str] = ()) -> None:
         looked.extend(names if not digests else ())  # whoever fetches asks for digests, too
 
-    monkeypatch.setattr(alpha.replica.ctx.catalogue, "expect", expect)
+    monkeypatch.setattr(alpha.core.ctx.catalog, "expect", expect)
     alpha.tick()
     assert looked == ["one/twice"]
 
@@ -112,7 +112,7 @@ def test_the_bytes_of_a_dropped_version_go_after_the_drop_is_written() -> None:
     alpha.now_ms += 1_000
     assert unlinked(alpha.handle(e.Timer("tick"))) == []
     assert unlinked(alpha.settle()) == [private(5).path]
-    assert not alpha.replica.ctx.holds(digest(5))
+    assert not alpha.core.ctx.holds(digest(5))
 
 
 def test_a_drop_that_cannot_be_written_removes_nothing() -> None:
@@ -123,8 +123,8 @@ def test_a_drop_that_cannot_be_written_removes_nothing() -> None:
     alpha.now_ms += 1_000
     alpha.handle(e.Timer("tick"))
     assert unlinked(alpha.fail()) == []
-    assert alpha.replica.ctx.holds(digest(5))
-    assert alpha.catalogue.places(digest(5)) == (private(5),)
+    assert alpha.core.ctx.holds(digest(5))
+    assert alpha.catalog.places(digest(5)) == (private(5),)
 
 
 def test_a_users_own_file_is_never_removed_because_a_newer_version_exists() -> None:
@@ -139,7 +139,7 @@ def test_bytes_that_another_name_needs_stay() -> None:
     out = settle(alpha, newer)
     assert len(forgotten(out)) == 1
     assert private(5).path not in unlinked(out)
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_bytes_go_with_two_names_that_are_dropped_at_one_moment() -> None:
@@ -148,7 +148,7 @@ def test_bytes_go_with_two_names_that_are_dropped_at_one_moment() -> None:
     alpha.told("beta", *(replace(record(name, 0, at_ms=NOW + 1), state=State.DELETED, size=0) for name in names))
     out = alpha.tick()
     assert (len(forgotten(out)), unlinked(out)) == (2, [private(5).path])
-    assert not alpha.replica.ctx.holds(digest(5))
+    assert not alpha.core.ctx.holds(digest(5))
 
 
 def test_a_repair_that_begins_while_a_drop_is_written_ends_with_it() -> None:
@@ -157,9 +157,9 @@ def test_a_repair_that_begins_while_a_drop_is_written_ends_with_it() -> None:
     newer = alpha.accepted(NAME, 6)
     alpha.receipt("beta", newer)
     alpha.receipt("gamma", newer)
-    alpha.replica.repair.add(older, [holding("alpha", 5)])
+    alpha.core.repair.add(older, [holding("alpha", 5)])
     assert forgotten(alpha.tick()) == {older.key}
-    assert not alpha.replica.debts.open
+    assert not alpha.core.backlog.open
 
 
 def test_bytes_that_are_being_put_again_stay() -> None:
@@ -173,8 +173,8 @@ def test_bytes_that_are_being_put_again_stay() -> None:
     alpha.handle(e.Timer("tick"))
     out = alpha.settle()
     assert private(5).path not in unlinked(out)
-    assert alpha.catalogue.places(digest(5)) == (private(5),)
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.catalog.places(digest(5)) == (private(5),)
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_bytes_that_are_put_again_while_the_drop_is_written_stay() -> None:
@@ -186,8 +186,8 @@ def test_bytes_that_are_put_again_while_the_drop_is_written_stay() -> None:
     assert forgotten(alpha.handle(e.Timer("tick")))
     alpha.handle(alpha.put("also/y", 5, watched=False))
     assert private(5).path not in unlinked(alpha.settle())
-    assert alpha.catalogue.places(digest(5)) == (private(5),)
-    assert alpha.replica.ctx.holds(digest(5))
+    assert alpha.catalog.places(digest(5)) == (private(5),)
+    assert alpha.core.ctx.holds(digest(5))
 
 
 def test_an_older_version_at_risk_is_no_longer_owed_once_the_newest_is_durable() -> None:
@@ -197,7 +197,7 @@ def test_an_older_version_at_risk_is_no_longer_owed_once_the_newest_is_durable()
     out = settle(alpha, newer)
     assert [report.event for report in only(out, f.Report)] == ["superseded"]
     assert older in [r for release in only(out, f.Release) for r in release.records]
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
 
 
 def test_a_dropped_version_told_again_is_no_news() -> None:
@@ -214,7 +214,7 @@ def test_a_tombstone_drops_everything_below_it_and_nothing_above() -> None:
     tombstone = replace(record(NAME, 0, at_ms=NOW + 5), state=State.DELETED, size=0)
     alpha.told("beta", *below, above, tombstone)
     alpha.tick()
-    assert alpha.catalogue.versions(NAME) == (above, tombstone)
+    assert alpha.catalog.versions(NAME) == (above, tombstone)
 
 
 def test_a_tombstone_that_arrives_before_what_it_deletes_deletes_it_all_the_same() -> None:
@@ -232,12 +232,12 @@ def test_a_tombstone_goes_after_120_days_and_not_before() -> None:
     tombstone = replace(record(NAME, 0), state=State.DELETED, size=0)
     alpha.told("beta", tombstone)
     alpha.now_ms += 119 * DAYS_MS
-    alpha.replica.retention.committed(tombstone)
+    alpha.core.retention.committed(tombstone)
     assert drops(alpha.tick()) == []
     alpha.now_ms += 1 * DAYS_MS
-    alpha.replica.retention.committed(tombstone)
+    alpha.core.retention.committed(tombstone)
     assert forgotten(alpha.tick()) == {tombstone.key}
-    assert alpha.catalogue.versions(NAME) == ()
+    assert alpha.catalog.versions(NAME) == ()
     assert alpha.told("gamma", tombstone) == []  # from whom it has not gone yet
 
 
@@ -248,10 +248,10 @@ def test_a_tombstone_of_old_deletes_what_is_left_below_it_before_it_goes() -> No
     alpha.now_ms += 121 * DAYS_MS
     alpha.told("beta", tombstone)
     alpha.tick()
-    assert alpha.catalogue.versions(NAME) == (tombstone,)
-    alpha.replica.retention.committed(tombstone)
+    assert alpha.catalog.versions(NAME) == (tombstone,)
+    alpha.core.retention.committed(tombstone)
     alpha.tick()
-    assert alpha.catalogue.versions(NAME) == ()
+    assert alpha.catalog.versions(NAME) == ()
 
 
 def test_a_version_written_after_a_delete_outlives_the_tombstone() -> None:
@@ -259,9 +259,9 @@ def test_a_version_written_after_a_delete_outlives_the_tombstone() -> None:
     tombstone, later = replace(record(NAME, 0), state=State.DELETED, size=0), record(NAME, 2, at_ms=NOW + 5)
     alpha.told("beta", tombstone, later)
     alpha.now_ms += 121 * DAYS_MS
-    alpha.replica.retention.committed(later)
+    alpha.core.retention.committed(later)
     alpha.tick()
-    assert alpha.catalogue.versions(NAME) == (later,)
+    assert alpha.catalog.versions(NAME) == (later,)
 
 
 def test_versions_of_a_kind_that_is_not_in_our_hosts_file_are_all_kept() -> None:
@@ -270,7 +270,7 @@ def test_versions_of_a_kind_that_is_not_in_our_hosts_file_are_all_kept() -> None
     versions = [record("later/x", number, at_ms=NOW + number) for number in (1, 2, 3)]
     alpha.told("beta", *versions)
     assert drops(alpha.tick()) == []
-    assert alpha.catalogue.versions("later/x") == tuple(reversed(versions))
+    assert alpha.catalog.versions("later/x") == tuple(reversed(versions))
 
 
 def test_of_a_declaration_only_the_newest_is_kept() -> None:
@@ -278,7 +278,7 @@ def test_of_a_declaration_only_the_newest_is_kept() -> None:
     first, second = (record("spore/revoked/zeta", 0, at_ms=NOW + at) for at in (1, 2))
     alpha.told("beta", first, second)
     alpha.tick()
-    assert alpha.catalogue.versions("spore/revoked/zeta") == (second,)
+    assert alpha.catalog.versions("spore/revoked/zeta") == (second,)
 
 
 def test_two_nodes_that_heard_the_same_in_another_order_keep_the_same() -> None:
@@ -292,7 +292,7 @@ def test_two_nodes_that_heard_the_same_in_another_order_keep_the_same() -> None:
         alpha.told("beta", *held)
         alpha.tick()
         alpha.tick()
-        kept.append(alpha.catalogue.versions("two/x"))
+        kept.append(alpha.catalog.versions("two/x"))
     assert kept[0] == kept[1] == tuple(versions[:2:-1])
 
 
@@ -311,7 +311,7 @@ def test_bytes_stay_for_a_name_that_is_not_among_the_sharers_which_one_look_show
     alpha = ready().has(*(record(name, 5) for name in (*names, NAME)), holding("alpha", 5), places=[private(5)])
     alpha.told("beta", *(replace(record(name, 0, at_ms=NOW + 1), state=State.DELETED, size=0) for name in names))
     assert len(forgotten(alpha.tick() + alpha.tick())) == len(names)
-    assert (alpha.replica.ctx.holds(digest(5)), alpha.catalogue.places(digest(5))) == (True, (private(5),))
+    assert (alpha.core.ctx.holds(digest(5)), alpha.catalog.places(digest(5))) == (True, (private(5),))
 
 
 def test_bytes_go_with_more_names_than_one_look_shows() -> None:
@@ -339,7 +339,7 @@ def test_a_delete_takes_a_users_file_of_another_name_only_if_that_was_deleted_to
     if deleted:
         alpha.done(e.Remove(3, first.name))
     out = alpha.tick(5_000)
-    alpha.replica.retention.committed(first)  # as the sweep finds it
+    alpha.core.retention.committed(first)  # as the sweep finds it
     assert forgotten(out + alpha.tick()) == {first.key}
     alpha.done(e.Remove(4, second.name))
     assert [path for path in unlinked(alpha.tick()) if path != private(5).path] == paths[: 1 + deleted]
@@ -349,6 +349,6 @@ def test_a_flush_does_not_owe_what_was_dropped_while_it_waited_for_its_repair() 
     older = record(NAME, 5, "alpha")
     alpha = ready().has(older, holding("alpha", 5), places=[private(5)])
     assert forgotten(settle(alpha, alpha.accepted(NAME, 6))) == {older.key}
-    alpha.replica.repair.add(older, [holding("alpha", 5)])  # as one that larger ones have kept waiting
+    alpha.core.repair.add(older, [holding("alpha", 5)])  # as one that larger ones have kept waiting
     (answer,) = only(alpha.done(e.Flush(9, NOW * 2, leave=False)), f.Answer)
-    assert (answer.durable, alpha.replica.debts.open) == (True, {})
+    assert (answer.durable, alpha.core.backlog.open) == (True, {})

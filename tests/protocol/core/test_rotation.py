@@ -15,8 +15,8 @@ from protocol.fleet import Host, Kind
 from protocol.replication.lineage import Lineages
 from protocol.replication.rotation import ON_DISK
 from protocol.replication.undeletion import restored_record
-from protocol.values import COPIES_ASKED, ROOM_MARK, ROTATED_MARK, Record, State
-from storage.blobstore.disk_space import DiskUsage, Room, RoomLimits
+from protocol.values import COPIES_ASKED, ROTATED_MARK, SPACE_MARK, Record, State
+from storage.blobstore.disk_space import DiskLimits, DiskSpace, DiskUsage
 from tests.support.cores import (
     NOW,
     Bench,
@@ -43,7 +43,7 @@ def name(step: int) -> str:
 def saved(step: int, origin: str = "alpha", meta: tuple[Any, ...] = (), store: str = "") -> Record:
     """Return a checkpoint with the lineage of the store that wrote it, by default its origin's."""
     made = record(name(step), step, origin, NOW - 60_000 + step, meta=meta)
-    return replace(Lineages(Bench(origin, store=store_of(store or origin)).replica.ctx).marked(made, []), size=2_000)
+    return replace(Lineages(Bench(origin, store=store_of(store or origin)).core.ctx).marked(made, []), size=2_000)
 
 
 def hook_meta(directory: str, step: int, listed: str) -> tuple[Any, ...]:
@@ -82,9 +82,7 @@ def save(alpha: Bench, step: int, why: str = FULL, **facts: Any) -> Record:
 def deleted(alpha: Bench, seconds: int = 3) -> list[int]:
     for _ in range(seconds):
         alpha.tick()
-    return [
-        step for step in range(1, 20) if any(v.state is State.DELETED for v in alpha.catalogue.versions(name(step)))
-    ]
+    return [step for step in range(1, 20) if any(v.state is State.DELETED for v in alpha.catalog.versions(name(step)))]
 
 
 def test_the_oldest_rotated_checkpoint_makes_room_and_the_new_one_is_offered_again() -> None:
@@ -147,12 +145,12 @@ def test_a_kind_without_keep_gives_nothing_up() -> None:
 
 @pytest.mark.parametrize(
     "limits",
-    [RoomLimits(50.0, 0, None), RoomLimits(99.0, 59 << 20, None), RoomLimits(99.0, 0, 1 << 20)],
+    [DiskLimits(50.0, 0, None), DiskLimits(99.0, 59 << 20, None), DiskLimits(99.0, 0, 1 << 20)],
     ids=["disk cap", "min_free_bytes", "max_bytes"],
 )
-def test_each_refusal_that_a_full_disk_sends_makes_room(limits: RoomLimits) -> None:
-    alpha, room = trainer(), Room(limits, lambda: DiskUsage(40 << 20, 60 << 20))
-    save(alpha, 7, why=room.reserve(1, digest(7), 20 << 20))
+def test_each_refusal_that_a_full_disk_sends_makes_room(limits: DiskLimits) -> None:
+    alpha, space = trainer(), DiskSpace(limits, lambda: DiskUsage(40 << 20, 60 << 20))
+    save(alpha, 7, why=space.reserve(1, digest(7), 20 << 20))
     assert deleted(alpha) == [1]
 
 
@@ -192,14 +190,14 @@ def test_a_pending_checkpoint_that_newer_ones_have_overtaken_stops_waiting(copie
     late = save(alpha, 7)
     if copied:
         alpha.receipt("beta", late, transfer=0)
-        alpha.replica.debts.on_have("beta", late)
+        alpha.core.backlog.on_have("beta", late)
     alpha.done(e.Withdrawn(place("a/step-7", 7, mtime_s=NOW // 1000 + 7), "it was removed", removed=True))
     for step in (8, 9):
         made = alpha.accepted(name(step), step, mtime_s=NOW // 1000 + step)
         for peer in PEERS:
             alpha.receipt(peer, made)
     assert deleted(alpha) == ([] if copied else [7])
-    assert alpha.replica.debts.own_open() == []
+    assert alpha.core.backlog.own_open() == []
 
 
 @pytest.mark.parametrize("published", [False, True])
@@ -207,8 +205,8 @@ def test_making_room_deletes_replicas_but_no_file_of_a_user(published: bool) -> 
     alpha = trainer()
     save(alpha, 7)
     deleted(alpha)
-    (tombstone,) = alpha.catalogue.versions(name(1))
-    assert ROOM_MARK in tombstone.meta
+    (tombstone,) = alpha.catalog.versions(name(1))
+    assert SPACE_MARK in tombstone.meta
     file = replace(place("a/step-1", 1), published=published)
     beta = Bench("beta", alpha.fleet).has(saved(1), holding("beta", 1), places=[file]).boot().connect("alpha")
     out = beta.told("alpha", tombstone) + beta.tick()
@@ -220,11 +218,11 @@ def test_peers_accept_that_a_spot_node_makes_room_with_checkpoints_of_spot_nodes
     alpha = trainer([saved(step, writer) for step in range(1, 7)], spot=("alpha", "delta"))
     save(alpha, 7)
     assert deleted(alpha) == [1]
-    (tombstone,) = alpha.catalogue.versions(name(1))
+    (tombstone,) = alpha.catalog.versions(name(1))
     beta = Bench("beta", alpha.fleet).has(saved(1, writer)).boot().connect("alpha", ephemeral=True)
     beta.told("alpha", tombstone)
     beta.tick()
-    assert beta.catalogue.versions(name(1)) == (tombstone,)
+    assert beta.catalog.versions(name(1)) == (tombstone,)
 
 
 def test_a_spot_node_cannot_make_room_with_checkpoints_of_a_persistent_node() -> None:
@@ -234,7 +232,7 @@ def test_a_spot_node_cannot_make_room_with_checkpoints_of_a_persistent_node() ->
         save(bench, 7)
     assert (deleted(alpha), deleted(persistent)) == ([], [1])
     beta = Bench("beta", alpha.fleet).has(steps[0]).boot().connect("alpha", ephemeral=True)
-    out = beta.told("alpha", *persistent.catalogue.versions(name(1)))
+    out = beta.told("alpha", *persistent.catalog.versions(name(1)))
     assert [report.event for report in only(out, f.Report)] == ["delete_refused"]
 
 
@@ -263,7 +261,7 @@ def test_a_listing_covers_only_the_checkpoints_of_its_own_directory(odd: str, ev
 
 
 def test_an_undeleted_checkpoint_is_not_deleted_again() -> None:
-    restored = restored_record(Bench(of=trainer().fleet).boot().replica.ctx, saved(1), replace_newest=False)
+    restored = restored_record(Bench(of=trainer().fleet).boot().core.ctx, saved(1), replace_newest=False)
     alpha = trainer([restored, *map(saved, range(2, 7))])
     save(alpha, 7)
     assert deleted(alpha) == [2]

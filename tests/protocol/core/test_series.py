@@ -46,7 +46,7 @@ def swept(alpha: Bench, after_ms: int = FIRST_MS) -> list[f.Effect]:
         scans = only(out, f.Scan)
         for scan in scans:
             out = [effect for effect in out if effect is not scan]
-            page, last = alpha.catalogue.scan(scan.after, scan.limit)
+            page, last = alpha.catalog.scan(scan.after, scan.limit)
             out += alpha.done(e.Scanned(scan.op, page, last))
         out += alpha.tick()
     return out
@@ -105,7 +105,7 @@ def test_a_copy_goes_once_two_newer_ones_are_durable_and_everybody_agrees() -> N
     assert asked(swept(alpha)) == {"beta": (digest(1),), "gamma": (digest(1),)}
     assert confirms(alpha, 1, gamma=True) == []
     assert confirms(alpha, 1, beta=True) == ["a/step-1"]
-    assert alpha.catalogue.record(step(1).key) is not None  # the record stays
+    assert alpha.catalog.record(step(1).key) is not None  # the record stays
 
 
 def test_the_last_copy_elsewhere_stays_though_the_origin_has_its_file() -> None:
@@ -135,7 +135,7 @@ def test_a_user_s_file_that_is_found_while_a_rotated_put_gets_its_path_stays_the
     if own_file:
         alpha.done(alpha.put("run/a/step-1", 1))
     alpha.done(e.Published(publish.op, ((made, there),)))
-    assert [each.published for each in alpha.catalogue.places(made.digest) if each == there] == [not own_file]
+    assert [each.published for each in alpha.catalog.places(made.digest) if each == there] == [not own_file]
 
 
 def test_it_stays_if_the_other_holder_has_lost_its_file() -> None:
@@ -143,7 +143,7 @@ def test_it_stays_if_the_other_holder_has_lost_its_file() -> None:
     swept(alpha)
     for node in ("beta", "gamma"):
         alpha.done(e.Received(node, m.Confirmed((digest(1),), (), (digest(1),))))
-    assert alpha.replica.ctx.holds(digest(1))
+    assert alpha.core.ctx.holds(digest(1))
 
 
 @pytest.mark.parametrize("who", ["beta", "gamma"])
@@ -152,7 +152,7 @@ def test_who_would_copy_it_again_keeps_it_here(who: str) -> None:
     alpha = holder(step(1), step(2), step(3))
     swept(alpha)
     assert confirms(alpha, 1, **{"beta": True, "gamma": True, who: False}) == []
-    assert alpha.replica.ctx.holds(digest(1))
+    assert alpha.core.ctx.holds(digest(1))
 
 
 @pytest.mark.parametrize(
@@ -278,4 +278,4 @@ def test_old_steps_to_which_results_were_added_do_not_outgrow_the_newest() -> No
     evaluated = [replace(old, hlc=step(9).hlc, meta=((SAVED, old.hlc),)) for old in (step(1), step(2))]
     alpha = holder(*evaluated, step(3))
     swept(alpha)
-    assert [alpha.replica.policy.series.is_outgrown(each) for each in (*evaluated, step(3))] == [True, False, False]
+    assert [alpha.core.policy.series.is_outgrown(each) for each in (*evaluated, step(3))] == [True, False, False]

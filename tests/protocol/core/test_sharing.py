@@ -32,29 +32,29 @@ def test_a_mark_is_written_at_the_start_and_told_to_whoever_states_our_store() -
     alpha = Bench(of=fleet(kinds=KINDS))
     (mark,) = only(alpha.done(e.Boot((), 0)), f.Mark)
     alpha.connect("beta", store=OURS).connect("gamma")
-    assert sent(alpha.tick(), m.MateHello) == [("beta", m.MateHello(OURS, mark.nonce))]
-    assert sent(alpha.tick(), m.MateHello) == []
+    assert sent(alpha.tick(), m.RootPeerHello) == [("beta", m.RootPeerHello(OURS, mark.nonce))]
+    assert sent(alpha.tick(), m.RootPeerHello) == []
 
 
 def test_a_mate_is_believed_once_its_mark_was_seen() -> None:
     alpha = ready()
-    assert looks(alpha.hears("beta", m.MateHello(OURS, NONCE))) == [("beta", NONCE)]
-    assert not alpha.replica.mates.mates["beta"].seen
+    assert looks(alpha.hears("beta", m.RootPeerHello(OURS, NONCE))) == [("beta", NONCE)]
+    assert not alpha.core.root_peers.root_peers["beta"].seen
     out = alpha.done(e.MarkSeen("beta", NONCE, True))
     assert only(out, f.ClaimFiles) == [f.ClaimFiles()]
     assert reported(out) == ["mate_found"]  # the hosts file does not say so
-    assert alpha.replica.mates.mates["beta"].seen
+    assert alpha.core.root_peers.root_peers["beta"].seen
 
 
 def test_a_mate_that_the_hosts_file_names_is_no_news() -> None:
     alpha = ready(*GROUP)
-    alpha.hears("beta", m.MateHello(OURS, NONCE))
+    alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
     assert reported(alpha.done(e.MarkSeen("beta", NONCE, True)) + alpha.tick()) == []
 
 
 def test_a_mark_is_looked_for_longer_than_a_client_caches() -> None:
     alpha = ready()
-    alpha.hears("beta", m.MateHello(OURS, NONCE))
+    alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
     spent = 0
     while spent < CACHED_MS_MAX - LOOK_MS:
         assert reported(alpha.done(e.MarkSeen("beta", NONCE, False))) == []
@@ -62,21 +62,21 @@ def test_a_mark_is_looked_for_longer_than_a_client_caches() -> None:
         spent += LOOK_MS
     alpha.tick(LOOK_MS)
     assert reported(alpha.done(e.MarkSeen("beta", NONCE, False))) == ["mate_contradicted"]
-    (sentence,) = alpha.replica.mates.contradictions().values()
+    (sentence,) = alpha.core.root_peers.contradictions().values()
     assert "one is a copy" in sentence
     assert reported(alpha.tick(LOOK_MS) + alpha.done(e.MarkSeen("beta", NONCE, False))) == []  # said once
 
 
 def test_a_mark_of_an_earlier_life_proves_nothing() -> None:
     alpha = ready()
-    alpha.hears("beta", m.MateHello(OURS, NONCE))
-    alpha.hears("beta", m.MateHello(OURS, rb"\8" * 16))
+    alpha.hears("beta", m.RootPeerHello(OURS, NONCE))
+    alpha.hears("beta", m.RootPeerHello(OURS, rb"\8" * 16))
     assert only(alpha.done(e.MarkSeen("beta", NONCE, True)), f.ClaimFiles) == []
 
 
 def test_who_states_another_store_is_not_looked_for() -> None:
     alpha = ready()
-    assert looks(alpha.hears("gamma", m.MateHello(store_of("gamma"), NONCE))) == []
+    assert looks(alpha.hears("gamma", m.RootPeerHello(store_of("gamma"), NONCE))) == []
 
 
 def test_a_hosts_file_that_names_a_mate_with_another_store_is_contradicted() -> None:
@@ -84,7 +84,7 @@ def test_a_hosts_file_that_names_a_mate_with_another_store_is_contradicted() -> 
     alpha = ready(*group)
     assert reported(alpha.tick()) == ["mate_contradicted"]
     assert reported(alpha.tick()) == []  # said once
-    assert "gamma shares our root, and it has another" in alpha.replica.mates.contradictions()["gamma"]
+    assert "gamma shares our root, and it has another" in alpha.core.root_peers.contradictions()["gamma"]
 
 
 # --- what a mate holds ---
@@ -100,8 +100,8 @@ def test_what_is_found_is_known_and_the_mate_goes_on_stating_it_alone() -> None:
     alpha, made = ready(), record("npz/x", 5, "gamma")
     alpha.told("beta", made, holding("beta", 5, store=OURS))
     alpha.done(e.Indexed(made, replace(place("x", 5), published=True)))
-    assert [known.path for known in alpha.catalogue.places(digest(5))] == ["x"]
-    assert [held.node for held in alpha.catalogue.holdings(digest(5))] == ["beta"]
+    assert [known.path for known in alpha.catalog.places(digest(5))] == ["x"]
+    assert [held.node for held in alpha.catalog.holdings(digest(5))] == ["beta"]
 
 
 def test_what_does_not_show_or_is_no_longer_stated_is_left_alone() -> None:
@@ -116,13 +116,13 @@ def test_a_fetcher_asks_every_mate_of_a_store_that_holds() -> None:
     alpha = Bench(of=fleet(kinds=KINDS)).boot()
     alpha.connect("beta", "gamma", store=store_of("shared")).connect("delta")
     alpha.told("beta", record("npz/x", 5, "delta"), holding("beta", 5, store=store_of("shared")))
-    assert sorted(holders(alpha.replica.ctx, alpha.replica.members, digest(5))) == ["beta", "gamma"]
+    assert sorted(holders(alpha.core.ctx, alpha.core.members, digest(5))) == ["beta", "gamma"]
 
 
 def test_of_a_group_the_first_that_may_receive_fetches_for_all() -> None:
     """The one before it is full: its mate fetches instead."""
     beta = Bench("beta", of=fleet(kinds=KINDS), store=OURS).boot().connect("alpha", store=OURS)
-    assert not beta.replica.policy.receives_for_store()
-    full = replace(beta.replica.members.alive["alpha"], accepting=False, seq=NOW << 17)
+    assert not beta.core.policy.receives_for_store()
+    full = replace(beta.core.members.alive["alpha"], accepting=False, seq=NOW << 17)
     beta.told("alpha", full)
-    assert beta.replica.policy.receives_for_store()
+    assert beta.core.policy.receives_for_store()

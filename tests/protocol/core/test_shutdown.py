@@ -35,9 +35,9 @@ def sizes(seed: int, total: int, of: tuple[int, ...] = ()) -> list[int]:
 @pytest.mark.parametrize("seed", range(4))
 def test_what_fits_into_four_fifths_of_the_time_is_saved(seed: int, budget_ms: int) -> None:
     w = world()
-    owed = w.owes(*sizes(seed, RATE * budget_ms * 8 // 10_000))
+    unreplicated = w.owes(*sizes(seed, RATE * budget_ms * 8 // 10_000))
     w.connect().leave(budget_ms)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
     assert w.gone_at_ms <= budget_ms
 
 
@@ -45,9 +45,9 @@ def test_what_fits_into_four_fifths_of_the_time_is_saved(seed: int, budget_ms: i
 @pytest.mark.parametrize("seed", range(3))
 def test_a_neighbour_that_fails_costs_little_of_it(seed: int, fault: str) -> None:
     w = world({"beta": "prompt", "gamma": fault, "delta": "prompt", "epsilon": "prompt"})
-    owed = w.owes(*sizes(seed, RATE * 3))
+    unreplicated = w.owes(*sizes(seed, RATE * 3))
     w.connect().leave(8_000)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
     assert w.gone_at_ms <= 8_000
 
 
@@ -55,27 +55,27 @@ def test_a_neighbour_that_fails_costs_little_of_it(seed: int, fault: str) -> Non
 def test_neighbours_that_answer_are_not_given_up_for_one_that_does_not(seed: int) -> None:
     """Uploads do not share the uplink quite evenly: the older ones of both look slow."""
     w = world({"beta": "prompt", "gamma": "dead", "delta": "prompt"}, newest_share=0.7)
-    owed = w.owes(*sizes(seed, RATE * 3, SMALL))
+    unreplicated = w.owes(*sizes(seed, RATE * 3, SMALL))
     w.connect().leave(6_000)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_nothing_is_begun_again_that_would_end_later_still(seed: int) -> None:
     """The limit is three times what the link gives: everything takes longer than expected."""
     w = world(limit=3 * RATE)
-    owed = w.owes(*sizes(seed, RATE * 3, SMALL))
+    unreplicated = w.owes(*sizes(seed, RATE * 3, SMALL))
     w.connect().leave(6_000)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_where_all_neighbours_are_late_none_is_given_up(seed: int) -> None:
     """A busy machine, or a disk that syncs slowly, makes them all look alike: the uplink is used all the same."""
     w = world(answer_ms=2_300, sync_ms=3_000)
-    owed = w.owes(*sizes(seed, RATE * 15))
+    unreplicated = w.owes(*sizes(seed, RATE * 15))
     w.connect().leave(25_000)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
     assert w.sent_bytes >= 0.75 * RATE * 25
 
 
@@ -88,9 +88,9 @@ def test_a_node_goes_once_its_own_is_safe_whatever_is_still_being_written() -> N
 
 def test_beyond_it_the_report_names_exactly_what_is_lost() -> None:
     w = world()
-    owed = w.owes(*[300_000] * 40)
+    unreplicated = w.owes(*[300_000] * 40)
     w.connect().leave(4_000)
-    lost = w.lost(owed)
+    lost = w.lost(unreplicated)
     assert 0 < len(lost) < 40 * 300_000 // RATE * 4
     assert w.exit is not None
     assert w.exit.farewell is not None
@@ -109,7 +109,7 @@ def test_what_the_log_promises_is_named_though_the_disk_does_not_take_its_record
     alpha = Bench()
     alpha.handle(e.Boot((f.Entry(made, f.Inline(b"x")),), 0))
     alpha.fail()
-    assert [debt.record for debt in alpha.replica.debts.own_open()] == [made]
+    assert [pending.record for pending in alpha.core.backlog.own_open()] == [made]
     alpha.connect("beta")
     assert only(alpha.handle(e.Flush(0, alpha.now_ms + 1_000, leave=True)), f.Exit) == []
     alpha.now_ms += 1_000
@@ -131,9 +131,9 @@ def test_what_a_slow_neighbour_may_have_is_named_with_that_neighbour() -> None:
 
 def test_a_first_copy_is_sent_though_its_receipt_would_come_too_late() -> None:
     w = world({"beta": "prompt", "gamma": "prompt"}, sync_ms=250)
-    owed = w.owes(*[20_000] * 20, *[850_000] * 4)
+    unreplicated = w.owes(*[20_000] * 20, *[850_000] * 4)
     w.connect().leave(4_000)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
 
 
 def test_the_uplink_is_used_to_the_end() -> None:
@@ -145,9 +145,9 @@ def test_the_uplink_is_used_to_the_end() -> None:
 
 def test_first_copies_of_all_come_before_second_ones() -> None:
     w = world()
-    owed = w.owes(*[100_000] * 30)
+    unreplicated = w.owes(*[100_000] * 30)
     w.connect().leave(3_700)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
     assert w.exit is not None
     assert w.exit.unsafe  # the time is not enough for two of each
 
@@ -166,17 +166,17 @@ def test_two_copies_in_one_domain_are_followed_by_one_in_another() -> None:
     w = World({"beta": "prompt", "delta": "prompt", "gamma": "dead"})
     for name, domain in (("beta", "one"), ("delta", "one"), ("gamma", "two")):
         w.following(lambda name=name, domain=domain: w.alpha.connect(name, domain=domain))  # type: ignore[misc]
-    owed = w.owes(*[50_000] * 4)
+    unreplicated = w.owes(*[50_000] * 4)
     w.noticed(60)
     for _ in range(200):
         w.step()
-    assert all(record.digest in w.has["beta"] and record.digest in w.has["delta"] for record in owed)
-    assert w.alpha.replica.debts.own_open()  # gamma, the only one elsewhere, has not answered yet
+    assert all(record.digest in w.has["beta"] and record.digest in w.has["delta"] for record in unreplicated)
+    assert w.alpha.core.backlog.own_open()  # gamma, the only one elsewhere, has not answered yet
     w.neighbours["gamma"] = "prompt"
     for _ in range(600):
         w.step()
-    assert w.alpha.replica.debts.own_open() == []
-    assert all(record.digest in w.has["gamma"] for record in owed)
+    assert w.alpha.core.backlog.own_open() == []
+    assert all(record.digest in w.has["gamma"] for record in unreplicated)
 
 
 def test_the_smallest_go_first_and_a_kind_of_high_priority_before_them() -> None:
@@ -209,45 +209,45 @@ def test_a_transfer_that_cannot_end_in_time_is_given_up_for_those_that_can() -> 
 def test_what_cannot_fit_is_still_tried_when_nothing_else_is_left() -> None:
     """The estimate may be wrong: here the limit says less than the uplink gives."""
     w = world(rate=10 * RATE, limit=RATE)
-    owed = w.owes(6 * RATE)
+    unreplicated = w.owes(6 * RATE)
     w.connect().leave(4_000)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
 
 
 def test_an_uplink_slower_than_its_limit_is_found_out() -> None:
     w = world(rate=RATE // 4, limit=RATE * 100)
-    owed = w.owes(*[20_000] * 40)
+    unreplicated = w.owes(*[20_000] * 40)
     w.connect().leave(6_000)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
 
 
 def test_before_any_byte_the_records_are_told() -> None:
     w = world()
-    owed = w.owes(*[300_000] * 5)
+    unreplicated = w.owes(*[300_000] * 5)
     w.connect()
     before = len(w.alpha.effects)
     w.alpha.done(e.Notice(w.alpha.now_ms + 4_000, "soon"))
     after = w.alpha.effects[before:]
     told = {r.key for _, rows in sent(after, m.RowsMessage) for r in rows.rows.records}
-    assert told == {r.key for r in owed}
+    assert told == {r.key for r in unreplicated}
     kinds = [type(s.message) for s in only(after, f.Send) if isinstance(s.message, m.RowsMessage | m.Offer)]
     assert m.Offer not in kinds[: kinds.index(m.RowsMessage)]
 
 
 def test_persistent_peers_only_while_there_are_enough() -> None:
     w = World({"beta": "prompt", "gamma": "prompt", "delta": "prompt"})
-    owed = w.owes(*[100_000] * 6)
+    unreplicated = w.owes(*[100_000] * 6)
     w.alpha.connect("beta", "gamma").connect("delta", ephemeral=True)
     w.leave(4_000)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
     assert w.has["delta"] == {}
 
 
 def test_ephemeral_peers_are_better_than_none() -> None:
     w = World({"beta": "prompt"})
-    owed = w.owes(*[100_000] * 6)
+    unreplicated = w.owes(*[100_000] * 6)
     w.connect(ephemeral=True).leave(4_000)
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
 
 
 # --- notices ---
@@ -257,13 +257,13 @@ def test_a_node_with_a_notice_goes_on_accepting_and_takes_nothing_for_others() -
     w = world()
     w.connect()
     w.noticed(60)
-    owed = w.owes(50_000)
+    unreplicated = w.owes(50_000)
     for _ in range(20):
         w.step()
-    assert w.lost(owed) == []
+    assert w.lost(unreplicated) == []
     assert w.exit is None
-    assert not w.alpha.replica.members.own.accepting
-    assert [s.member.accepting for s in (w.alpha.replica.hello(),)] == [False]
+    assert not w.alpha.core.members.own.accepting
+    assert [s.member.accepting for s in (w.alpha.core.hello(),)] == [False]
 
 
 def test_a_notice_that_is_withdrawn_leaves_no_trace() -> None:
@@ -272,7 +272,7 @@ def test_a_notice_that_is_withdrawn_leaves_no_trace() -> None:
     w.noticed(60)
     w.alpha.done(e.Notice(0, "the provider has changed its mind"))
     w.alpha.done(e.DiskChanged(True, True, 1 << 40, 1 << 30))
-    assert w.alpha.replica.members.own.accepting
+    assert w.alpha.core.members.own.accepting
     made = w.owes(50_000)
     for _ in range(20):
         w.step()

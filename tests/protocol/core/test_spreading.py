@@ -60,7 +60,7 @@ def test_a_host_that_can_vanish_deletes_within_its_own_names_alone(name: str, ta
     alpha = ready(of=fleet(Host("beta", address="beta:7946", ephemeral=True)))
     gone = replace(record(name, 5), state=State.DELETED, digest=NO_DIGEST, size=0)
     out = alpha.told("beta", gone)
-    assert alpha.catalogue.versions(name) == ((gone,) if taken else ())
+    assert alpha.catalog.versions(name) == ((gone,) if taken else ())
     assert [report.event for report in only(out, f.Report)] == ([] if taken else ["delete_refused"])
 
 
@@ -111,7 +111,7 @@ def test_a_record_of_the_far_future_is_taken_and_the_clock_does_not_follow_it() 
     alpha = ready()
     ahead = record(NAME, 5, at_ms=NOW + FUTURE_MS_MAX + 1)
     alpha.told("beta", ahead)
-    assert alpha.replica.ctx.current(NAME) == ahead
+    assert alpha.core.ctx.current(NAME) == ahead
     assert alpha.accepted("checkpoint/other", 6).hlc < STAMP + 1_000
 
 
@@ -165,7 +165,7 @@ def test_what_we_said_earlier_does_not_deny_what_is_just_being_written() -> None
         alpha.handle(alpha.put(NAME, 5))
         alpha.hears("beta", m.RowsMessage(Rows(holdings=(holding("alpha", 5, seq=said),))))
         alpha.settle()
-        assert alpha.replica.ctx.holds(digest(5))
+        assert alpha.core.ctx.holds(digest(5))
 
 
 def test_an_old_statement_of_ours_changes_nothing() -> None:
@@ -173,7 +173,7 @@ def test_an_old_statement_of_ours_changes_nothing() -> None:
     alpha.accepted(NAME, 5)
     out = alpha.told("beta", holding("alpha", 5, seq=1))
     assert commits(out) == []
-    assert [message.rows.holdings for _, message in sent(out, m.RowsMessage)] == [alpha.catalogue.holdings(digest(5))]
+    assert [message.rows.holdings for _, message in sent(out, m.RowsMessage)] == [alpha.catalog.holdings(digest(5))]
 
 
 def test_a_statement_about_another_store_of_ours_is_withdrawn() -> None:
@@ -188,7 +188,7 @@ def test_our_own_row_is_ours_alone() -> None:
     alpha = ready()
     assert alpha.told("beta", replace(member("alpha"), seq=STAMP + 99, accepting=False)) == []
     alpha.done(e.DiskChanged(False, True, 1 << 40, 1 << 39))
-    assert alpha.replica.members.own.seq > STAMP + 99  # above what was said, or nobody would hear it
+    assert alpha.core.members.own.seq > STAMP + 99  # above what was said, or nobody would hear it
 
 
 # --- sessions ---
@@ -196,17 +196,17 @@ def test_our_own_row_is_ours_alone() -> None:
 
 def test_our_hello_says_who_we_are_and_what_we_have() -> None:
     alpha = ready()
-    hello = alpha.replica.hello()
+    hello = alpha.core.hello()
     assert (hello.cluster, hello.member.node, hello.boot) == ("test", "alpha", 1)
-    assert hello.fold == alpha.catalogue.sketch().fold()
+    assert hello.fold == alpha.catalog.sketch().fold()
 
 
 def test_a_node_outside_the_hosts_file_is_introduced_to_the_others() -> None:
     alpha = ready("beta")
     stranger = member("vast-1", ephemeral=True)
-    out = alpha.done(e.SessionUp("vast-1", replace(hello("vast-1", alpha.catalogue.sketch().fold()), member=stranger)))
+    out = alpha.done(e.SessionUp("vast-1", replace(hello("vast-1", alpha.catalog.sketch().fold()), member=stranger)))
     assert sent(out, m.RowsMessage) == [("beta", m.RowsMessage(Rows(members=(stranger,))))]
-    known = alpha.done(e.SessionUp("gamma", hello("gamma", alpha.catalogue.sketch().fold())))
+    known = alpha.done(e.SessionUp("gamma", hello("gamma", alpha.catalog.sketch().fold())))
     assert sent(known, m.RowsMessage) == []
 
 
@@ -263,17 +263,17 @@ def test_a_peer_whose_session_ended_lives_until_nobody_reaches_it() -> None:
     alpha = ready(*NAMES[1:])
     alpha.done(e.SessionDown("beta", "the network hiccuped"))
     alpha.tick()
-    assert alpha.replica.members.is_alive("beta")
+    assert alpha.core.members.is_alive("beta")
     alpha.loses("gamma")
-    assert alpha.replica.members.is_alive("beta")
-    assert not alpha.replica.members.is_alive("gamma")
+    assert alpha.core.members.is_alive("beta")
+    assert not alpha.core.members.is_alive("gamma")
 
 
 def test_a_peer_that_said_goodbye_is_dialled_all_the_same() -> None:
     alpha = ready(*NAMES[1:])
     out = alpha.done(e.Received("beta", m.Goodbye("")))
     assert {report.level for report in only(out, f.Report)} == {"info"}
-    assert not alpha.replica.members.is_alive("beta")
+    assert not alpha.core.members.is_alive("beta")
     assert dials(alpha.tick()) == ["beta"]
 
 
@@ -298,7 +298,7 @@ def test_members_beyond_the_bound_are_ignored_and_reported(monkeypatch: pytest.M
     monkeypatch.setattr("protocol.gossip.members.MEMBERS_MAX", 10)
     alpha = ready()
     out = alpha.told("beta", *(member(f"vast-{number}") for number in range(20)))
-    assert len(alpha.replica.members.peers) == 10
+    assert len(alpha.core.members.peers) == 10
     assert {report.event for report in only(out, f.Report)} == {"members_full"}
 
 
@@ -376,24 +376,24 @@ def test_a_hello_says_what_was_told_under_its_number() -> None:
     """Else a newcomer would know another row than everybody, and nothing would ever tell them apart."""
     alpha = ready("beta")
     alpha.tick(RESTATE_MS_MIN)
-    told = alpha.replica.members.hello(1).member
+    told = alpha.core.members.hello(1).member
     alpha.accepted(NAME, 5)
     alpha.tick(1)
-    assert alpha.replica.members.hello(1).member == told
+    assert alpha.core.members.hello(1).member == told
     (row,) = members_told(alpha.tick(RESTATE_MS_MIN))
-    assert alpha.replica.members.hello(1).member == row != told
+    assert alpha.core.members.hello(1).member == row != told
 
 
 def test_a_new_hosts_file_changes_our_row_and_who_is_owed() -> None:
     alpha = ready("beta", "gamma")
     made = alpha.accepted(NAME, 5)
     alpha.receipt("beta", made)
-    assert alpha.replica.debts.open
+    assert alpha.core.backlog.open
     out = alpha.done(e.FleetChanged(fleet(routing=Routing(min_copies=1))))
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
     assert f.Release((made,)) in out
     row, _ = members_told(out)
-    assert row.policy_hash == alpha.replica.ctx.fleet.hash[:16]
+    assert row.policy_hash == alpha.core.ctx.fleet.hash[:16]
 
 
 def test_a_full_node_is_no_target_from_the_moment_it_says_so() -> None:

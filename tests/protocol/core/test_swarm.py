@@ -14,7 +14,7 @@ from protocol.replication.broadcast_time import Bound, bound
 from protocol.replication.control_records import broadcast_name, version_meta
 from protocol.transfers.outbound import PULL_MS_MAX
 from protocol.transfers.swarms import HOPELESS_MS
-from protocol.values import ChunkRange, Parcel, Record
+from protocol.values import ChunkRange, OfferItem, Record
 from tests.support.cores import Bench, fleet, holding, only, place, record, sent
 
 CHUNKS = 8
@@ -29,7 +29,7 @@ def large(name: str, number: int, **facts: Any) -> Record:
 
 
 def offered(alpha: Bench, peer: str, made: Record, transfer: int = 7) -> list[f.Effect]:
-    return alpha.hears(peer, m.Offer(transfer, (Parcel(made),), pull=True))
+    return alpha.hears(peer, m.Offer(transfer, (OfferItem(made),), pull=True))
 
 
 def begun(alpha: Bench, peer: str, made: Record, missing: tuple[ChunkRange, ...] = ()) -> list[f.Effect]:
@@ -122,7 +122,7 @@ def test_a_fetcher_that_dies_is_asked_no_more() -> None:
     begun(alpha, "beta", made)
     alpha.hears("beta", m.Fetchers(made.digest, ("gamma",)))
     alpha.loses("gamma")
-    swarm = alpha.replica.swarms.under_way[made.digest].swarm
+    swarm = alpha.core.swarms.under_way[made.digest].swarm
     assert "gamma" not in swarm.fetchers
     assert "gamma" not in swarm.sources
 
@@ -178,12 +178,12 @@ def test_when_the_source_goes_a_push_that_nobody_wants_any_more_ends() -> None:
     made = next(
         candidate
         for candidate in (large("checkpoint/a", number) for number in range(5, 50))
-        if not alpha.replica.policy.places_here(candidate)
+        if not alpha.core.policy.places_here(candidate)
     )
     (pull,) = only(begun(alpha, "beta", made), f.Pull)
     out = alpha.handle(e.SessionDown("beta", "it was killed"))
     assert f.CutPull(pull.number) in out
-    assert made.digest not in alpha.replica.swarms.under_way
+    assert made.digest not in alpha.core.swarms.under_way
 
 
 def test_when_the_source_goes_what_policy_wants_here_is_fetched_on() -> None:
@@ -193,8 +193,8 @@ def test_when_the_source_goes_what_policy_wants_here_is_fetched_on() -> None:
     alpha.hears("beta", m.Fetchers(made.digest, ("gamma",)))
     alpha.handle(e.SessionDown("beta", "it was killed"))
     out = alpha.hears("gamma", m.Pieces(made.digest, 0xFF, 0))
-    assert made.digest in alpha.replica.swarms.under_way
-    assert only(out, f.Pull) or alpha.replica.swarms.under_way[made.digest].swarm.sources["gamma"].seed
+    assert made.digest in alpha.core.swarms.under_way
+    assert only(out, f.Pull) or alpha.core.swarms.under_way[made.digest].swarm.sources["gamma"].seed
 
 
 # --- the source ---
@@ -222,7 +222,7 @@ def offering(alpha: Bench) -> tuple[Record, dict[str, int]]:
     for peer, transfer in transfers.items():
         out = alpha.hears(peer, m.Take(transfer, (m.FETCHING,), ((),)))
         assert only(out, f.Upload) == []
-    ((made, _),) = [(debt.record, key) for key, debt in alpha.replica.debts.open.items()]
+    ((made, _),) = [(pending.record, key) for key, pending in alpha.core.backlog.open.items()]
     return made, transfers
 
 
@@ -236,7 +236,7 @@ def test_holders_introduce_those_who_fetch_from_them() -> None:
         ("beta", m.Fetchers(made.digest, ("gamma",))),
     ]
     assert sent(alpha.hears("gamma", m.Pieces(made.digest, 1, 0)), m.Fetchers) == []
-    assert alpha.replica.swarms.bytes_of(made.digest, "gamma", made.size) == CHUNK_BYTES
+    assert alpha.core.swarms.bytes_of(made.digest, "gamma", made.size) == CHUNK_BYTES
 
 
 def test_who_goes_on_fetching_is_waited_for_and_who_falls_silent_is_not() -> None:
@@ -255,9 +255,9 @@ def test_receipts_of_those_who_pulled_make_it_durable() -> None:
     alpha = ready("beta", "gamma")
     made, transfers = offering(alpha)
     for peer, transfer in transfers.items():
-        assert alpha.replica.debts.open
+        assert alpha.core.backlog.open
         alpha.receipt(peer, made, transfer=transfer)
-    assert not alpha.replica.debts.open
+    assert not alpha.core.backlog.open
 
 
 # --- broadcasts ---
@@ -282,7 +282,7 @@ def test_another_version_than_the_broadcast_one_is_not() -> None:
     alpha = ready("beta", kinds=kinds)
     old, new = large("checkpoint/a", 5), large("checkpoint/a", 6, at_ms=1_760_000_000_500)
     alpha.told("beta", old, new, declared(old), holding("beta", 5), holding("beta", 6))
-    policy = alpha.replica.policy
+    policy = alpha.core.policy
     assert policy.wants(old)
     assert not policy.wants(new)
 
@@ -291,7 +291,7 @@ def test_a_broadcast_keeps_to_the_roles_of_its_kind() -> None:
     kinds = tuple(replace(kind, strategy="pull", roles=("training",)) for kind in DEFAULT_KINDS)
     alpha, made = ready("beta", kinds=kinds), large("checkpoint/a", 5)
     alpha.told("beta", made, declared(made))
-    assert not alpha.replica.policy.wants(made)
+    assert not alpha.core.policy.wants(made)
 
 
 def test_the_least_time_is_that_of_the_source_or_of_all_uplinks_together() -> None:

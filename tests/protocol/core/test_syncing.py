@@ -26,7 +26,7 @@ def sync(alpha: Bench, *records: Record, to: str = "") -> list[f.Effect]:
 
 
 def items(alpha: Bench) -> list[tuple[bool, str]]:
-    return [(item.ended, item.why) for item in alpha.replica.sync_requests.requests[NUMBER].items.values()]
+    return [(item.ended, item.why) for item in alpha.core.sync_requests.requests[NUMBER].items.values()]
 
 
 def offers(effects: list[f.Effect], peer: str) -> list[m.Offer]:
@@ -66,7 +66,7 @@ def test_what_is_where_it_should_be_is_done_at_once() -> None:
     alpha.told("beta", made, holding("beta", 1))
     alpha.holds_from("beta", made)
     sync(alpha, made)
-    assert alpha.replica.sync_requests.requests[NUMBER].items[made.key] == Item(made, True, was_there=True, why="")
+    assert alpha.core.sync_requests.requests[NUMBER].items[made.key] == Item(made, True, was_there=True, why="")
 
 
 def test_a_copy_goes_to_a_node_that_policy_would_not_choose() -> None:
@@ -128,8 +128,8 @@ def test_what_nobody_can_do_anything_for_ends_with_the_reason() -> None:
 def test_nodes_whose_disks_are_full_are_not_called_out_of_reach() -> None:
     alpha = Bench().boot().connect("beta", "gamma", accepting=False)
     made = alpha.accepted("npz/a", 1)
-    debts = alpha.replica.debts
-    said = debts.why(debts.open[made.key], debts.pool_of(made))
+    backlog = alpha.core.backlog
+    said = backlog.why(backlog.open[made.key], backlog.pool_of(made))
     assert said.startswith("beta, gamma can be reached and take nothing for others: what is left of their disks is res")
     assert said.endswith("0 of the 2 stores needed have room")
 
@@ -141,7 +141,7 @@ def test_a_deleted_artifact_ends_and_a_request_that_is_cancelled_is_forgotten() 
     sync(alpha, made)
     assert items(alpha) == [(True, "it was deleted")]
     alpha.handle(e.Cancel(NUMBER))
-    assert alpha.replica.sync_requests.requests == {}
+    assert alpha.core.sync_requests.requests == {}
 
 
 def test_hosts_of_a_higher_priority_are_offered_first_and_critical_ones_wait_for_nobody() -> None:

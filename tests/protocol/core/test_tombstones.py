@@ -46,8 +46,8 @@ def test_a_file_from_before_the_delete_is_neither_removed_nor_sent() -> None:
     (answer,) = only(out, f.Answer)
     assert "stays where it is" in answer.error
     assert "`spore put`" in answer.error
-    assert alpha.catalogue.versions(NAME) == (DELETED,)
-    assert alpha.catalogue.place(PATH) == LEFT_ALONE  # known: no scan looks at it again
+    assert alpha.catalog.versions(NAME) == (DELETED,)
+    assert alpha.catalog.place(PATH) == LEFT_ALONE  # known: no scan looks at it again
     later = record(NAME, 6, at_ms=alpha.now_ms)
     (publish,) = only(alpha.arrives("beta", later), f.Publish)
     assert publish.items[0].path == f"peers/{NAME}"  # what comes under this name does not take its place
@@ -63,7 +63,7 @@ def test_a_file_that_was_changed_after_the_delete_is_a_new_version() -> None:
 
 
 def current(alpha: Bench) -> Record:
-    return alpha.catalogue.versions(NAME)[0]
+    return alpha.catalog.versions(NAME)[0]
 
 
 @pytest.mark.parametrize(("mtime_s", "again"), [(BEFORE_S, False), (AFTER_S, True)])
@@ -75,8 +75,8 @@ def test_a_delete_heard_of_after_the_scan_removes_no_file_that_it_cannot_have_me
     out = alpha.told("beta", DELETED) + alpha.tick() + alpha.tick()
     assert removed(out) == []
     assert current(alpha) == DELETED
-    assert alpha.catalogue.place(PATH) == (None if again else LEFT_ALONE)
-    alpha.replica.retention.committed(DELETED)
+    assert alpha.catalog.place(PATH) == (None if again else LEFT_ALONE)
+    alpha.core.retention.committed(DELETED)
     assert removed(alpha.tick()) == []
 
 
@@ -87,11 +87,11 @@ def test_a_file_that_was_an_older_version_when_its_name_was_deleted_stays() -> N
     alpha.told("beta", newer, *(holding(node, 6) for node in ("beta", "gamma", "delta")))
     found(alpha, BEFORE_S)
     alpha.tick()
-    assert alpha.catalogue.versions(NAME) == (newer,)  # one version is kept, and ours has a name of its own
-    grave = replace(DELETED, meta=((DELETED_BYTES, digest(6).hex()),))
-    out = alpha.told("beta", grave) + alpha.tick() + alpha.tick()
-    assert alpha.catalogue.versions(NAME) == (grave,)
-    alpha.replica.retention.committed(grave)  # as each sweep does
+    assert alpha.catalog.versions(NAME) == (newer,)  # one version is kept, and ours has a name of its own
+    tombstone = replace(DELETED, meta=((DELETED_BYTES, digest(6).hex()),))
+    out = alpha.told("beta", tombstone) + alpha.tick() + alpha.tick()
+    assert alpha.catalog.versions(NAME) == (tombstone,)
+    alpha.core.retention.committed(tombstone)  # as each sweep does
     assert removed(out + alpha.tick()) == []
 
 
@@ -104,13 +104,13 @@ def test_a_delete_that_knew_of_the_file_removes_it() -> None:
 
 def test_a_copy_of_what_was_deleted_is_no_news_however_late_it_was_written() -> None:
     """Published here while the delete was on its way, and forgotten. Found by `deletes --seed 3015`."""
-    grave = replace(DELETED, meta=((DELETED_BYTES, digest(5).hex()),))
+    tombstone = replace(DELETED, meta=((DELETED_BYTES, digest(5).hex()),))
     for heard_first in (True, False):
         alpha = a_minute_later(ready())
         if heard_first:
-            alpha.told("beta", grave)
+            alpha.told("beta", tombstone)
         found(alpha, AFTER_S)
-        alpha.told("beta", grave)
+        alpha.told("beta", tombstone)
         alpha.tick()
-        assert current(alpha) == grave
-        assert alpha.catalogue.place(PATH) == place(PATH, 5, mtime_s=AFTER_S).left_alone()
+        assert current(alpha) == tombstone
+        assert alpha.catalog.place(PATH) == place(PATH, 5, mtime_s=AFTER_S).left_alone()

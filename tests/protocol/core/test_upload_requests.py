@@ -12,7 +12,7 @@ from protocol import messages as m
 from protocol.fleet import Host
 from protocol.transfers.inbound_state import ALONE_MS, PUSH_GRACE_MS
 from protocol.transfers.outbound import RECEIPT_MS_MAX
-from protocol.values import Parcel, Record
+from protocol.values import OfferItem, Record
 from tests.support.cores import Bench, fleet, holding, only, record, store_of
 
 EXCLUDED = fleet(Host("alpha", address="alpha:7946", excluded=True), Host("beta"))
@@ -38,7 +38,7 @@ def asked_of_beta(alpha: Bench, made: Record) -> m.UploadRequest:
 
 def uploaded(alpha: Bench, made: Record, answers: int, *failed: tuple[Record, str]) -> list[f.Effect]:
     """beta offers and uploads; what follows from the arrival."""
-    (reserve,) = only(alpha.hears("beta", m.Offer(5, (Parcel(made),), answers)), f.Reserve)
+    (reserve,) = only(alpha.hears("beta", m.Offer(5, (OfferItem(made),), answers)), f.Reserve)
     alpha.handle(e.Reserved("beta", reserve.transfer, ((),), ("",)))
     complete = () if failed else (made,)
     return alpha.handle(e.Arrived("beta", 5, complete, failed))
@@ -63,7 +63,7 @@ def test_an_excluded_node_carries_it_and_publishes_nothing() -> None:
 
 def test_an_excluded_node_takes_no_other_offer() -> None:
     alpha, made = carrying()
-    (take,) = [x.message for x in only(alpha.hears("beta", m.Offer(5, (Parcel(made),))), f.Send)]
+    (take,) = [x.message for x in only(alpha.hears("beta", m.Offer(5, (OfferItem(made),))), f.Send)]
     assert take == m.Take(5, ("alpha is excluded from sync",), ((),))
 
 
@@ -71,13 +71,13 @@ def test_the_waiter_is_answered_at_once_if_the_disk_is_at_its_cap_when_the_offer
     alpha, made = carrying(excluded=False)
     ask = asked_of_beta(alpha, made)
     alpha.done(e.DiskChanged(False, True, 100, 100))
-    (answer,) = only(alpha.hears("beta", m.Offer(5, (Parcel(made),), ask.transfer)), f.Answer)
+    (answer,) = only(alpha.hears("beta", m.Offer(5, (OfferItem(made),), ask.transfer)), f.Answer)
     assert answer.error == "model/a could not be fetched: the disk of alpha is at its cap"
 
 
 def test_the_waiter_is_answered_at_once_if_no_room_can_be_reserved() -> None:
     alpha, made = carrying()
-    alpha.hears("beta", m.Offer(5, (Parcel(made),), asked_of_beta(alpha, made).transfer))
+    alpha.hears("beta", m.Offer(5, (OfferItem(made),), asked_of_beta(alpha, made).transfer))
     (answer,) = only(alpha.handle(e.Reserved("beta", 5, ((),), ("there is no room",))), f.Answer)
     assert answer.error == "model/a could not be fetched: there is no room"
 
@@ -135,7 +135,7 @@ def test_whoever_is_told_to_fetch_does_so_at_once_and_gives_the_room_back() -> N
     alpha.boot()
     alpha.connect("beta")
     made = record("model/a", 1)
-    (reserve,) = only(alpha.hears("beta", m.Offer(5, (Parcel(made),))), f.Reserve)
+    (reserve,) = only(alpha.hears("beta", m.Offer(5, (OfferItem(made),))), f.Reserve)
     alpha.handle(e.Reserved("beta", reserve.transfer, ((),), ("",)))
     effects = alpha.hears("beta", m.Unreachable(5))
     assert f.Unreserve("beta", 5) in effects

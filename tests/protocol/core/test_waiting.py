@@ -101,7 +101,7 @@ def test_a_put_whose_wait_times_out_stays_accepted_and_owed() -> None:
     made = alpha.accepted(NAME, 5, request=3, wait_copies=2, deadline_ms=NOW + 1_000)
     ((_, error, _, _),) = answers(alpha.tick())
     assert "it stays accepted here" in error
-    assert list(alpha.replica.debts.open) == [made.key]
+    assert list(alpha.core.backlog.open) == [made.key]
 
 
 def test_a_wait_for_something_unknown_is_refused() -> None:
@@ -117,10 +117,10 @@ def test_a_wait_that_is_cancelled_is_not_answered_and_forgotten() -> None:
     alpha.handle(e.Await(4, NAME, 2, 0, 0))
     assert alpha.handle(e.Cancel(3)) == []
     assert alpha.handle(e.Cancel(99)) == []
-    assert alpha.replica.debts.waiting() == 1
+    assert alpha.core.backlog.waiting() == 1
     alpha.receipt("beta", made)
     assert [answer[0] for answer in answers(alpha.receipt("gamma", made))] == [4]
-    assert alpha.replica.debts.waiting() == 0
+    assert alpha.core.backlog.waiting() == 0
 
 
 def test_who_goes_away_before_the_put_is_durable_leaves_no_wait_behind() -> None:
@@ -129,8 +129,8 @@ def test_who_goes_away_before_the_put_is_durable_leaves_no_wait_behind() -> None
     alpha.handle(alpha.put(NAME, 5, request=3, wait_copies=2))
     alpha.handle(e.Cancel(3))
     alpha.settle()
-    assert alpha.replica.debts.waiting() == 0
-    assert alpha.replica.debts.open != {}  # accepted all the same
+    assert alpha.core.backlog.waiting() == 0
+    assert alpha.core.backlog.open != {}  # accepted all the same
 
 
 def test_waits_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -316,7 +316,7 @@ def test_a_node_that_leaves_for_others_is_not_kept_by_what_they_are_owed() -> No
     alpha = Bench().has(left, made, holding("alpha", 5), places=[place("checkpoints/a", 5)]).boot().connect("beta")
     (scan,) = only(alpha.tick(60_000), f.Scan)
     alpha.done(e.Scanned(scan.op, ((made, (holding("alpha", 5),)),), last=True))
-    assert list(alpha.replica.debts.open) == [made.key]
+    assert list(alpha.core.backlog.open) == [made.key]
     assert exits(leave(alpha)) == [()]
 
 
@@ -338,9 +338,9 @@ def test_a_put_that_asks_for_more_copies_gets_them_and_is_owed_until_then() -> N
     made = alpha.accepted(NAME, 5, request=3, wait_copies=3, meta=((COPIES_ASKED, 3),))
     assert sorted(peer for peer, _ in sent(alpha.effects, m.Offer)) == ["beta", "delta", "gamma"]
     assert answers(alpha.receipt("beta", made) + alpha.receipt("gamma", made)) == []
-    assert list(alpha.replica.debts.open) == [made.key]
+    assert list(alpha.core.backlog.open) == [made.key]
     assert answers(alpha.receipt("delta", made)) == [(3, "", 3, True)]
-    assert alpha.replica.debts.open == {}
+    assert alpha.core.backlog.open == {}
 
 
 def test_bytes_that_are_there_with_fewer_copies_are_put_anew_for_more() -> None:
@@ -349,4 +349,4 @@ def test_bytes_that_are_there_with_fewer_copies_are_put_anew_for_more() -> None:
     assert only(alpha.done(alpha.put(NAME, 5)), f.Log) == []
     again = alpha.accepted(NAME, 5, meta=((COPIES_ASKED, 3),))
     assert again.order > before.order
-    assert alpha.replica.ctx.min_copies(again) == 3
+    assert alpha.core.ctx.min_copies(again) == 3

@@ -27,9 +27,9 @@ def test_what_was_withdrawn_is_forgotten_once_no_record_has_the_bytes_and_all_ha
     alpha = ready()
     alpha.told("beta", gone := withdrawn(alpha, "beta", 5))
     alpha.tick(HEARD_MS - 1)
-    assert alpha.catalogue.statements(digest(5)) == (gone,)
+    assert alpha.catalog.statements(digest(5)) == (gone,)
     alpha.tick()
-    assert alpha.catalogue.statements(digest(5)) == ()
+    assert alpha.catalog.statements(digest(5)) == ()
 
 
 def test_while_a_record_has_the_bytes_it_stays_known_who_has_them_no_more() -> None:
@@ -37,7 +37,7 @@ def test_while_a_record_has_the_bytes_it_stays_known_who_has_them_no_more() -> N
     alpha.told("beta", record(NAME, 5, "beta"), holding("gamma", 5), gone := withdrawn(alpha, "beta", 5))
     alpha.tick(HEARD_MS)
     alpha.tick()
-    assert gone in alpha.catalogue.statements(digest(5))
+    assert gone in alpha.catalog.statements(digest(5))
 
 
 def test_an_old_word_about_ourselves_that_comes_back_later_is_put_right() -> None:
@@ -47,9 +47,9 @@ def test_an_old_word_about_ourselves_that_comes_back_later_is_put_right() -> Non
     alpha.told("beta", withdrawn(alpha, "beta", 5))
     alpha.tick(HEARD_MS)
     alpha.tick()
-    assert alpha.catalogue.statements(digest(5)) == ()
+    assert alpha.catalog.statements(digest(5)) == ()
     alpha.told("gamma", said)
-    (ours,) = alpha.catalogue.statements(digest(5))
+    (ours,) = alpha.catalog.statements(digest(5))
     assert (ours.node, ours.present, ours.seq > said.seq) == ("alpha", False, True)
 
 
@@ -64,7 +64,7 @@ def test_rows_follow_what_lives_and_not_how_often_it_was_saved(monkeypatch: pyte
     for version in range(1, 121):
         node.watching.user_writes("models/best.pth", version.to_bytes(32, "big"), 1_000)
         world.schedule.run_until(version * 2_000)
-        rows.append(max(len(each.disk.catalogue.tables.holdings) for each in world.nodes.values()))
+        rows.append(max(len(each.disk.catalog.tables.holdings) for each in world.nodes.values()))
     # Each node has a row for each of these versions: 3 that the kind keeps; 10 withdrawn in the last 20 s; and 2 for
     # the 4 s and a bit that it may take to notice a file (1.5 s), send it, and reach the ticks that drop and forget.
     assert max(rows) <= (3 + 10 + 2) * len(world.nodes)

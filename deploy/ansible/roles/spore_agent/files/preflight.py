@@ -153,26 +153,26 @@ def _port(facts):
     """Nobody has the agent's port but an agent, or a preflight that was cut short."""
     if os.path.exists(os.path.join(facts["prefix"], "current")) or os.path.exists(_listening(facts)):
         return []
-    with _door() as door:
-        if _bind(door, facts["port"]):
+    with _api() as api:
+        if _bind(api, facts["port"]):
             return []
     return [f"port {facts['port']} is used by another program: stop it, or choose another port"]
 
 
-def _door():
+def _api():
     """As the agent's: one socket for IPv6 and IPv4, where the machine has both."""
     try:
-        door = socket.socket(socket.AF_INET6)
-        door.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        return door
+        api = socket.socket(socket.AF_INET6)
+        api.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        return api
     except OSError:
         return socket.socket(socket.AF_INET)
 
 
-def _bind(door, port):
-    door.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+def _bind(api, port):
+    api.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
-        door.bind(("", port))
+        api.bind(("", port))
     except OSError:
         return False
     return True
@@ -180,26 +180,26 @@ def _bind(door, port):
 
 def listen(facts):
     """Leave a process behind that accepts and closes, until somebody on this machine says that it is over."""
-    with _door() as door:
-        if not _bind(door, facts["port"]):
+    with _api() as api:
+        if not _bind(api, facts["port"]):
             return  # an agent runs
-        door.listen(64)
+        api.listen(64)
         with open(_listening(facts), "w"):
             pass
         if os.fork() == 0:
             os.setsid()
             for number in range(3):  # nobody waits for the end of our output
                 os.dup2(os.open(os.devnull, os.O_RDWR), number)
-            _accept(door)
+            _accept(api)
             os._exit(0)
 
 
-def _accept(door):
+def _accept(api):
     ends = time.monotonic() + LISTEN_SECONDS
     while time.monotonic() < ends:
-        door.settimeout(max(0.1, ends - time.monotonic()))
+        api.settimeout(max(0.1, ends - time.monotonic()))
         try:
-            caller, address = door.accept()
+            caller, address = api.accept()
         except OSError:
             break
         with caller:
@@ -223,9 +223,11 @@ def peers(facts):
     with ThreadPoolExecutor(PEERS_MAX) as pool:
         reached = pool.map(lambda pair: _dial(pair, facts["seconds"]), chosen[:PEERS_MAX])
         found = [problem for problem in reached if problem]
-    for mate in facts["mates"]:
-        if mate in facts["peers"] and not os.path.exists(_mark(facts, mate)):
-            found.append(f"{facts['root']} is not the folder that {mate} has there, though nfs_sharing_groups says so")
+    for root_peer in facts["mates"]:
+        if root_peer in facts["peers"] and not os.path.exists(_mark(facts, root_peer)):
+            found.append(
+                f"{facts['root']} is not the folder that {root_peer} has there, though nfs_sharing_groups says so"
+            )
     return found
 
 
@@ -255,8 +257,8 @@ def end(facts):
 def _hush(facts):
     os.remove(_listening(facts))
     try:
-        with socket.create_connection(("127.0.0.1", facts["port"]), timeout=1) as door:
-            door.sendall(END)
+        with socket.create_connection(("127.0.0.1", facts["port"]), timeout=1) as api:
+            api.sendall(END)
     except OSError:
         pass
 
