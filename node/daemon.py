@@ -24,21 +24,23 @@ from typing import Any
 from node.agent import supervisor
 from node.agent.agent import Agent
 from node.agent.preemption import Announced
+from node.agent.safety import group
 from node.agent.shutdown import LastFlush
-from node.agent.startup import Phases, Starting
+from node.agent.startup import Phases
 from node.api.server import AdminServer, SocketBindError
 from node.api.service import Service
 from node.config import HOSTS_FILE_NAME, ConfigError
+from node.config.errors import StartupError
 from node.config.local_host import root_of
 from node.host.atomic_files import open_lock
 from node.host.priority import go_first
 from node.host.restart import Restarts
 from node.host.sd_notify import Notifier
 from node.host.tuning import tune
+from node.ipc.startup import Starting
 from node.network.listener import ListenError
 from node.pki.identity import Identity, IdentityError
-from node.pki.load_node import StartupError, load_node
-from node.safety import group
+from node.pki.load_node import load_node
 from protocol.effects import Exit, Report
 from protocol.fleet import Fleet, Host
 from protocol.shutdown.sequence import farewell_sentence, unsafe_sentence
@@ -83,11 +85,11 @@ def run(directory: Path, starting: Starting | None = None) -> int:
         ListenError,
         ManifestRejectedError,
         StoreError,
-    ) as problem:
-        print(f"spore agent: {problem}", file=sys.stderr)
+    ) as error:
+        print(f"spore agent: {error}", file=sys.stderr)
         return EXIT_USAGE
-    except (OSError, sqlite3.Error) as problem:
-        print(f"spore agent: {directory} cannot be used: {problem}; check the disk and its rights", file=sys.stderr)
+    except (OSError, sqlite3.Error) as error:
+        print(f"spore agent: {directory} cannot be used: {error}; check the disk and its rights", file=sys.stderr)
         return EXIT_USAGE
 
 
@@ -171,11 +173,11 @@ async def _serve(
             starting.phase = Phases(agent)
             try:
                 await agent.start()
-            except (StoreError, OSError) as problem:
+            except (StoreError, OSError) as error:
                 # A network mount caches a removed store's directories for up to a minute, so a restart keeps trying.
                 process.restarting = bool(restarts.count and not restarts.over_at)
                 if process.restarting:
-                    report(Report("error", "restarting", f"the restart failed and will be repeated: {problem}"))
+                    report(Report("error", "restarting", f"the restart failed and will be repeated: {error}"))
                 raise
             code = await process.run(starting)
             if agent.store_monitor.hangs() and not process.restarting:  # closing the store would block
@@ -210,8 +212,8 @@ class _Process:
         self.signalled_at: float | None = None  # by the same clock: the first SIGTERM or SIGINT
         try:
             self.announced = Announced(agent, self._stop)
-        except ValueError as problem:
-            raise StartupError(str(problem)) from problem
+        except ValueError as error:
+            raise StartupError(str(error)) from error
         self.service = Service(agent, self.announced.facts)
         self.admin = AdminServer(agent.directory / "agent.sock", self.service, halted=lambda: agent.halted)
 
@@ -360,8 +362,8 @@ class _Process:
                 raise StartupError(f"{path} is of cluster {fleet.cluster}, this node is of {self.agent.fleet.cluster}")
             self.agent.contexts.reload()  # it may have become an issuer
             self.agent.change_fleet(fleet)
-        except (ConfigError, StartupError, IdentityError, OSError) as problem:
-            self.report(Report("error", "not_reloaded", f"the hosts file in force stays: {problem}"))
+        except (ConfigError, StartupError, IdentityError, OSError) as error:
+            self.report(Report("error", "not_reloaded", f"the hosts file in force stays: {error}"))
         else:
             but = ", except for the settings named above" if self.agent.not_applied() else ""
             self.report(Report("info", "reloaded", f"{path} is in force{but}"))

@@ -279,7 +279,7 @@ class IndirectQuery:
 
 @dataclass(frozen=True, slots=True)
 class RootPeerHello:
-    """My store has this UUID, which is yours: look for the mark with this nonce in it (see mates.py)."""
+    """My store has this UUID, which is yours: look for the mark with this nonce in it (see shared_root.py)."""
 
     store: StoreId
     nonce: bytes

@@ -11,6 +11,8 @@ import unicodedata
 from functools import lru_cache
 from hashlib import blake2b
 
+from protocol.errors import Code, SporeError
+
 NAME_BYTES_MAX = 1024  # below PATH_MAX (4096) with room for the root and our own folders
 PART_BYTES_MAX = 255  # NAME_MAX of the file systems in use
 OWN_NAME_BYTES = 80  # of a name: `peers/<node>/`, which has 70 at most, instead of a kind of one letter
@@ -93,8 +95,10 @@ def is_rescued(path: str) -> bool:
     return path.startswith(f"{REMOVED_FOLDER}/")
 
 
-class InvalidNameError(ValueError):
+class InvalidNameError(SporeError, ValueError):
     """A name that cannot be used; the message says why and what to do."""
+
+    code = Code.INVALID_NAME
 
 
 @lru_cache(maxsize=1024)  # each of thousands of rows names one of a few nodes

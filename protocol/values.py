@@ -102,7 +102,7 @@ class Record:
 
     @property
     def conflict_of(self) -> str:
-        """The name whose version this was, when it got one of its own since that goes on without it (see siblings.py);
+        """The name whose version this was, when it got one of its own since that goes on without it (see conflicts.py);
         else ""."""
         return text_in(self.meta, CONFLICT_OF)
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from shlex import quote
 
+from protocol.errors import Code, SporeError
 from protocol.fleet import Fleet
 from simulations import options as o
 from simulations.fakes.buckets import with_bucket
@@ -63,8 +64,10 @@ _OPTIONS: dict[str, Callable[[Random, int | None], Options]] = {
 }
 
 
-class UnknownScenarioError(ValueError):
+class UnknownScenarioError(SporeError, ValueError):
     """There is no scenario of this name; the message lists those there are."""
+
+    code = Code.INVALID_REQUEST
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,8 +66,8 @@ class LeftDisk:
                 record = record_of(row)
                 if record.key not in self._log:
                     yield record
-        except sqlite3.Error as problem:
-            self._damaged(problem)
+        except sqlite3.Error as error:
+            self._damaged(error)
 
     def heard_ms(self) -> int:
         """When its node last said something: until then it had heard what was deleted."""
@@ -120,12 +120,12 @@ class LeftDisk:
                     shutil.copyfile(self._folder / name, scratch / name)
             connection = sqlite3.connect(scratch / MANIFEST, isolation_level=None)
             migrate(connection)
-        except SchemaTooNewError as problem:
-            self.troubles.append(f"{problem}; until then only what its node still owed comes back")
-        except OSError as problem:
-            self.troubles.append(f"its manifest cannot be copied to {scratch} ({problem.strerror}); set TMPDIR")
-        except sqlite3.Error as problem:
-            self._damaged(problem)
+        except SchemaTooNewError as error:
+            self.troubles.append(f"{error}; until then only what its node still owed comes back")
+        except OSError as error:
+            self.troubles.append(f"its manifest cannot be copied to {scratch} ({error.strerror}); set TMPDIR")
+        except sqlite3.Error as error:
+            self._damaged(error)
         else:
             return connection
         return None

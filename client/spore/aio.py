@@ -58,8 +58,8 @@ def _twin(function: Callable[Arguments, Result]) -> Callable[Arguments, Coroutin
             abandoned.set(given_up.is_set)
             try:
                 outcome.set_result(function(*arguments, **named))
-            except BaseException as problem:
-                outcome.set_exception(problem)
+            except BaseException as error:
+                outcome.set_exception(error)
 
         threading.Thread(target=contextvars.copy_context().run, args=(run,), name="spore").start()
         try:

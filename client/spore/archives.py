@@ -173,8 +173,8 @@ def unpack(blocks: Iterator[bytearray], folder: Path) -> None:
                 else:
                     with created(path, member.mode) as file:
                         file.writelines(stream.pieces(member.size))
-    except tarfile.TarError as problem:
-        raise Damaged(f"the folder came garbled ({problem}); nothing was kept, run `spore verify`") from None
+    except tarfile.TarError as error:
+        raise Damaged(f"the folder came garbled ({error}); nothing was kept, run `spore verify`") from None
     for _ in blocks:  # whether all was right is said after the last one
         pass
     for path, target in links:  # last, so that no file is written through one

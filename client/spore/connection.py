@@ -101,11 +101,11 @@ def _patiently(folder: Path, limit: Limit | None, again: bool) -> Connection:
     while True:
         try:
             return Connection(folder, limit)
-        except NoAgent as problem:
+        except NoAgent as error:
             coming = again or is_starting(folder)
             seconds = RESTART_SECONDS if coming else BETWEEN_SECONDS if os.path.exists(folder / "identity") else 0
             if time.monotonic() >= min(began + seconds, limit.until if limit else math.inf):
-                raise NoAgent(f"the agent ended during this call; {problem}" if again else str(problem)) from None
+                raise NoAgent(f"the agent ended during this call; {error}" if again else str(error)) from None
         pause(TICK_SECONDS)
 
 
@@ -114,8 +114,8 @@ def is_starting(folder: Path) -> bool:
     try:
         with (folder / "starting").open("rb") as note:
             fcntl.flock(note, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as problem:
-        return isinstance(problem, BlockingIOError)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
     return False
 
 
@@ -231,9 +231,9 @@ def _connect(folder: Path) -> socket.socket:
     try:
         with address_of(folder / SOCKET_NAME) as address:
             sock.connect(address)
-    except OSError as problem:
+    except OSError as error:
         sock.close()
-        raise _unreachable(folder, problem) from None
+        raise _unreachable(folder, error) from None
     return sock
 
 

@@ -96,10 +96,10 @@ def problems(path: str, copy: str) -> list[str]:
         snapshot(path, copy)
         with closing(_connect(Path(copy), "rw")) as database:
             return findings(database, "integrity_check", PROBLEMS_MAX)
-    except sqlite3.DatabaseError as problem:
-        if isinstance(problem, sqlite3.OperationalError):  # locked, or no room: that says nothing of the database
+    except sqlite3.DatabaseError as error:
+        if isinstance(error, sqlite3.OperationalError):  # locked, or no room: that says nothing of the database
             raise
-        return [str(problem)]
+        return [str(error)]
 
 
 def _copied(source: Path, copy: Path) -> str:
@@ -161,10 +161,10 @@ def _is_locked_here(source: Path) -> bool:
 def _main(function: str, *arguments: str) -> None:
     try:
         print(json.dumps([globals()[function](*arguments), None]))
-    except OSError as problem:
-        if problem.errno is None:
+    except OSError as error:
+        if error.errno is None:
             raise
-        print(json.dumps([None, [problem.errno, problem.strerror, problem.filename]]))
+        print(json.dumps([None, [error.errno, error.strerror, error.filename]]))
 
 
 if __name__ == "__main__":

@@ -59,10 +59,10 @@ _KINDS: tuple[tuple[str, type[SporeError]], ...] = (
 )
 
 
-def error_of(sentence: str, exit_code: int) -> SporeError:
+def error_of(message: str, exit_code: int) -> SporeError:
     """The error that an answer of the agent stands for."""
     usual = Refused if exit_code == EXIT_USAGE else SporeError
-    kind = next((kind for words, kind in _KINDS if re.match(words, sentence)), usual)
+    kind = next((kind for words, kind in _KINDS if re.match(words, message)), usual)
     if kind is OldAgent:
-        return OldAgent(f"the agent is too old for this ({sentence.partition(';')[0]}); upgrade it")
-    return kind(re.sub(r"give --rows (\S+)$", r'give rows="\1"', sentence))
+        return OldAgent(f"the agent is too old for this ({message.partition(';')[0]}); upgrade it")
+    return kind(re.sub(r"give --rows (\S+)$", r'give rows="\1"', message))

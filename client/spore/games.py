@@ -72,7 +72,7 @@ def _standing(agent: Connection, name: str, rows: str | None, limit: Limit) -> C
 def _games(agent: Connection, glob: str, rows: str | None, limit: Limit) -> tuple[int | None, str]:
     try:
         counted: list[JsonObject] = list(agent.rows("counts", glob=glob, rows=rows, timeout_seconds=limit.left()))
-    except (OldAgent, Refused) as problem:
-        return None, str(problem)
+    except (OldAgent, Refused) as error:
+        return None, str(error)
     short = (f"{row['name']}: {row['why']}" for row in counted if row["why"] and not row["skipped"])
     return sum(row["rows"] or 0 for row in counted), next(short, "")

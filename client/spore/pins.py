@@ -56,8 +56,8 @@ class Pins:
             if each.to not in pinned:
                 self._pins.add((each.name, each.to))
                 agent.ask("pin", name=each.name, node=each.to)
-        except (Refused, NotFound) as problem:
-            return str(problem)
+        except (Refused, NotFound) as error:
+            return str(error)
         return ""
 
     def _watch(self, agent: Connection, pending: list[NotMoved], waits: Callable[[str], None]) -> Iterator[NotMoved]:

@@ -22,7 +22,6 @@ from node.agent.metrics import Metrics
 from node.agent.rate_limits import Limits
 from node.agent.scrubber import Scrubber
 from node.agent.speculative_upload import SpeculativeUploader
-from node.agent.store_monitor import HANG_SECONDS, StoreMonitor
 from node.agent.transport_setup import TransportSetup
 from node.backup.scheduler import External
 from node.bulk.server import BulkServer, Hooks
@@ -46,6 +45,7 @@ from node.network.web import Web
 from node.pki.identity import Identity
 from node.runtime.context import AgentContext, ReportSink
 from node.runtime.group_commit import GroupCommitter
+from node.runtime.store_monitor import HANG_SECONDS, StoreMonitor
 from node.runtime.wal_index import PendingEntries
 from node.transfer.job_watcher import JobWatcher
 from protocol import effects as f
@@ -217,16 +217,16 @@ class Agent(AgentContext):
 
     def _recover(self) -> tuple[f.Entry, ...]:
         """Entries of the WAL that an earlier life did not release; what cannot be read stays where it is, reported."""
-        for sentence in self.wal.recovered.reports:
-            self.report(Report("warning", "wal_recovered", sentence))
+        for message in self.wal.recovered.reports:
+            self.report(Report("warning", "wal_recovered", message))
         entries = []
         unreadable = 0
         for entry_id, payload in self.wal.live():
             try:
                 entry = decode_entry(payload)
-            except EntryUnreadableError as problem:
+            except EntryUnreadableError as error:
                 unreadable += 1
-                self.report(Report("error", "wal_entry_unreadable", str(problem)))
+                self.report(Report("error", "wal_entry_unreadable", str(error)))
                 continue
             self.pending.add(entry, entry_id)
             entries.append(entry)
@@ -282,10 +282,10 @@ class Agent(AgentContext):
         )
         self.bulk.tunnel = self.tunnels.serve
         self.transport_setup = TransportSetup(self, self.transfers.connections)
-        self.transfers.carrier, self.bulk.desk, self.desk = (
+        self.transfers.carrier, self.bulk.relay_server, self.relay_server = (
             self.transport_setup.carrier,
-            self.transport_setup.desk,
-            self.transport_setup.desk,
+            self.transport_setup.relay_server,
+            self.transport_setup.relay_server,
         )
         self.sessions = Sessions(
             self.node,
@@ -392,8 +392,8 @@ class Agent(AgentContext):
                 Report("warning", "not_applied", f"the change of `{setting}` has no effect: ${variable} is set")
             )
         self._told = fleet
-        for sentence in self.not_applied():
-            self.report(Report("warning", "not_applied", sentence))
+        for message in self.not_applied():
+            self.report(Report("warning", "not_applied", message))
         routing = self.fleet.routing_for(self.node)
         self.space.set_limits(DiskLimits.of(routing))
         self.limits.apply()

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from node.agent import shared_root
+from node.agent.safety.holding import check_held
 from node.agent.snapshot_sync import TableWork
-from node.safety.holding import check_held
 from protocol import effects as f
 from protocol import events as e
 from protocol.effects import Report
@@ -142,8 +142,8 @@ class EffectExecutor:
         try:
             answer = await self.context.in_thread(self.context.blobstore.reserve, number, effect.parcels)
             missing, refused = answer.missing, answer.refused
-        except Exception as problem:
-            reason = self._reason("reserve room", problem)
+        except Exception as error:
+            reason = self._reason("reserve room", error)
             missing, refused = ((),) * len(effect.parcels), (reason,) * len(effect.parcels)
         if self._reservations.get((effect.peer, effect.transfer)) != number:  # given back while it was being made
             await self.context.in_thread(self.context.blobstore.unreserve, number)
@@ -168,8 +168,8 @@ class EffectExecutor:
     async def _publish(self, effect: f.Publish) -> None:
         try:
             outcome = await self.context.in_thread(self.context.blobstore.publish, effect.items)
-        except Exception as problem:
-            reason = self._reason("publish", problem)
+        except Exception as error:
+            reason = self._reason("publish", error)
             failed = tuple((item.record, reason) for item in effect.items)
             self.context.post(e.Published(effect.op, (), failed))
             return
@@ -188,8 +188,8 @@ class EffectExecutor:
         dropped = [Dropped.of(record, self.context.manifest.versions(record.name)) for record in effect.trash]
         if effect.replicas:
             await self._uncount(effect)
-        for sentence in await self.context.in_thread(self.context.blobstore.unlink, places, dropped):
-            self.context.report(Report("warning", "not_removed", sentence))
+        for message in await self.context.in_thread(self.context.blobstore.unlink, places, dropped):
+            self.context.report(Report("warning", "not_removed", message))
         named = [place for place in places if effect.why or not place.private]
         for place in await self.context.in_thread(self.context.blobstore.missing, named):
             self.context.post(e.Withdrawn(place, effect.why or "it was removed with the last version that needed it"))
@@ -246,8 +246,8 @@ class EffectExecutor:
         begun = time.monotonic()
         try:
             page, last = await self.context.manifest.scan(effect.after, effect.limit)
-        except Exception as problem:
-            self._reason("read the manifest", problem)
+        except Exception as error:
+            self._reason("read the manifest", error)
             page, last = (), True
         self.context.post(e.Scanned(effect.op, tuple(page), last))
         self._rest_seconds = min(time.monotonic() - begun, REST_SECONDS_MAX)

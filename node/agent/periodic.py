@@ -105,7 +105,7 @@ async def watch_transfers(context: AgentContext) -> None:
     while True:
         await asyncio.sleep(WATCH_SECONDS)
         context.transfers.watch()
-        await context.in_thread(context.desk.tidy)
+        await context.in_thread(context.relay_server.tidy)
 
 
 async def watch_log(context: AgentContext) -> None:
@@ -135,8 +135,8 @@ async def record_what_made_space(context: AgentContext) -> None:
         places = await context.in_thread(context.blobstore.unrecorded)
         if places:
             await context.manifest.apply([Batch(places=places)])
-    except (OSError, ManifestFailedError) as problem:  # nothing is swept of what was found; the next start records it
-        context.report(Report("warning", "not_recorded", f"older versions that made room are not recorded: {problem}"))
+    except (OSError, ManifestFailedError) as error:  # nothing is swept of what was found; the next start records it
+        context.report(Report("warning", "not_recorded", f"older versions that made room are not recorded: {error}"))
 
 
 async def sweep(context: AgentContext) -> None:

@@ -9,7 +9,8 @@ from node.bulk.throttle import Throttle
 from node.config.errors import BadValueError
 from node.config.local_host import replace_host
 from node.config.values import read_rate
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
 from protocol.events import FleetChanged
 from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Priority
 from protocol.links.egress import UNLIMITED, Budgets, budgets_of
@@ -58,10 +59,10 @@ class Limits:
             try:
                 bandwidth = None if rate == DEFAULT else read_rate(rate)
                 check_node(node or self._context.node)
-            except BadValueError as problem:
-                raise ApiError(f"{problem}; write 50, 400 Mbit/s, none or default", EXIT_USAGE) from problem
-            except InvalidNameError as problem:
-                raise ApiError(f"{problem}", EXIT_USAGE) from problem
+            except BadValueError as error:
+                raise ApiError(f"{error}; write 50, 400 Mbit/s, none or default", EXIT_USAGE) from error
+            except InvalidNameError as error:
+                raise ApiError(f"{error}", EXIT_USAGE) from error
             if node and not self._knows(node):
                 raise ApiError(f"no node {node} is known here; `spore peers` lists them", EXIT_USAGE)
             self.limit(node or self._context.node, bandwidth)

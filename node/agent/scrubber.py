@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from protocol.effects import Report
+from protocol.errors import Code, SporeError
 from protocol.maintenance.scrub_round import DAY_MS, Round, decoded, rate_bytes_per_second, wait_ms
 from protocol.values import Place
 
@@ -29,8 +30,10 @@ LATER_SECONDS = 10.0  # after the manifest could not be asked
 JsonObject = dict[str, int | float | None]
 
 
-class Stopped(Exception):
+class Stopped(SporeError):
     """The agent stops in the middle of a file."""
+
+    code = Code.CANCELLED
 
 
 class Scrubber:
@@ -61,8 +64,8 @@ class Scrubber:
             while True:
                 try:
                     await self._step()
-                except Exception as problem:
-                    self._context.report(Report("warning", "not_scrubbed", f"nothing was read again: {problem}"))
+                except Exception as error:
+                    self._context.report(Report("warning", "not_scrubbed", f"nothing was read again: {error}"))
                     await asyncio.sleep(LATER_SECONDS)
         finally:
             self._stopping.set()
@@ -116,8 +119,8 @@ class Scrubber:
         self._through_ms = self._context.now_ms()
         if self._round.done_bytes:
             seconds = (self._through_ms - self._round.began_ms) / 1000
-            sentence = f"all that is held was read again, {self._round.done_bytes} bytes in {seconds:.0f} s"
-            self._context.report(Report("info", "scrubbed", sentence))
+            message = f"all that is held was read again, {self._round.done_bytes} bytes in {seconds:.0f} s"
+            self._context.report(Report("info", "scrubbed", message))
         self._round = replace(self._round, after="", through=True)
         await self._save()
 

@@ -33,8 +33,8 @@ def perform(context: AgentContext, effect: Mark | LookForMark | ClaimFiles | Ind
 async def _mark(context: AgentContext, effect: Mark) -> None:
     try:
         await context.in_thread(context.blobstore.root_peers.mark, effect.nonce)
-    except StoreError as problem:  # then mates do not find us, and say so
-        context.report(Report("warning", "not_marked", str(problem)))
+    except StoreError as error:  # then mates do not find us, and say so
+        context.report(Report("warning", "not_marked", str(error)))
 
 
 async def _look_for_mark(context: AgentContext, effect: LookForMark) -> None:

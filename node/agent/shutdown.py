@@ -15,9 +15,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from node.agent.safety.inspection import Inspection, within
 from node.backup.shutdown import LastUploads
 from node.ingest.barrier import last_written
-from node.safety.inspection import Inspection, within
 from protocol import effects as f
 from protocol import events as e
 from protocol.values import Record

@@ -83,9 +83,9 @@ class TableWork:
     async def _take_group(self, group: list[TableRows]) -> None:
         try:
             sifted = await self.context.manifest.take(group, more=len(self._waiting) > len(group))
-        except Exception as problem:  # whatever it is, the core waits for an answer
+        except Exception as error:  # whatever it is, the core waits for an answer
             self._waiting.clear()
-            self.context.post(RowsTaken(TableRows(), TableRows(), str(problem) or type(problem).__name__))
+            self.context.post(RowsTaken(TableRows(), TableRows(), str(error) or type(error).__name__))
             return
         if any(new.records for new, _ in sifted):
             self.on_records()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from node.bulk.breakers import P2P_HTTP
 from node.bulk.client import Connections
-from node.ipc.interface import ApiError
+from node.ipc.errors import ApiError
 from node.transports.base import TransportContext
 from node.transports.failover import Failover
 from node.transports.relay_server import RelayServer
@@ -45,7 +45,7 @@ class TransportSetup:
         self.carrier = Failover(kit, self._relays, self._refused, context.report_from_thread)
         context.transfers.pulling.on_ended = self.carrier.pulled
         context.transfers.pulling.is_spare = lambda record: not context.core.policy.wants(record)
-        self.desk = RelayServer(
+        self.relay_server = RelayServer(
             context.node, context.blobstore, self._bring, self._progress, self._relays_max, context.report_from_thread
         )
         self.lender = RsyncExporter(context.blobstore, context.throttle)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
-from node.dbsearch.queries import NotAsked, request
+from node.dbsearch.queries import QueryFailedError, request
 from protocol.chunks import CHUNK_BYTES
 from protocol.names import called, is_folder
 from protocol.values import Digest, NodeId
@@ -102,8 +102,8 @@ async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict
             try:
                 async with connections:
                     page, after = await _page(context, node, pattern, after)
-            except NotAsked as problem:
-                not_asked[node] = str(problem)
+            except QueryFailedError as error:
+                not_asked[node] = str(error)
                 return
             for each in page:
                 known = found.setdefault((each.record.name, each.record.digest), Found(each))
@@ -126,17 +126,17 @@ async def _page(context: AgentContext, node: NodeId, pattern: str, after: str) -
         async for piece in pieces:
             received += piece
             if len(received) > ANSWER_BYTES_MAX:
-                raise NotAsked("its answer is too long")
+                raise QueryFailedError("its answer is too long")
     try:
         fields = json.loads(received)
         entries = map(Trashed.unpacked, fields["entries"])
         return [each for each in entries if selects(pattern, each.record.name)], str(fields["after"])
-    except (ValueError, TypeError, KeyError, RecursionError) as problem:
-        raise NotAsked(f"its answer is malformed: {problem}") from problem
+    except (ValueError, TypeError, KeyError, RecursionError) as error:
+        raise QueryFailedError(f"its answer is malformed: {error}") from error
 
 
 def content(context: AgentContext, node: NodeId, digest: Digest) -> AsyncGenerator[bytes]:
-    """The unverified bytes that a node has in its trash. Iterating raises NotAsked or StoreError."""
+    """The unverified bytes that a node has in its trash. Iterating raises QueryFailedError or StoreError."""
     if node == context.node:
         return _local_content(context, digest)
     return _remote(context, node, f"GET /v1/trash/{digest.hex()}", b"", STALL_SECONDS)
@@ -145,7 +145,7 @@ def content(context: AgentContext, node: NodeId, digest: Digest) -> AsyncGenerat
 async def _local_content(context: AgentContext, digest: Digest) -> AsyncGenerator[bytes]:
     blob = await asyncio.to_thread(context.blobstore.open_trashed, digest)
     if blob is None:
-        raise NotAsked("its trash no longer has this version")
+        raise QueryFailedError("its trash no longer has this version")
     with closing(blob):
         for offset in range(0, blob.size, CHUNK_BYTES):
             block = bytearray(min(CHUNK_BYTES, blob.size - offset))
@@ -155,13 +155,13 @@ async def _local_content(context: AgentContext, digest: Digest) -> AsyncGenerato
 
 async def _remote(context: AgentContext, node: NodeId, line: str, body: bytes, seconds: float) -> AsyncGenerator[bytes]:
     if not context.core.members.is_alive(node):
-        raise NotAsked("it is down")
+        raise QueryFailedError("it is down")
     if (address := context.address_of(node)) is None:
-        raise NotAsked("it only dials out; run the command on that node")
+        raise QueryFailedError("it only dials out; run the command on that node")
     async with request(context.contexts, node, address, line, body, seconds) as response:
         if response.status == b"404":
-            raise NotAsked("it runs an older release, which has no trash")
+            raise QueryFailedError("it runs an older release, which has no trash")
         if response.status != b"200":
-            raise NotAsked(f"it answered: {(await response.read())[:300].decode(errors='replace').strip()}")
+            raise QueryFailedError(f"it answered: {(await response.read())[:300].decode(errors='replace').strip()}")
         while piece := await response.read():
             yield piece

@@ -19,9 +19,10 @@ from blake3 import blake3
 
 from node.api.content import Content
 from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, ApiError
 from node.ipc.folder_names import names_folder, shown
-from node.ipc.interface import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentApi, ApiError, JsonObject, PutRequest, WaitRequest
-from node.ipc.requests import BadRequest, Id, Request, read_request
+from node.ipc.interface import AgentApi, JsonObject, PutRequest, WaitRequest
+from node.ipc.requests import BadRequestError, Id, Request, read_request
 
 REQUESTS_MAX = 1024  # in flight: with receipts 0.3 s away that still is 3,000 puts a second
 CONTENT_BYTES_MAX = 16 << 20  # of small contents in flight: 1,024 puts of 16 KiB; large ones have four blocks each
@@ -120,14 +121,14 @@ class Connection:
             request = read_request(line)
             if request.destructive and self._user:
                 content_bytes = request.arguments.get("size", 0)
-                raise BadRequest(
+                raise BadRequestError(
                     f"only the agent's user and root may {request.command}; use sudo", request.id, content_bytes
                 )
-        except BadRequest as problem:
-            self._refuse(problem.request_id, str(problem), EXIT_USAGE)
-            if problem.skip_bytes is None:
+        except BadRequestError as error:
+            self._refuse(error.request_id, str(error), EXIT_USAGE)
+            if error.skip_bytes is None:
                 raise ConnectionResetError("where the next line begins is unknown") from None
-            await self._skip(problem.skip_bytes)
+            await self._skip(error.skip_bytes)
             await self._drain()
             return
         if self._writer.transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
@@ -278,17 +279,17 @@ class Connection:
         if why := self._halted():
             raise ApiError(why)
 
-    def _refuse(self, request_id: Id, sentence: str, exit_code: int) -> None:
-        self._send({"id": request_id, "error": sentence, "exit": exit_code})
+    def _refuse(self, request_id: Id, message: str, exit_code: int) -> None:
+        self._send({"id": request_id, "error": message, "exit": exit_code})
 
     def refuse(self, request_id: Id, problem: BaseException) -> bool:
         """Answer with an error, if this is one; whether it was."""
         if isinstance(problem, ApiError):
-            self._refuse(request_id, problem.sentence, problem.exit_code)
+            self._refuse(request_id, problem.message, problem.exit_code)
         elif isinstance(problem, Exception):
             _LOGGER.error("admin: a request failed: %r", problem, exc_info=problem)
-            sentence = f"the agent failed at this ({type(problem).__name__}: {problem}); its log has more"
-            self._refuse(request_id, sentence, EXIT_NOT_ACHIEVED)
+            message = f"the agent failed at this ({type(problem).__name__}: {problem}); its log has more"
+            self._refuse(request_id, message, EXIT_NOT_ACHIEVED)
         return isinstance(problem, Exception)
 
     def _send(self, line: JsonObject, block: bytes = b"") -> None:

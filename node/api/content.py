@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from node.ipc.interface import ApiError
+from node.ipc.errors import ApiError
 
 BLOCKS_MAX = 4  # one being written, one hashed, and two to hide the wake-ups between
 

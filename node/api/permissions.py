@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import EXIT_USAGE, ApiError
+from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.names import INCOMPLETE, called, is_folder, publication_path
 from protocol.values import LINK_MARK, Digest, Record
 

@@ -18,7 +18,9 @@ from pathlib import Path
 
 from node.api.connection import READ_BUFFER_BYTES, Connection, close_writer
 from node.ipc.address import address_of, peer_user
-from node.ipc.interface import EXIT_NOT_ACHIEVED, AgentApi
+from node.ipc.errors import EXIT_NOT_ACHIEVED
+from node.ipc.interface import AgentApi
+from protocol.errors import Code, SporeError
 
 CONNECTIONS_MAX = 64  # people, scripts and one per training process of a node; each may hold 16 MiB of contents
 SOCKET_MODE = 0o660  # the group of the agent's user may use the node, nobody else
@@ -27,8 +29,10 @@ ROOT = 0
 NOBODY = -1  # the kernel does not say who it is
 
 
-class SocketBindError(OSError):
+class SocketBindError(SporeError, OSError):
     """The socket cannot be had; one sentence says why and what to do."""
+
+    code = Code.STARTUP_FAILED
 
 
 class AdminServer:
@@ -116,8 +120,8 @@ class AdminServer:
 
 
 async def _turn_away(writer: asyncio.StreamWriter) -> None:
-    sentence = f"the agent serves {CONNECTIONS_MAX} clients already; close one of them and try again"
-    line = json.dumps({"id": None, "error": sentence, "exit": EXIT_NOT_ACHIEVED})
+    message = f"the agent serves {CONNECTIONS_MAX} clients already; close one of them and try again"
+    line = json.dumps({"id": None, "error": message, "exit": EXIT_NOT_ACHIEVED})
     with suppress(ConnectionError):
         writer.write(line.encode() + b"\n")
         await writer.drain()
@@ -153,9 +157,9 @@ def _bind(path: Path) -> socket.socket:
         path.chmod(SOCKET_MODE)
         sock.listen(CONNECTIONS_MAX)
         sock.setblocking(False)
-    except OSError as problem:
+    except OSError as error:
         sock.close()
         raise SocketBindError(
-            f"the socket {path} cannot be made ({problem.strerror or problem}); check the folder"
-        ) from problem
+            f"the socket {path} cannot be made ({error.strerror or error}); check the folder"
+        ) from error
     return sock

@@ -36,7 +36,8 @@ from node.api.put_source import put_meta
 from node.api.replacement import came_from_watched_file, notice, replaces_other_source, source_meta, stated_source
 from node.bulk.progress import Progress
 from node.dashboard.launcher import DashboardLauncher
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject, PutRequest
 from protocol import effects as f
 from protocol import events as e
 from protocol.chunks import digest_of
@@ -143,8 +144,8 @@ class Service(
         )
         try:
             answer = await self.asked(event)
-        except ApiError as problem:
-            raise self._with_notice(problem, name, accepted.digest, replaced) from None
+        except ApiError as error:
+            raise self._with_notice(error, name, accepted.digest, replaced) from None
         finally:
             if isinstance(accepted.source, f.PrivateCopy):
                 self.agent.blobstore.unpin(accepted.source.place)
@@ -189,7 +190,7 @@ class Service(
         if not replaced or current is None or current.digest != digest:
             return problem
         # The notice goes first: released clients recognize a timeout by the end of the message.
-        return ApiError(f"{replaced['message']}; {problem.sentence}", problem.exit_code)
+        return ApiError(f"{replaced['message']}; {problem.message}", problem.exit_code)
 
     async def _look_up_together(self, name: str, digest: Digest) -> None:
         """The core asks the manifest twice about each put. Of those that were read together, it is asked at once."""
@@ -222,8 +223,8 @@ class Service(
             if request.folder:
                 return await loop.run_in_executor(self._puts, blobstore.accept_archive, blocks)
             return await loop.run_in_executor(self._puts, blobstore.accept_stream, blocks, request.mode)
-        except StoreError as problem:
-            raise ApiError(str(problem)) from problem
+        except StoreError as error:
+            raise ApiError(str(error)) from error
 
     async def get(self, name: str, version: str, newest: bool, user: int) -> tuple[JsonObject, AsyncIterator[bytes]]:
         if newest or (name.endswith("/latest") and not self.agent.manifest.versions(name)):
@@ -350,7 +351,7 @@ class Service(
             "transfers": [_transfer(p) for p in (*agent.transfers.snapshot(), *agent.bulk.inbox.snapshot())],
             "sent_bytes": agent.throttle.sent_bytes,
             "breakers": agent.guards.facts(),
-            "relays": agent.transport_setup.desk.facts(),
+            "relays": agent.transport_setup.relay_server.facts(),
             "transports": self.transports(),
             "scrub": agent.scrubber.facts(),
             "port": agent.listener.port,

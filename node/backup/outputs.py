@@ -25,10 +25,10 @@ def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: P
             with suppress(FileNotFoundError):
                 os.rmdir(link)
             os.symlink(folder, link)
-    except OSError as problem:
+    except OSError as error:
         if not os.path.isdir(folder):
-            return f"{folder} cannot be made, whose files are to go to {storage.url}: {problem.strerror}"
+            return f"{folder} cannot be made, whose files are to go to {storage.url}: {error.strerror}"
         first = "move it away, then " * os.path.lexists(link)
         command = shlex.join(["ln", "-s", folder, link])
-        return f"what is written in {link} does not reach {storage.url} ({problem.strerror}): {first}run `{command}`"
+        return f"what is written in {link} does not reach {storage.url} ({error.strerror}): {first}run `{command}`"
     return ""

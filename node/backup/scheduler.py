@@ -130,8 +130,8 @@ class External:
             await asyncio.to_thread(copy.note_removed, await self._removed(gone))
             wanted = [record for record in records if record.key not in notes.noted]
             return "", await self._copy(copy, wanted, outcome)
-        except (ProgramFailedError, StreamBrokenError, StoreError, OSError, ValueError) as problem:
-            return sentence_of(problem), 0
+        except (ProgramFailedError, StreamBrokenError, StoreError, OSError, ValueError) as error:
+            return sentence_of(error), 0
 
     async def _copy_to_bucket(self, uploads: Uploads, outcome: Outcome) -> tuple[str, int]:
         """The newest version of every name, and which names were deleted."""

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, TypeVar
 from node.backup.bucket_copy import BucketCopy, CheckedBytes
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import Control, InMemory, Unusable
+from node.objectstore.values import BucketUnusableError, Control, InMemory
 from protocol import events as e
 from protocol.chunks import CHUNK_BYTES, Hasher, list_matches
+from protocol.errors import Code
 from protocol.fleet import ExternalStorage
 from protocol.links.egress import Flow
 from protocol.placement.prices import bucket_site
@@ -33,6 +34,8 @@ T = TypeVar("T")
 
 class NoBytesError(StoreError):
     """No node that can be reached has them."""
+
+    code = Code.UNAVAILABLE
 
 
 class Sending:
@@ -82,8 +85,8 @@ class Sending:
         storage = self._storage
         try:
             location = read_location(storage.url, storage.endpoint, storage.region, storage.profile)
-        except ValueError as problem:
-            raise Unusable(str(problem)) from None
+        except ValueError as error:
+            raise BucketUnusableError(str(error)) from None
         return BucketCopy(open_bucket(location, self.control, self._context.env))
 
     def _pace(self, wanted_bytes: int) -> int:

@@ -19,7 +19,7 @@ from node.backup.sending import NoBytesError, Sending
 from node.backup.uploaders import TELL_SECONDS, Company
 from node.backup.verified_cache import LAST, Ledger
 from node.ipc.interface import JsonObject
-from node.objectstore.values import BucketError, Denied, Unavailable, Unusable
+from node.objectstore.values import BucketDeniedError, BucketError, BucketUnusableError, Unavailable
 from protocol.effects import Report
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage
@@ -202,8 +202,8 @@ class Uploads:
             try:
                 await self._usable.wait()
                 pause_seconds = await self._attend(item)
-            except (BucketError, StoreError, OSError) as problem:
-                pause_seconds = self._failed(item, problem)
+            except (BucketError, StoreError, OSError) as error:
+                pause_seconds = self._failed(item, error)
             finally:
                 if pause_seconds is None:
                     self.backlog.drop(item)
@@ -293,7 +293,7 @@ class Uploads:
     def _failed(self, item: Item, problem: Exception) -> float | None:
         item.failures, item.why = item.failures + 1, str(problem)
         name, url = called(item.record.name), self.storage.url
-        if isinstance(problem, Unavailable | Unusable):
+        if isinstance(problem, Unavailable | BucketUnusableError):
             self._away(problem)
         elif isinstance(problem, NoBytesError) and not self.is_newest(item.record):
             item.replaced = True
@@ -333,9 +333,9 @@ class Uploads:
                     warned = True
                 self._back()
                 pause_seconds = TICK_SECONDS
-            except BucketError as problem:
-                self._away(problem)
-                self.refuses = self.refused = isinstance(problem, Denied | Unusable)
+            except BucketError as error:
+                self._away(error)
+                self.refuses = self.refused = isinstance(error, BucketDeniedError | BucketUnusableError)
                 pause_seconds = min(
                     2 * pause_seconds, AWAITED_PAUSE_SECONDS_MAX if self._awaited else PROBE_SECONDS_MAX
                 )

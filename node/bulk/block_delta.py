@@ -16,6 +16,7 @@ from node.bulk.http1 import BadHeadError
 from node.bulk.store import read_checked
 from node.bulk.stream import Stream, StreamBrokenError
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
+from protocol.errors import Code, SporeError
 from protocol.links.block_delta import (
     BLOCK_BYTES,
     BLOCK_RUNS_MAX,
@@ -36,8 +37,10 @@ RUNS_BYTES_MAX = BLOCK_RUNS_MAX * _RUN.size
 BlockRun = tuple[int, int]  # first block of the artifact, count
 
 
-class NoDeltaError(Exception):
+class NoDeltaError(SporeError):
     """This peer does not tell the blocks of this artifact: whole chunks, then."""
+
+    code = Code.TRANSFER_FAILED
 
 
 # What a holder answers
@@ -180,5 +183,5 @@ class Delta:
         if head.status != 200:
             raise StreamBrokenError(self._connection.read_sentence(head))
         if head.length != self.asked_bytes:
-            sentence = f"{self._connection.peer} announces {head.length} bytes of blocks instead of {self.asked_bytes}"
-            raise StreamBrokenError(sentence)
+            message = f"{self._connection.peer} announces {head.length} bytes of blocks instead of {self.asked_bytes}"
+            raise StreamBrokenError(message)

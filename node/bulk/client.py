@@ -21,6 +21,7 @@ from node.bulk.stream import Patience, Stream, StreamBrokenError, sentence_of
 from node.bulk.tls_socket import TlsSocket
 from node.pki.admission import explain_handshake_error
 from node.pki.tls import IdentityContexts
+from protocol.errors import Code
 from protocol.values import NodeId
 
 CONNECT_SECONDS = 5.0  # three SYNs; a host that does not answer them is for the membership to judge
@@ -35,12 +36,16 @@ _ADDRESS = re.compile(r"\[?([^\[\]]+)\]?:(\d{1,5})")
 class Cancelled(StreamBrokenError):
     """The transfer was given up on this side."""
 
+    code = Code.CANCELLED
 
-class Unreached(StreamBrokenError):
+
+class UnreachableError(StreamBrokenError):
     """No connection to the peer was had; it was never asked for anything."""
 
+    code = Code.PEER_UNREACHABLE
 
-class Avoided(Unreached):
+
+class Avoided(UnreachableError):
     """The peer's breaker is open: nothing was tried."""
 
 
@@ -107,8 +112,8 @@ class Connection:
             self.stream.flow()
             self.stream.expect_acknowledged(0)  # a receiver whose disk is busy takes nothing for longer
             return head
-        except BadHeadError as problem:
-            raise StreamBrokenError(f"{self.peer} answered in a way that is not understood: {problem}") from problem
+        except BadHeadError as error:
+            raise StreamBrokenError(f"{self.peer} answered in a way that is not understood: {error}") from error
 
     def get(self, path: str, headers: dict[str, str]) -> Head:
         self.send_request("GET", path, headers)
@@ -231,15 +236,15 @@ class Connections:
     def _dial(self, peer: NodeId, job: Job) -> Connection:
         address = self._address_of(peer)
         if not address:
-            raise Unreached(f"no address is known for {peer}")
+            raise UnreachableError(f"no address is known for {peer}")
         match = _ADDRESS.fullmatch(address)
         if not match:
             raise StreamBrokenError(f"the address {address!r} of {peer} is not host:port")
         began = time.monotonic()
         try:
             sock = socket.create_connection((match[1], int(match[2])), CONNECT_SECONDS)
-        except (OSError, OverflowError) as problem:
-            raise Unreached(f"{peer} cannot be reached at {address}: {problem}") from problem
+        except (OSError, OverflowError) as error:
+            raise UnreachableError(f"{peer} cannot be reached at {address}: {error}") from error
         self._heard_after(peer, time.monotonic() - began)
         return Connection(peer, self._secured(sock, peer, address, job))
 
@@ -254,19 +259,19 @@ class Connections:
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             tls = TlsSocket(self._context, sock, server_side=False)
-        except (OSError, ValueError) as problem:
+        except (OSError, ValueError) as error:
             with suppress(OSError):
                 sock.close()
-            raise StreamBrokenError(f"{peer} at {address} closed the connection at once: {problem}") from problem
+            raise StreamBrokenError(f"{peer} at {address} closed the connection at once: {error}") from error
         stream = Stream(tls, peer, self.patience)
         try:
             job.adopt(stream)
             stream.handshake()
             self._contexts.check(stream.certificate, peer)
             return stream
-        except OSError as problem:
+        except OSError as error:
             stream.close()
-            raise StreamBrokenError(f"{peer} at {address}: {explain_handshake_error(problem).sentence}") from problem
+            raise StreamBrokenError(f"{peer} at {address}: {explain_handshake_error(error).message}") from error
         except Cancelled:
             stream.close()
             raise

@@ -70,10 +70,10 @@ class Fetcher:
             if chunk_count(self._record.size) <= 1:
                 return self._fetch_small()
             return self._fetch_large()
-        except (StoreError, OSError) as problem:
-            return sentence_of(problem)
-        except StreamBrokenError as problem:  # cancelled
-            return sentence_of(problem)
+        except (StoreError, OSError) as error:
+            return sentence_of(error)
+        except StreamBrokenError as error:  # cancelled
+            return sentence_of(error)
 
     # One source at a time
 
@@ -103,8 +103,8 @@ class Fetcher:
             self._get(connection, path, {}, packed[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES])
         try:
             partial.set_leaves(split_leaves(bytes(packed)))
-        except WrongBytesError as problem:
-            raise WrongBytesError(f"{connection.peer} sent a wrong chunk list: {problem}") from problem
+        except WrongBytesError as error:
+            raise WrongBytesError(f"{connection.peer} sent a wrong chunk list: {error}") from error
 
     # Several streams at a time
 
@@ -133,8 +133,8 @@ class Fetcher:
                 return self._learn(partial)
             finally:
                 partial.close()
-        except (StoreError, OSError) as problem:
-            return sentence_of(problem)
+        except (StoreError, OSError) as error:
+            return sentence_of(error)
 
     def _learn(self, partial: Partial) -> str:
         while not partial.leaves_known:
@@ -175,8 +175,8 @@ class Fetcher:
                     return
                 with self._lock:
                     self._sources = deque(other for other in self._sources if other != source)
-        except (StoreError, OSError) as problem:
-            self._disk_problem = sentence_of(problem)
+        except (StoreError, OSError) as error:
+            self._disk_problem = sentence_of(error)
         except StreamBrokenError:
             return  # cancelled: `_round` says so
         finally:
@@ -209,20 +209,20 @@ class Fetcher:
                 kept = True
                 self._connections.succeeded(source)
                 return True
-            except (WrongBytesError, BadDataError) as problem:
-                self._blame(source, sentence_of(problem))
-                self._connections.failed(source, sentence_of(problem))
+            except (WrongBytesError, BadDataError) as error:
+                self._blame(source, sentence_of(error))
+                self._connections.failed(source, sentence_of(error))
                 return False
-            except (SourceFailed, Avoided) as problem:
-                self._note(sentence_of(problem))
+            except (SourceFailed, Avoided) as error:
+                self._note(sentence_of(error))
                 if connection is not None:
                     self._connections.succeeded(source)
                 return False
-            except StreamBrokenError as problem:
+            except StreamBrokenError as error:
                 self._job.go_on()
                 if fresh or connection is None or not connection.reused:
-                    self._note(sentence_of(problem))
-                    self._connections.failed(source, sentence_of(problem))
+                    self._note(sentence_of(error))
+                    self._connections.failed(source, sentence_of(error))
                     return False
             finally:
                 if connection is not None:
@@ -233,14 +233,14 @@ class Fetcher:
         require(connection, self._record, connection.get(path, headers), len(into), None)
         connection.stream.read_into(into)
 
-    def _blame(self, source: NodeId, sentence: str) -> None:
-        self._on_wrong_bytes(source, self._record.digest, sentence)
-        self._note(sentence)
+    def _blame(self, source: NodeId, message: str) -> None:
+        self._on_wrong_bytes(source, self._record.digest, message)
+        self._note(message)
 
-    def _note(self, sentence: str) -> None:
+    def _note(self, message: str) -> None:
         with self._lock:
-            if sentence not in self._reasons:
-                self._reasons.append(sentence)
+            if message not in self._reasons:
+                self._reasons.append(message)
 
     def _why_not(self) -> str:
         self._job.go_on()

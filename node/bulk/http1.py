@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 
 from node.bulk.stream import Stream, StreamBrokenError
+from protocol.errors import Code, SporeError
 
 BULK_ALPN = "spore-bulk"
 MIRROR_PATH = "/v1/mirror"
@@ -25,12 +26,16 @@ _RANGE = re.compile(r"bytes=(\d{0,18})-(\d{0,18})")
 _CHUNK_SIZE = re.compile(rb"[0-9A-Fa-f]{1,8}")
 
 
-class BadHeadError(Exception):
+class BadHeadError(SporeError):
     """A request or answer that is not understood, in a sentence."""
 
+    code = Code.PROTOCOL_ERROR
 
-class UnsatisfiableRangeError(Exception):
+
+class UnsatisfiableRangeError(SporeError):
     """A range that lies outside the artifact, or more than one range."""
+
+    code = Code.PROTOCOL_ERROR
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,7 @@ class Progress:
             return f"stalled: no byte for {self.still_seconds:.0f} s, waiting for {self.waits_for}"
         return ""
 
-    def sentence(self, name: str) -> str:
+    def message(self, name: str) -> str:
         """For the log, when it is over."""
         rate = self.bytes_done / max(self.running_seconds, 0.001) / 1e6
         moved = f"{self.bytes_done} bytes in {self.running_seconds:.1f} s, {rate:.0f} MB/s"

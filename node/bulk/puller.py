@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 
-from node.bulk.client import Avoided, Connection, Connections, Job, Unreached
+from node.bulk.client import Avoided, Connection, Connections, Job, UnreachableError
 from node.bulk.progress import DISK, LOGGED_BYTES_MIN, Meter, Progress
 from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, get_leaves
 from node.bulk.store import BulkBlobStore
@@ -124,7 +124,7 @@ class Puller:
         self.on_ended(target.record, progress.transfer, tuple(sorted(target.sources)), whole)
         if progress.bytes_done == progress.bytes_total >= LOGGED_BYTES_MIN:
             told = replace(progress, peer=", ".join(sorted(target.sources)))
-            self._on_report(Report("info", "transferred", told.sentence(target.record.name)))
+            self._on_report(Report("info", "transferred", told.message(target.record.name)))
 
     def snapshot(self) -> tuple[Progress, ...]:
         """Each fetch, with those it is pulling from now."""
@@ -155,10 +155,10 @@ class Puller:
         answer = Pulled(effect.number, "it failed unexpectedly")
         try:
             answer = self._pull(task)
-        except (StoreError, OSError) as problem:
-            answer = Pulled(effect.number, sentence_of(problem))
-        except Exception as problem:  # a fault of ours fails one pull, is seen, and the agent goes on
-            self._on_report(Report("error", "transfer_fault", f"pull {effect.number}: {problem!r}"))
+        except (StoreError, OSError) as error:
+            answer = Pulled(effect.number, sentence_of(error))
+        except Exception as error:  # a fault of ours fails one pull, is seen, and the agent goes on
+            self._on_report(Report("error", "transfer_fault", f"pull {effect.number}: {error!r}"))
         finally:
             task.target.meter.leave()
             with self._lock:
@@ -191,21 +191,21 @@ class Puller:
                 kept = True
                 self._connections.succeeded(source)
                 return Pulled(number, missing=missing)
-            except (WrongBytesError, BadDataError) as problem:
-                self._on_wrong_bytes(source, task.effect.record.digest, sentence_of(problem))
-                self._connections.failed(source, sentence_of(problem))
-                return Pulled(number, sentence_of(problem), lied=True)
-            except SourceFailed as problem:
+            except (WrongBytesError, BadDataError) as error:
+                self._on_wrong_bytes(source, task.effect.record.digest, sentence_of(error))
+                self._connections.failed(source, sentence_of(error))
+                return Pulled(number, sentence_of(error), lied=True)
+            except SourceFailed as error:
                 kept = True
                 self._connections.succeeded(source)
-                return Pulled(number, sentence_of(problem))
-            except Avoided as problem:
-                return Pulled(number, sentence_of(problem), unreached=True)
-            except StreamBrokenError as problem:
+                return Pulled(number, sentence_of(error))
+            except Avoided as error:
+                return Pulled(number, sentence_of(error), unreached=True)
+            except StreamBrokenError as error:
                 if fresh or connection is None or not connection.reused or task.job.cancelled:
                     if not task.job.cancelled:
-                        self._connections.failed(source, sentence_of(problem))
-                    return Pulled(number, sentence_of(problem), unreached=isinstance(problem, Unreached))
+                        self._connections.failed(source, sentence_of(error))
+                    return Pulled(number, sentence_of(error), unreached=isinstance(error, UnreachableError))
             finally:
                 if connection is not None:
                     (self._connections.give_back if kept else self._connections.drop)(connection, task.job)

@@ -23,6 +23,7 @@ from node.bulk.speeds import Speeds
 from node.bulk.store import BulkBlobStore
 from node.bulk.xor_delta import DifferenceReader, ask_difference
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_length, split_leaves
+from protocol.errors import Code, SporeError
 from protocol.links.block_delta import COMPARED_BYTES_MIN, HINTS_CHUNKS_MAX, SAVED_SHARE_MIN, worth_comparing
 from protocol.links.xor_delta import percent_worth
 from protocol.values import DIGEST_BYTES, ChunkRange, Digest, NodeId, Record
@@ -38,12 +39,16 @@ BUFFERS = 2  # of 1 MiB: one is filled while the other is hashed and written. A 
 Fill = Callable[[int, memoryview], bool | None]  # puts a chunk into a view; true when it made it of an older version
 
 
-class SourceFailed(Exception):
+class SourceFailed(SporeError):
     """This source cannot serve the artifact; the sentence names it. The next one may."""
+
+    code = Code.TRANSFER_FAILED
 
 
 class BadDataError(SourceFailed):
     """It announced something else than what the record says."""
+
+    code = Code.CHECKSUM_MISMATCH
 
 
 class RunReader:
@@ -269,8 +274,8 @@ class _Writer:
             try:
                 if self._problem is None:
                     self._write(index, buffer[:length], blocks)
-            except BaseException as problem:  # told to the thread that reads, which ends the transfer with it
-                self._problem = problem
+            except BaseException as error:  # told to the thread that reads, which ends the transfer with it
+                self._problem = error
             self._free.put(buffer)
             with self._idle:
                 self._under_way -= 1
@@ -295,8 +300,8 @@ def require(connection: Connection, record: Record, head: Head, length: int, con
         raise SourceFailed(connection.read_sentence(head))
     try:
         announced = head.length
-    except BadHeadError as problem:
-        raise SourceFailed(f"{connection.peer}: {problem}") from problem
+    except BadHeadError as error:
+        raise SourceFailed(f"{connection.peer}: {error}") from error
     if announced != length or (content_range and head.headers.get("content-range") != content_range):
         raise BadDataError(f"{connection.peer} announces {announced} bytes of {record.name} instead of {length}")
 

@@ -103,8 +103,8 @@ class Receiver:
         opened = _Open(item)
         try:
             opened.partial = self._blobstore.partial(item.record)
-        except (StoreError, OSError) as problem:
-            opened.error = sentence_of(problem)
+        except (StoreError, OSError) as error:
+            opened.error = sentence_of(error)
         self._close_partial(opened, interrupted=False)
 
     # Small artifacts
@@ -139,8 +139,8 @@ class Receiver:
         self._expected.meter.enter(DISK)
         try:
             failed = {record.digest: sentence_of(why) for record, why in self._blobstore.arrive_small(batch) if why}
-        except (StoreError, OSError) as problem:
-            failed = {record.digest: sentence_of(problem) for record, _ in batch}
+        except (StoreError, OSError) as error:
+            failed = {record.digest: sentence_of(error) for record, _ in batch}
         wrong_bytes = 0
         for record, view in batch:
             why = failed.get(record.digest, "")
@@ -161,8 +161,8 @@ class Receiver:
             return
         try:
             opened.partial = self._blobstore.partial(item.record)
-        except (StoreError, OSError) as problem:
-            opened.error = sentence_of(problem)
+        except (StoreError, OSError) as error:
+            opened.error = sentence_of(error)
 
     def _list_page(self, page: ListPage) -> None:
         opened = self._required_open()
@@ -198,12 +198,12 @@ class Receiver:
         self._expected.meter.enter(DISK)
         try:
             act(opened.partial)
-        except WrongBytesError as problem:
-            opened.error = opened.error or self._blame(opened.record.digest, sentence_of(problem))
+        except WrongBytesError as error:
+            opened.error = opened.error or self._blame(opened.record.digest, sentence_of(error))
             self._waste(size)
             return False
-        except (StoreError, OSError) as problem:
-            opened.error = opened.error or sentence_of(problem)
+        except (StoreError, OSError) as error:
+            opened.error = opened.error or sentence_of(error)
             self._waste(size)
             return False
         finally:
@@ -216,8 +216,8 @@ class Receiver:
             try:
                 complete = opened.partial.complete
                 opened.partial.close()
-            except (StoreError, OSError) as problem:
-                complete, opened.error = False, opened.error or sentence_of(problem)
+            except (StoreError, OSError) as error:
+                complete, opened.error = False, opened.error or sentence_of(error)
         if complete:
             self._expected.settle(opened.item)
         elif opened.error or not interrupted:
@@ -251,9 +251,9 @@ class Receiver:
         if not kept:
             raise StreamBrokenError(f"{self._peer} {did}: closed")
 
-    def _blame(self, digest: Digest, sentence: str) -> str:
-        self._on_wrong_bytes(self._peer, digest, sentence)
-        return sentence
+    def _blame(self, digest: Digest, message: str) -> str:
+        self._on_wrong_bytes(self._peer, digest, message)
+        return message
 
     def _waste(self, count_bytes: int) -> None:
         self._wasted_bytes += count_bytes

@@ -65,8 +65,8 @@ class Elsewhere:
             yield from self._get(connection, first, count)
             whole = True
             self._connections.succeeded(source)
-        except (StreamBrokenError, SourceFailed, WrongBytesError) as problem:
-            self._failed(source, problem, kept=connection is not None and connection.reused and not self._fresh)
+        except (StreamBrokenError, SourceFailed, WrongBytesError) as error:
+            self._failed(source, error, kept=connection is not None and connection.reused and not self._fresh)
         finally:
             if connection is not None:
                 (self._connections.give_back if whole else self._connections.drop)(connection, self._job)

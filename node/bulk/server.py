@@ -23,6 +23,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from typing import Protocol
 
 from node.bulk.block_delta import hints_length, read_runs, runs_length, send_hints, send_runs
 from node.bulk.http1 import (
@@ -42,18 +43,17 @@ from node.bulk.progress import Progress
 from node.bulk.receiver import Receiver, WrongBytesHook
 from node.bulk.speculative_receiver import GUESS_PATH
 from node.bulk.store import BulkBlobStore, read_checked
-from node.bulk.stream import HungUp, Patience, Stream, StreamBrokenError, sentence_of
+from node.bulk.stream import ConnectionClosedError, Patience, Stream, StreamBrokenError, sentence_of
 from node.bulk.throttle import PRIORITY_HEADER, Throttle
 from node.bulk.tls_socket import TlsSocket
 from node.bulk.upload_frames import FrameReader
 from node.bulk.xor_delta import DifferenceWriter
 from node.pki.admission import PeerRejectedError, explain_handshake_error
 from node.pki.tls import IdentityContexts
-from node.transports.relay_server import RelayServer
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count
 from protocol.effects import Report
 from protocol.events import Arrived
-from protocol.values import ChunkRange, Digest
+from protocol.values import ChunkRange, Digest, NodeId
 from storage.blobstore.blobs import Blob, PartialBlob
 from storage.errors import StoreError
 
@@ -71,6 +71,18 @@ _DIFFERENCE = re.compile(
 _RELAY = re.compile(r"/v1/relay/([0-9a-f]{64})(/done)?")
 _PUSH = re.compile(r"/v1/push/(\d{1,19})")
 _REQUEST = re.compile(r"(GET|POST) (\S{1,1024}) HTTP/1\.1")
+
+
+class RelayHandler(Protocol):
+    """Serves artifacts that this node relays between two others. `node.transports.relay_server` implements it."""
+
+    def ask(self, peer: NodeId, digest: Digest) -> tuple[int, dict[str, object]]: ...
+
+    def finish(self, peer: NodeId, digest: Digest) -> tuple[int, dict[str, object]]: ...
+
+    def open_blob(self, peer: NodeId, digest: Digest) -> Blob | None: ...
+
+    def leaves(self, peer: NodeId, digest: Digest) -> tuple[Digest, ...] | None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +114,7 @@ class BulkServer:
         self.throttle = throttle
         self.hooks = hooks
         self.inbox = Inbox(hooks.on_arrived)
-        self.desk: RelayServer | None = None  # none: this node carries nothing for others
+        self.relay_server: RelayHandler | None = None  # none: this node carries nothing for others
         self.tunnel: Callable[[Stream, Head], str] | None = None  # returns when it has ended, or why there is none
         self.guesses: Callable[[Stream, Head], dict[str, object]] | None = None  # none: it takes none
         self.patience = patience or Patience()
@@ -126,8 +138,8 @@ class BulkServer:
             return
         try:
             self._serve(stream, address)
-        except Exception as problem:  # a fault of ours ends one connection, is seen, and the agent goes on
-            self.report("error", "bulk_fault", f"serving {stream.peer} failed unexpectedly: {problem!r}")
+        except Exception as error:  # a fault of ours ends one connection, is seen, and the agent goes on
+            self.report("error", "bulk_fault", f"serving {stream.peer} failed unexpectedly: {error!r}")
         finally:
             stream.close()
             self._leave(stream)
@@ -149,8 +161,8 @@ class BulkServer:
         with self._changed:
             return not self._stopping and len(self._streams) <= KEPT_MAX
 
-    def report(self, level: str, event: str, sentence: str) -> None:
-        self.hooks.on_report(Report(level, event, sentence))
+    def report(self, level: str, event: str, message: str) -> None:
+        self.hooks.on_report(Report(level, event, message))
 
     def _enter(self, stream: Stream) -> bool:
         with self._changed:
@@ -168,18 +180,18 @@ class BulkServer:
         try:
             stream.handshake()
             stream.peer = self.contexts.check(stream.certificate).node
-        except OSError as problem:
-            fault = explain_handshake_error(problem)
-            self.hooks.refused(fault.reason, address.rpartition(":")[0] or address, fault.sentence)
+        except OSError as error:
+            fault = explain_handshake_error(error)
+            self.hooks.refused(fault.reason, address.rpartition(":")[0] or address, fault.message)
             return
         try:
             _Connection(self, stream).run()
-        except HungUp:
+        except ConnectionClosedError:
             pass  # so a fetcher takes back a request, as when another source was faster; trouble is its to tell
-        except StreamBrokenError as problem:
-            self.report("info", "bulk_closed", sentence_of(problem))
-        except PeerRejectedError as problem:  # its certificate was good when it came, and is not any more
-            self.hooks.refused(problem.reason, stream.peer, problem.message)
+        except StreamBrokenError as error:
+            self.report("info", "bulk_closed", sentence_of(error))
+        except PeerRejectedError as error:  # its certificate was good when it came, and is not any more
+            self.hooks.refused(error.reason, stream.peer, error.message)
 
 
 class _Connection:
@@ -196,8 +208,8 @@ class _Connection:
             self._stream.expect_within(self._stream.patience.head_seconds)
             try:
                 keep = self._answer(read_head(self._stream))
-            except BadHeadError as problem:
-                keep = self._refuse(400, sentence_of(problem), keep=False)
+            except BadHeadError as error:
+                keep = self._refuse(400, sentence_of(error), keep=False)
             if not keep:
                 return
 
@@ -251,8 +263,8 @@ class _Connection:
             blob = self._server.blobstore.open_blob(digest) or self._carried(digest)
             if blob is None and coming:
                 blob = self._server.blobstore.open_partial(digest)
-        except (StoreError, OSError) as problem:
-            return self._refuse(500, sentence_of(problem), keep=keep)
+        except (StoreError, OSError) as error:
+            return self._refuse(500, sentence_of(error), keep=keep)
         if blob is None:
             return self._refuse(404, f"{self._server.contexts.identity.node} does not hold {digest.hex()}", keep=keep)
         try:
@@ -261,8 +273,8 @@ class _Connection:
             return self._refuse(
                 416, "the range lies outside the artifact", keep, {"Content-Range": f"bytes */{blob.size}"}
             )
-        except (StoreError, OSError) as problem:
-            self._server.report("warning", "blob_changed", f"stopped serving {digest.hex()}: {problem}")
+        except (StoreError, OSError) as error:
+            self._server.report("warning", "blob_changed", f"stopped serving {digest.hex()}: {error}")
             return False  # the short body tells the peer
         finally:
             blob.close()
@@ -324,10 +336,10 @@ class _Connection:
     def _chunks(self, digest: Digest, first: int, count: int, keep: bool) -> bool:
         try:
             leaves = self._server.blobstore.leaves(digest)
-            if leaves is None and self._server.desk is not None:
-                leaves = self._server.desk.leaves(self._stream.peer, digest)
-        except (StoreError, OSError) as problem:
-            return self._refuse(500, sentence_of(problem), keep=keep)
+            if leaves is None and self._server.relay_server is not None:
+                leaves = self._server.relay_server.leaves(self._stream.peer, digest)
+        except (StoreError, OSError) as error:
+            return self._refuse(500, sentence_of(error), keep=keep)
         if leaves is None:
             return self._refuse(404, f"there is no chunk list of {digest.hex()} here", keep=keep)
         page = b"".join(leaves[first : first + min(count or LIST_PAGE_CHUNKS, LIST_PAGE_CHUNKS)])
@@ -336,17 +348,17 @@ class _Connection:
         return keep
 
     def _carried(self, digest: Digest) -> Blob | None:
-        desk = self._server.desk
-        return desk.open_blob(self._stream.peer, digest) if desk is not None else None
+        relay_server = self._server.relay_server
+        return relay_server.open_blob(self._stream.peer, digest) if relay_server is not None else None
 
     def _relay(self, digest: Digest, done: bool, head: Head, keep: bool) -> bool:
         """A peer asks us to carry, or says that it has what we carried."""
-        desk = self._server.desk
+        relay_server = self._server.relay_server
         if head.length or "transfer-encoding" in head.headers:
             raise BadHeadError("this request has no body")
-        if desk is None:
+        if relay_server is None:
             return self._refuse(404, "this node carries nothing for others", keep=keep)
-        status, answer = (desk.finish if done else desk.ask)(self._stream.peer, digest)
+        status, answer = (relay_server.finish if done else relay_server.ask)(self._stream.peer, digest)
         if status != 200:
             return self._refuse(status, str(answer["error"]), keep=keep)
         body = json_body(answer)
@@ -362,8 +374,8 @@ class _Connection:
             return self._refuse(411, "an upload is sent in chunked transfer coding", keep=False)
         expected = self._server.inbox.claim(self._stream.peer, transfer, self._stream.abort)
         if expected is None:
-            sentence = f"transfer {transfer} is not expected from {self._stream.peer}"
-            return self._refuse(409, sentence, keep=keep and waits)
+            message = f"transfer {transfer} is not expected from {self._stream.peer}"
+            return self._refuse(409, message, keep=keep and waits)
         if not self._receive(expected, waits):
             return False
         failed = [(record.digest.hex(), why) for record, why in expected.failed[:FAILED_TOLD_MAX]]
@@ -384,8 +396,8 @@ class _Connection:
             receiver.receive()
             why = f"{self._stream.peer} did not send it"
             return True
-        except StreamBrokenError as problem:
-            why = sentence_of(problem)
+        except StreamBrokenError as error:
+            why = sentence_of(error)
             self._server.report("warning", "upload_broken", why)
             return False
         finally:
@@ -408,8 +420,8 @@ class _Connection:
             headers["Connection"] = "close"
         self._stream.send(answer_head(status, headers))
 
-    def _refuse(self, status: int, sentence: str, keep: bool, more: dict[str, str | int] | None = None) -> bool:
-        body = json_body({"error": sentence})
+    def _refuse(self, status: int, message: str, keep: bool, more: dict[str, str | int] | None = None) -> bool:
+        body = json_body({"error": message})
         self._head(status, len(body), "application/json", keep, more)
         self._stream.send(body)
         return keep

@@ -182,5 +182,5 @@ def _answer(connection: Connection) -> tuple[list[int], bool, bool]:
         connection.stream.read_into(memoryview(body))
         answer = json.loads(body)
         return [int(number) for number in answer["kept"]], bool(answer["wait"]), not head.closes
-    except (BadHeadError, ValueError, KeyError, TypeError) as problem:
-        raise StreamBrokenError(f"{connection.peer} answered a guess in a way that is not understood") from problem
+    except (BadHeadError, ValueError, KeyError, TypeError) as error:
+        raise StreamBrokenError(f"{connection.peer} answered a guess in a way that is not understood") from error

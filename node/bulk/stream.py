@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from node.bulk.tls_socket import RECORD_BYTES, SENT_BYTES, TlsSocket
+from protocol.errors import Code, SporeError
 
 PIECE_BYTES = 256 << 10  # what is sent at once, where no limit asks for less
 _BUFFER_BYTES = 64 << 10  # four TLS records: heads and small parcels are cut out of it; longer reads go past it
@@ -29,11 +30,13 @@ def sentence_of(problem: object) -> str:
     return "".join(c if c.isprintable() else " " for c in text[:SENTENCE_CHARACTERS_MAX])
 
 
-class StreamBrokenError(Exception):
+class StreamBrokenError(SporeError):
     """The connection cannot go on; the message is a sentence that names the peer."""
 
+    code = Code.TRANSFER_FAILED
 
-class HungUp(StreamBrokenError):
+
+class ConnectionClosedError(StreamBrokenError):
     """The peer closed the connection while it was sent something."""
 
 
@@ -171,8 +174,8 @@ class Stream:
             raise StreamBrokenError(f"{self.peer} stopped sending: closed, what it sent is kept") from None
         except EOFError:
             raise StreamBrokenError(f"{self.peer} closed the connection") from None
-        except (OSError, ValueError) as problem:
-            raise StreamBrokenError(f"the connection with {self.peer} broke: {problem}") from problem
+        except (OSError, ValueError) as error:
+            raise StreamBrokenError(f"the connection with {self.peer} broke: {error}") from error
         self.received_bytes += count
         return count
 
@@ -209,10 +212,10 @@ class Stream:
                 self._tls.send(view[:piece_bytes])
             except TimeoutError:
                 raise StreamBrokenError(f"{self.peer} stopped receiving: closed") from None
-            except (BrokenPipeError, ConnectionResetError) as problem:
-                raise HungUp(f"the connection with {self.peer} broke: {problem}") from problem
-            except (OSError, ValueError) as problem:
-                raise StreamBrokenError(f"the connection with {self.peer} broke: {problem}") from problem
+            except (BrokenPipeError, ConnectionResetError) as error:
+                raise ConnectionClosedError(f"the connection with {self.peer} broke: {error}") from error
+            except (OSError, ValueError) as error:
+                raise StreamBrokenError(f"the connection with {self.peer} broke: {error}") from error
             self.sent_bytes += piece_bytes
             view = view[piece_bytes:]
 

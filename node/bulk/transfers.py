@@ -11,9 +11,10 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Protocol
 
 from node.bulk.breakers import CircuitBreakers
-from node.bulk.client import Avoided, Connections, Job, Unreached
+from node.bulk.client import Avoided, Connections, Job, UnreachableError
 from node.bulk.fetcher import Fetcher
 from node.bulk.inbox import asked_bytes
 from node.bulk.progress import LOGGED_BYTES_MIN, Meter, Progress
@@ -25,13 +26,18 @@ from node.bulk.throttle import PRIORITY_HEADER, Throttle
 from node.bulk.uploader import Refused, Uploader, begin_push, end_push
 from node.bulk.workers import Workers
 from node.pki.tls import IdentityContexts
-from node.transports.failover import Failover
 from protocol.effects import Fetch, Report, Upload
 from protocol.events import Arrived, Pulled, Uploaded
 from protocol.values import Digest, NodeId, OfferItem, Record
 
 THREADS = 16  # four uploads to each of four peers; each holds 1.3 MiB while it sends
 STOPPED = "the agent stops"
+
+
+class FetchTransport(Protocol):
+    """Runs a download over whichever transport works. `node.transports.failover` implements it."""
+
+    def fetch(self, effect: Fetch, meter: Meter, job: Job) -> str: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +77,7 @@ class Transfers:
         self._throttle = throttle
         self._hooks = hooks
         self.connections = self._connections = Connections(contexts, address_of, patience or Patience(), guards)
-        self.carrier: Failover | None = None  # none: fetches go over our own protocol alone
+        self.carrier: FetchTransport | None = None  # none: fetches go over our own protocol alone
         self.pulling = Puller(blobstore, self._connections, hooks.on_pulled, hooks.on_wrong_bytes, hooks.on_report)
         self._lock = threading.Lock()
         self._tasks: set[_Task] = set()  # bounded by the core: it has a few transfers under way for each peer
@@ -158,7 +164,7 @@ class Transfers:
             error = self._upload(task, task.effect) if isinstance(task.effect, Upload) else self._fetch(task)
         except StreamBrokenError as problem:
             error = task.job.why or sentence_of(problem)
-            unreached = isinstance(problem, Unreached) and not task.job.cancelled
+            unreached = isinstance(problem, UnreachableError) and not task.job.cancelled
         except Exception as problem:  # a fault of ours fails one transfer, is seen, and the agent goes on
             error = f"it failed unexpectedly: {problem!r}"
             self._hooks.on_report(Report("error", "transfer_fault", f"transfer {task.effect.transfer}: {problem!r}"))
@@ -166,7 +172,7 @@ class Transfers:
             with self._lock:
                 self._tasks.discard(task)
             if not error and task.meter.bytes_total >= LOGGED_BYTES_MIN:
-                self._hooks.on_report(Report("info", "transferred", task.meter.read().sentence(_what(task.effect))))
+                self._hooks.on_report(Report("info", "transferred", task.meter.read().message(_what(task.effect))))
             task.meter.leave()
             self._answer(task.effect, error, unreached)
 
@@ -196,9 +202,9 @@ class Transfers:
             return refusal
         except Avoided:
             raise
-        except StreamBrokenError as problem:
+        except StreamBrokenError as error:
             if not task.job.cancelled:
-                self._connections.failed(effect.peer, sentence_of(problem))
+                self._connections.failed(effect.peer, sentence_of(error))
             raise
 
     def _push(self, task: _Task, effect: Upload) -> str:

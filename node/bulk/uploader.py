@@ -14,6 +14,7 @@ from node.bulk.store import BulkBlobStore, read_checked
 from node.bulk.stream import StreamBrokenError, sentence_of
 from node.bulk.upload_frames import FrameWriter
 from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_length
+from protocol.errors import Code
 from protocol.values import ChunkRange, Digest, OfferItem
 from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
@@ -24,6 +25,8 @@ _ANSWER_BYTES_MAX = 1 << 20  # the receiver's list of failures: 1,000 sentences
 class Refused(StreamBrokenError):
     """The receiver does not take this upload; the connection is still good."""
 
+    code = Code.PEER_REJECTED
+
 
 def begin_push(connection: Connection, transfer: int) -> None:
     """Ask whether the upload is welcome before a byte of it is sent. Raises Refused, StreamBrokenError."""
@@ -31,8 +34,8 @@ def begin_push(connection: Connection, transfer: int) -> None:
     connection.send_request("POST", f"/v1/push/{transfer}", headers)
     head = connection.read_answer(connection.stream.patience.stall_seconds)
     if head.status != 100:
-        sentence = connection.read_sentence(head)
-        raise StreamBrokenError(sentence) if head.closes else Refused(sentence)
+        message = connection.read_sentence(head)
+        raise StreamBrokenError(message) if head.closes else Refused(message)
 
 
 def end_push(connection: Connection) -> bool:
@@ -97,9 +100,9 @@ class Uploader:
                 self._small(parcel, blob)
             else:
                 self._large(parcel, blob)
-        except (StoreError, OSError) as problem:
-            self._frames.gone(parcel.record.digest, sentence_of(problem))
-            self._on_left_out(parcel, sentence_of(problem))
+        except (StoreError, OSError) as error:
+            self._frames.gone(parcel.record.digest, sentence_of(error))
+            self._on_left_out(parcel, sentence_of(error))
         finally:
             if blob is not None:
                 blob.close()

@@ -33,7 +33,8 @@ from node.cli.cmd.transfer import transfer
 from node.cli.cmd.ui import ui
 from node.cli.cmd.undelete import undelete
 from node.cli.cmd.wait import flush, verify, wait
-from node.cli.options import FOLDER_VARIABLE, default_folder, wide_option
+from node.cli.options import default_folder, wide_option
+from node.ipc.address import FOLDER_VARIABLE
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 
 GROUPS = {
@@ -84,26 +85,26 @@ class Spore(click.Group):
             result = super().main(args, prog_name, **extra)
             sys.stdout.flush()
             return result if isinstance(result, int) else 0
-        except click.exceptions.NoArgsIsHelpError as problem:
-            _tell_alone(problem.ctx)
+        except click.exceptions.NoArgsIsHelpError as error:
+            _tell_alone(error.ctx)
             return EXIT_USAGE
-        except click.UsageError as problem:
-            command = problem.ctx.command_path if problem.ctx else self._asked_for(args, prog_name)
-            return _tell(f"{problem.format_message().rstrip('.?')}; see `{command} --help`", EXIT_USAGE)
-        except click.ClickException as problem:
-            return _tell(problem.format_message(), problem.exit_code)
-        except CommandError as problem:
-            return _tell(_sentence_of(problem), problem.exit_code)
+        except click.UsageError as error:
+            command = error.ctx.command_path if error.ctx else self._asked_for(args, prog_name)
+            return _tell(f"{error.format_message().rstrip('.?')}; see `{command} --help`", EXIT_USAGE)
+        except click.ClickException as error:
+            return _tell(error.format_message(), error.exit_code)
+        except CommandError as error:
+            return _tell(_sentence_of(error), error.exit_code)
         except BrokenPipeError:
             # Whoever read our output has seen enough (`spore ls | head`); nothing may be flushed into it at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return EXIT_NOT_ACHIEVED
         except (KeyboardInterrupt, click.Abort):
             return _tell("interrupted; what was accepted before stays accepted", EXIT_NOT_ACHIEVED)
-        except Exception as problem:
+        except Exception as error:
             if self.debug:
                 raise
-            what = f"{type(problem).__name__}: {problem}"
+            what = f"{type(error).__name__}: {error}"
             return _tell(f"this failed unexpectedly ({what}); run it as `spore --debug …` and report what it prints", 1)
 
     def _asked_for(self, args: Sequence[str] | None, prog_name: str) -> str:
@@ -128,13 +129,13 @@ def _tell_alone(ctx: click.Context) -> None:
 
 
 def _sentence_of(problem: CommandError) -> str:
-    if older := re.match(OLDER, problem.sentence):
+    if older := re.match(OLDER, problem.message):
         return f"the agent that runs is too old for this ({older[0]}); upgrade it, and restart it"
-    return problem.sentence
+    return problem.message
 
 
-def _tell(sentence: str, exit_code: int) -> int:
-    click.echo(f"spore: {' '.join(sentence.split())}", err=True)
+def _tell(message: str, exit_code: int) -> int:
+    click.echo(f"spore: {' '.join(message.split())}", err=True)
     return exit_code
 
 

@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 
 import click
 
-FOLDER_VARIABLE = "SPORE_DIR"
-WIDE = "spore.wide"  # in the `meta` of click's context, where tables look for it
+from node.ipc.address import FOLDER_VARIABLE
+from node.render import WIDE
+
 SECONDS_MAX = 365 * 86_400.0  # a year: a longer limit is a slip of the keyboard
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -77,8 +78,8 @@ class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic since click
 
         try:
             seconds = read_quantity(value, DURATION_UNITS, "90s, 5m or 1h")
-        except BadValueError as problem:
-            self.fail(f"{problem.message}. {problem.suggestion}", param, ctx)
+        except BadValueError as error:
+            self.fail(f"{error.message}. {error.suggestion}", param, ctx)
         if seconds > SECONDS_MAX:
             self.fail(f"{value!r} is more than a year.", param, ctx)
         return seconds

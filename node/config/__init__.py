@@ -61,8 +61,8 @@ class Inspection:
 
     def report(self) -> str:
         """The findings for people, a line each, and a last line that says whether the file can be used."""
-        lines = [f"error: {problem.sentence(self.filename)}" for problem in self.errors]
-        lines += [f"warning: {problem.sentence(self.filename)}" for problem in self.warnings]
+        lines = [f"error: {problem.describe(self.filename)}" for problem in self.errors]
+        lines += [f"warning: {problem.describe(self.filename)}" for problem in self.warnings]
         return "\n".join([*lines, self._verdict()])
 
     def _verdict(self) -> str:

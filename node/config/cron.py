@@ -11,8 +11,8 @@ def check_schedule(text: str) -> str:
     """A schedule as cron writes it. Raises ValueError with a sentence."""
     try:
         CronSim(text, datetime.now(UTC))
-    except CronSimError as problem:
-        raise ValueError(f"{text!r} is not a schedule: {problem}") from problem
+    except CronSimError as error:
+        raise ValueError(f"{text!r} is not a schedule: {error}") from error
     return text
 
 

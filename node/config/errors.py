@@ -7,6 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 
+from protocol.errors import Code, SporeError
+
 # A file with more mistakes than this is not a hosts file; a list that long helps nobody, and each one costs time.
 PROBLEMS_MAX = 200
 # Enough of a wrong value to recognise it in the file; the rest would only fill the terminal.
@@ -27,24 +29,28 @@ class Problem:
     message: str
     suggestion: str
 
-    def sentence(self, filename: str) -> str:
+    def describe(self, filename: str) -> str:
         """`file:line: path: message. suggestion`, as editors and people read it."""
         place = f"{filename}:{self.line}" if self.line else filename
         setting = f"{self.path}: " if self.path else ""
         return f"{place}: {setting}{self.message}. {self.suggestion}".rstrip()
 
 
-class ConfigError(Exception):
+class ConfigError(SporeError):
     """A configuration that cannot be used, with every problem found in it, in the order of the file."""
+
+    code = Code.INVALID_CONFIG
 
     def __init__(self, problems: Iterable[Problem], filename: str = "distributed_hosts.yaml") -> None:
         self.problems = tuple(problems)
         self.filename = filename
-        super().__init__("\n".join(problem.sentence(filename) for problem in self.problems))
+        super().__init__("\n".join(problem.describe(filename) for problem in self.problems))
 
 
-class BadValueError(ValueError):
+class BadValueError(SporeError, ValueError):
     """A single value that cannot be read. Raised by the readers of values, turned into a `Problem` with its line."""
+
+    code = Code.INVALID_CONFIG
 
     def __init__(self, message: str, suggestion: str) -> None:
         super().__init__(message)
@@ -99,3 +105,9 @@ def did_you_mean(wrong: str, known: Iterable[str], otherwise: str) -> str:
     words = sorted(known)[:COMPARED_WORDS_MAX]
     close = get_close_matches(wrong.lower()[:64], words, n=1, cutoff=0.6)
     return f"Did you mean {close[0]}?" if close else otherwise
+
+
+class StartupError(SporeError):
+    """The agent cannot run like this; one sentence says what is wrong and what to do."""
+
+    code = Code.STARTUP_FAILED

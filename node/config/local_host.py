@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.config import apply_environment, apply_host_environment
+from node.config.errors import StartupError
 from node.host.cloud_detection import Machine
-from node.pki.load_node import StartupError
 from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Fleet, Host
 from protocol.names import OWN_FOLDER
 

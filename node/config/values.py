@@ -237,8 +237,8 @@ def read_schedule(text: str) -> str:
         return text
     try:
         return check_schedule(text)
-    except ValueError as problem:
-        raise BadValueError(str(problem), hint) from None
+    except ValueError as error:
+        raise BadValueError(str(error), hint) from None
 
 
 def read_rows(text: str) -> str:

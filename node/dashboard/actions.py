@@ -10,8 +10,9 @@ import socket
 from collections.abc import AsyncGenerator
 
 from node.api.connection import Connection
-from node.ipc.interface import EXIT_USAGE, AgentApi, ApiError
-from node.ipc.requests import BadRequest, read_request
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import AgentApi
+from node.ipc.requests import BadRequestError, read_request
 
 # What the page has a button for. An address that got into wrong hands reads no content and deletes nothing.
 OFFERED = frozenset({"browse", "where", "versions", "sync", "pin", "drain"})
@@ -23,8 +24,8 @@ def checked(body: bytes) -> bytes:
     line = body.replace(b"\n", b" ")  # one request, whatever it holds
     try:
         command = read_request(line).command
-    except BadRequest as problem:
-        raise ApiError(str(problem), EXIT_USAGE) from problem
+    except BadRequestError as error:
+        raise ApiError(str(error), EXIT_USAGE) from error
     if command not in OFFERED:
         raise ApiError(f"the page does not offer {command}; use the command line", EXIT_USAGE)
     return line + b"\n"

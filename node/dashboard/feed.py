@@ -17,8 +17,9 @@ from contextlib import suppress
 from node.dashboard import fleet_map
 from node.dashboard.poll_rate import Pace
 from node.dashboard.safety import ROWS_MAX, Check, Evidence, grounds
+from node.ipc.errors import ApiError
 from node.ipc.folder_names import shown
-from node.ipc.interface import AgentApi, ApiError, JsonObject
+from node.ipc.interface import AgentApi, JsonObject
 from node.render import charts
 
 LINGER_SECONDS = 10.0  # after the last tab: a reload finds all as it was
@@ -147,8 +148,8 @@ class Feed:
         try:
             async with self._paces[question].turn():
                 await question()
-        except Exception as problem:
-            _LOGGER.warning("page: %s failed: %r", question.__name__.strip("_"), problem)
+        except Exception as error:
+            _LOGGER.warning("page: %s failed: %r", question.__name__.strip("_"), error)
             await asyncio.sleep(LINGER_SECONDS)
 
     def _hurry(self, *questions: Callable[[], Awaitable[object]]) -> None:

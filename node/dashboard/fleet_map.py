@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
 
 NAMED_MAX = 48  # in a larger fleet a domain shows its sums, and names only nodes in trouble
 TROUBLED_MAX = 3  # named of a domain then

@@ -14,7 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import AgentApi, ApiError, JsonObject
+from node.ipc.errors import ApiError
+from node.ipc.interface import AgentApi, JsonObject
 from protocol.effects import Report
 
 if TYPE_CHECKING:
@@ -89,10 +90,10 @@ class DashboardLauncher:
             await self.stop()
         try:
             await asyncio.to_thread(tokens.save)
-        except OSError as problem:
+        except OSError as error:
             raise ApiError(
-                f"{self._path} cannot be written ({problem.strerror}); remove it before the agent starts again"
-            ) from problem
+                f"{self._path} cannot be written ({error.strerror}); remove it before the agent starts again"
+            ) from error
         return {"closed": closed}
 
     def _tokens(self) -> Tokens:

@@ -20,7 +20,8 @@ from node.dashboard.document import document
 from node.dashboard.feed import Feed, frame
 from node.dashboard.tokens import Grant, Tokens
 from node.ipc.address import LINE_BYTES_MAX
-from node.ipc.interface import EXIT_USAGE, AgentApi, ApiError
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import AgentApi
 
 CONNECTIONS_MAX = 64  # a browser opens six; every local user can connect, and must not use up the agent's descriptors
 IDLE_SECONDS = 15.0  # of a connection that asks nothing
@@ -89,8 +90,8 @@ class PageServer:
             return web.json_response(refusal, status=401, headers={"WWW-Authenticate": "Bearer"})
         try:
             return await handler(request)
-        except ApiError as problem:
-            return _refusal(400 if problem.exit_code == EXIT_USAGE else 503, problem.sentence)
+        except ApiError as error:
+            return _refusal(400 if error.exit_code == EXIT_USAGE else 503, error.message)
 
     def _grant(self, request: web.Request) -> Grant | None:
         return self.tokens.admit(request.headers.get("Authorization", "").removeprefix("Bearer "), time.time())
@@ -158,5 +159,5 @@ class _Gate(asyncio.Protocol):
         handler.connection_made(transport)
 
 
-def _refusal(status: int, sentence: str) -> web.Response:
-    return web.json_response({"error": sentence}, status=status)
+def _refusal(status: int, message: str) -> web.Response:
+    return web.json_response({"error": message}, status=status)

@@ -110,8 +110,8 @@ class Copies:
     def _look(self, digest: Digest, question: Question, stop: Callable[[], bool]) -> Looked:
         try:
             blob = self._blobstore.open_blob(digest)
-        except StoreError as problem:
-            return Looked("failed", why=str(problem))
+        except StoreError as error:
+            return Looked("failed", why=str(error))
         if blob is None:
             return Looked("failed", why="its copy is gone")
         with closing(blob):
@@ -126,8 +126,8 @@ class Copies:
                 return Looked("skipped", why="it is no SQLite database")
             with self._opened(blob, stop) as connection:
                 return _answer(connection, question)
-        except (sqlite3.Error, StoreError, OSError, _NotAtRest) as problem:
-            return Looked("failed", why=TIME_IS_UP if stop() else f"its copy cannot be read: {problem}")
+        except (sqlite3.Error, StoreError, OSError, _NotAtRest) as error:
+            return Looked("failed", why=TIME_IS_UP if stop() else f"its copy cannot be read: {error}")
 
     @contextmanager
     def _opened(self, blob: Blob, stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 from node.dbsearch.copies import KEY_CHARACTERS_MAX, Copies, Looked, Question
 from node.network.dialer import explain_dial_error
-from node.network.listener import WEB_ALPN
 from node.pki.admission import PeerRejectedError
-from node.pki.tls import IdentityContexts, shown_certificate
+from node.pki.tls import WEB_ALPN, IdentityContexts, shown_certificate
+from protocol.errors import Code, SporeError
 from protocol.fleet import split_address
 from protocol.values import DIGEST_BYTES, Digest, NodeId
 
@@ -29,8 +29,10 @@ PIECE_BYTES = 1 << 20  # the size of one read from a response body
 WHY_CHARACTERS_MAX = 300
 
 
-class NotAsked(Exception):
+class QueryFailedError(SporeError):
     """A node gave no answer; the message says why."""
+
+    code = Code.PEER_UNREACHABLE
 
 
 async def answer(copies: Copies, body: bytes) -> list[Looked]:
@@ -64,7 +66,7 @@ async def ask(
     question: Question,
     seconds: float,
 ) -> list[Looked]:
-    """The asker's end: an answer for each digest. Raises NotAsked."""
+    """The asker's end: an answer for each digest. Raises QueryFailedError."""
     seconds = min(seconds, SECONDS_MAX)
     until = asyncio.get_running_loop().time() + seconds + LATE_SECONDS
     fields = {"table": question.table, "column": question.column, "key": question.key, "seconds": seconds}
@@ -72,7 +74,7 @@ async def ask(
     answered = bytearray()
     async with request(contexts, node, address, "POST /v1/rows", body, seconds + LATE_SECONDS) as response:
         if response.status == b"404":
-            raise NotAsked("it runs an older release, which looks into no database")
+            raise QueryFailedError("it runs an older release, which looks into no database")
         async with asyncio.timeout_at(until):
             while len(answered) <= ANSWER_BYTES_MAX and (piece := await response.read()):
                 answered += piece
@@ -97,7 +99,7 @@ class Response:
 async def request(
     contexts: IdentityContexts, node: NodeId, address: str, line: str, body: bytes, seconds: float
 ) -> AsyncIterator[Response]:
-    """Send one request, such as "GET /path", after checking that the peer is `node`. Raises NotAsked.
+    """Send one request, such as "GET /path", after checking that the peer is `node`. Raises QueryFailedError.
 
     The request is HTTP/1.0, so the response ends with the connection. `seconds` limits each wait for data.
     """
@@ -112,13 +114,13 @@ async def request(
                 head = await reader.readuntil(b"\r\n\r\n")
             yield Response(head.partition(b" ")[2][:3], reader, seconds)
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-        raise NotAsked("it hung up") from None
+        raise QueryFailedError("it hung up") from None
     except TimeoutError:
-        raise NotAsked("it did not answer in time") from None
+        raise QueryFailedError("it did not answer in time") from None
     except PeerRejectedError as refusal:
-        raise NotAsked(refusal.message) from refusal
-    except OSError as problem:
-        raise NotAsked(f"{address}: {explain_dial_error(problem).sentence}") from problem
+        raise QueryFailedError(refusal.message) from refusal
+    except OSError as error:
+        raise QueryFailedError(f"{address}: {explain_dial_error(error).message}") from error
 
 
 def _read(answered: bytes, count: int) -> list[Looked]:
@@ -129,7 +131,7 @@ def _read(answered: bytes, count: int) -> list[Looked]:
     answers = [_looked(row) for row in rows] if isinstance(rows, list) else []
     if len(answers) != count:
         said = answered[:WHY_CHARACTERS_MAX].decode(errors="replace").strip()
-        raise NotAsked(f"it answered: {said}" if said else "it hung up")
+        raise QueryFailedError(f"it answered: {said}" if said else "it hung up")
     return answers
 
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from node.dbsearch.copies import TIME_IS_UP, Copies, Looked, Question
-from node.dbsearch.queries import DIGESTS_MAX, NotAsked, ask
+from node.dbsearch.queries import DIGESTS_MAX, QueryFailedError, ask
 from protocol.replication.removals import standing
 from protocol.values import NodeId, Record
 
@@ -121,8 +121,8 @@ class Search:
                 page = databases[first : first + DIGESTS_MAX]
                 try:
                     answers = await self._answers(node, question, page)
-                except NotAsked as problem:
-                    self.not_asked[node] = str(problem)
+                except QueryFailedError as error:
+                    self.not_asked[node] = str(error)
                     return
                 for database, looked in zip(page, answers, strict=True):
                     self._take(database, node, looked)
@@ -132,7 +132,7 @@ class Search:
         if node == context.node:
             return await self._copies.look(digests, question, self._seconds)
         if (address := context.address_of(node)) is None:
-            raise NotAsked("it only dials out")
+            raise QueryFailedError("it only dials out")
         return await ask(context.contexts, node, address, digests, question, max(0.0, self._seconds))
 
     def _take(self, database: Database, node: NodeId, looked: Looked) -> None:

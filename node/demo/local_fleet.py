@@ -24,6 +24,7 @@ from node.config import HOSTS_FILE_NAME, parse_fleet
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.pki.identity import Identity, begin_join, init_identity, install_identity
+from protocol.errors import Code, SporeError
 
 START_SECONDS_MAX = 60.0  # importing takes a second; six agents at once on two busy cores take their time
 STOP_SECONDS_MAX = 30.0
@@ -43,8 +44,10 @@ ROUTING: Mapping[str, Any] = {
 }
 
 
-class LocalFleetError(Exception):
+class LocalFleetError(SporeError):
     """An agent did not start, or did not do something in time; the message says which, and what its log ends with."""
+
+    code = Code.PROGRAM_FAILED
 
 
 @dataclass(slots=True)

@@ -349,8 +349,8 @@ def run(keep: bool = False, folder: Path | None = None) -> int:
 
 
 def _finish(screen: Screen, base: Path, fleet: LocalFleet, broken: list[str], keep: bool, seconds: float) -> int:
-    for sentence in broken:
-        screen.say(f"BROKEN: {sentence}")
+    for message in broken:
+        screen.say(f"BROKEN: {message}")
     if broken:
         screen.say(f"the demo failed; the agents' logs are below {base}")
         return 1

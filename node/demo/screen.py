@@ -36,8 +36,8 @@ class Screen:
         self._live: Live | None = None
         self._tty = stream.isatty()
 
-    def say(self, sentence: str) -> None:
-        self._console.print(f"  {sentence}", markup=False, soft_wrap=True)
+    def say(self, message: str) -> None:
+        self._console.print(f"  {message}", markup=False, soft_wrap=True)
 
     def draw(self, rows: Iterable[Row], running: list[str]) -> None:
         """Show the table as it is now (only where it can be drawn over)."""

@@ -31,6 +31,7 @@ from node.pki.rejection_log import RefusalLog
 from node.pki.tls import JOIN_ALPN, told_by
 from node.pki.tokens import TokenRejectedError, TokenStore, TokenStoreDamagedError
 from protocol.effects import Report
+from protocol.errors import Code, SporeError
 from protocol.names import InvalidNameError, check_node
 
 BODY_BYTES_MAX = 64 << 10  # a request is 1 kB; this leaves room for what later versions add
@@ -42,8 +43,10 @@ FAILURES_MAX = 100  # in a minute, from everywhere: secrets have 256 bits, this 
 FAILURE_SECONDS = 60.0
 
 
-class JoinRejectedError(Exception):
+class JoinRejectedError(SporeError):
     """A join that is not granted; the message goes to the joiner. `reason` is a stable word."""
+
+    code = Code.TOKEN_INVALID
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -115,12 +118,12 @@ class Issuer:
                     joined_at=max(int(now), self._revocations.get(request.node, 0) + 1),
                 )
             return certificate
-        except TokenRejectedError as problem:
-            raise JoinRejectedError(problem.reason, str(problem)) from problem
-        except (InvalidNameError, CertificateError) as problem:
-            raise JoinRejectedError("unusable", str(problem)) from problem
-        except (IdentityError, TokenStoreDamagedError) as problem:
-            raise JoinRejectedError("issuer", f"the issuer cannot grant joins: {problem}") from problem
+        except TokenRejectedError as error:
+            raise JoinRejectedError(error.reason, str(error)) from error
+        except (InvalidNameError, CertificateError) as error:
+            raise JoinRejectedError("unusable", str(error)) from error
+        except (IdentityError, TokenStoreDamagedError) as error:
+            raise JoinRejectedError("issuer", f"the issuer cannot grant joins: {error}") from error
 
     def renew(self, facts: CertificateFacts, csr_pem: bytes) -> bytes:
         """The next certificate of a node whose current one was just checked, and the authorities trusted here.
@@ -138,8 +141,8 @@ class Issuer:
                 joined_at=facts.joined_at,
             )
             return renewed + identity.ca_pem
-        except (CertificateError, IdentityError) as problem:
-            raise RenewalRejectedError(str(problem)) from problem
+        except (CertificateError, IdentityError) as error:
+            raise RenewalRejectedError(str(error)) from error
 
     def _refuse_taken_name(self, node: str, standing: Standing) -> None:
         """Two machines under one name would end each other's sessions for ever. Told only to who knows a secret."""
@@ -217,8 +220,8 @@ class JoinServer(AppServer):
             self._failures.append((asyncio.get_running_loop().time(), address))
             self._refusals.refused(f"join-{refusal.reason}", address, f"a join was refused: {refusal}")
             return _refusal(403, refusal.reason, str(refusal))
-        except (OSError, UnicodeDecodeError) as problem:
-            self._report(Report("error", "join-failed", f"a join failed here: {problem}"))
+        except (OSError, UnicodeDecodeError) as error:
+            self._report(Report("error", "join-failed", f"a join failed here: {error}"))
             return _refusal(500, "issuer", "the issuer failed at its own files: its log says at which")
         self._admitted(asked.node)
         self._report(Report("info", "joined", f"{asked.node} joined from {address}"))
@@ -240,8 +243,8 @@ class JoinServer(AppServer):
         return len(self._failures) >= FAILURES_MAX or here >= FAILURES_PER_ADDRESS_MAX
 
 
-def _refusal(status: int, reason: str, sentence: str) -> web.Response:
-    return web.json_response({"error": sentence, "reason": reason}, status=status)
+def _refusal(status: int, reason: str, message: str) -> web.Response:
+    return web.json_response({"error": message, "reason": reason}, status=status)
 
 
 def _read_request(body: bytes) -> JoinRequest:
@@ -251,7 +254,5 @@ def _read_request(body: bytes) -> JoinRequest:
         if not all(isinstance(text, str) for text in texts.values()):
             raise TypeError
         return JoinRequest(texts["token_id"], bytes.fromhex(texts["secret"]), texts["node"], texts["csr"].encode())
-    except (ValueError, TypeError, KeyError, RecursionError) as problem:
-        raise JoinRejectedError(
-            "unusable", "the join request cannot be read: use the same version of spore"
-        ) from problem
+    except (ValueError, TypeError, KeyError, RecursionError) as error:
+        raise JoinRejectedError("unusable", "the join request cannot be read: use the same version of spore") from error

@@ -27,9 +27,10 @@ from node.host.atomic_files import open_lock, replace_file
 from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateError
 from node.pki.identity import Identity, IdentityError, begin_join, install_identity
-from node.pki.issuer_client import Answered, AskError, ask
+from node.pki.issuer_client import Answered, IssuerRequestError, ask
 from node.pki.tls import pinned_join_context, unverified_join_context
 from node.pki.tokens import Token, TokenError, parse_token
+from protocol.errors import Code, SporeError
 from storage.manifest.migrations import SchemaTooNewError
 from storage.manifest.rejoining import forget_cluster
 
@@ -39,8 +40,10 @@ REPLACED_SUFFIX = ".before-join"  # what the folder had, when it differs from wh
 SEEDS_MAX = 64  # addresses in an answer; a node needs one that works
 
 
-class JoinError(Exception):
+class JoinError(SporeError):
     """A join that did not succeed; the message says why and what to do."""
+
+    code = Code.ISSUER_UNAVAILABLE
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,14 +86,12 @@ def join_cluster(token: str, directory: Path, node: str, *, clock: Callable[[], 
                 now=clock(),
                 anew=anew,
             )
-    except sqlite3.Error as problem:
-        raise JoinError(f"{directory / MANIFEST} cannot be used ({problem}): move it aside and join again") from problem
-    except (TokenError, IdentityError, SchemaTooNewError, ValueError) as problem:
-        raise JoinError(str(problem)) from problem
-    except OSError as problem:
-        raise JoinError(
-            f"{directory} cannot be written ({problem.strerror or problem}): join as its owner"
-        ) from problem
+    except sqlite3.Error as error:
+        raise JoinError(f"{directory / MANIFEST} cannot be used ({error}): move it aside and join again") from error
+    except (TokenError, IdentityError, SchemaTooNewError, ValueError) as error:
+        raise JoinError(str(error)) from error
+    except OSError as error:
+        raise JoinError(f"{directory} cannot be written ({error.strerror or error}): join as its owner") from error
     return Joined(identity, hosts_file, granted.seeds)
 
 
@@ -111,21 +112,21 @@ def _ask_issuer(token: Token, node: str, csr: bytes, clock: Callable[[], float])
     for address in token.addresses:
         try:
             return _ask_at(address, token, node, csr, clock)
-        except AskError as problem:
-            problems.append(str(problem))
+        except IssuerRequestError as error:
+            problems.append(str(error))
     raise JoinError("cannot join: " + "; ".join(problems))
 
 
 def _ask_at(address: str, token: Token, node: str, csr: bytes, clock: Callable[[], float]) -> _Granted:
     fetched = ask(address, unverified_join_context(), "GET", "/v1/ca")
     if fetched.status != 200:
-        raise AskError(f"{address} is no issuer: it answered {fetched.status}")
+        raise IssuerRequestError(f"{address} is no issuer: it answered {fetched.status}")
     try:
         context = pinned_join_context(fetched.body, token.ca_pin, token.issuer, clock)
     except PeerRejectedError as refusal:
-        raise AskError(f"{address}: {refusal.message}", distrusted=True) from refusal
-    except (CertificateError, UnicodeDecodeError) as problem:
-        raise AskError(f"{address} is no issuer: {problem}") from problem
+        raise IssuerRequestError(f"{address}: {refusal.message}", distrusted=True) from refusal
+    except (CertificateError, UnicodeDecodeError) as error:
+        raise IssuerRequestError(f"{address} is no issuer: {error}") from error
     question = {"token_id": token.token_id, "secret": token.secret.hex(), "node": node, "csr": csr.decode()}
     return _read_grant(address, ask(address, context, "POST", "/v1/join", json.dumps(question).encode()))
 
@@ -138,10 +139,10 @@ def _read_grant(address: str, answered: Answered) -> _Granted:
         seeds = tuple(str(seed)[:300] for seed in fields["seeds"][:SEEDS_MAX])
         ca, certificate, hosts_file = (fields[name].encode() for name in ("ca", "certificate", "hosts_file"))
         return _Granted(ca, certificate, hosts_file, seeds)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as problem:
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         raise JoinError(
             f"the answer of {address} ({answered.status}) cannot be read: use the same version of spore"
-        ) from problem
+        ) from error
 
 
 def _write_hosts_file(directory: Path, content: bytes) -> Path:

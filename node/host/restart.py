@@ -18,7 +18,7 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
-from node.mirror.registry import python_running
+from node.host.interpreter import python_running
 
 VARIABLE = "SPORE_RESTART"  # "<restarts in a row> <end of the grace period by the monotonic clock, or 0>"
 PAUSE_SECONDS_MAX = 60.0
@@ -93,6 +93,6 @@ class Restarts:
         signal.pthread_sigmask(signal.SIG_BLOCK, HELD_SIGNALS)
         try:
             os.execve(command[0], command, {**os.environ, VARIABLE: f"{self.count} {self.over_at}"})  # noqa: S606
-        except OSError as problem:
-            logging.getLogger("spore").error("ended: the agent cannot restart itself (%s); start it again", problem)
+        except OSError as error:
+            logging.getLogger("spore").error("ended: the agent cannot restart itself (%s); start it again", error)
         os._exit(EXIT_FAILED)

@@ -271,9 +271,9 @@ class Ingestor:
             self.running.update(found.path for found in batch)
             try:
                 await self._accept(batch)
-            except Exception as problem:  # as of a manifest that cannot be read now: these wait, and the others go on
+            except Exception as error:  # as of a manifest that cannot be read now: these wait, and the others go on
                 for found in batch:
-                    self._not_accepted(found, problem)
+                    self._not_accepted(found, error)
             finally:
                 self.running.difference_update(found.path for found in batch)
 
@@ -337,8 +337,8 @@ class Ingestor:
         for asked in requests:
             try:
                 taken: Taken | Exception = self._take_in_one(asked)
-            except Exception as problem:
-                taken = problem
+            except Exception as error:
+                taken = error
             answers.append((asked.name, taken))
         return answers
 
@@ -439,8 +439,8 @@ class Ingestor:
 
     def put(self, name: str, taken: Taken, known: bool) -> None:
         accepted, judged, self.put_at = taken.accepted, taken.judged, time.time()
-        if judged.sentence:
-            self.report(Report("warning", "begun_anew", judged.sentence))
+        if judged.message:
+            self.report(Report("warning", "begun_anew", judged.message))
         meta = taken.meta + accepted.meta + judged.note + self.stand_in(name, accepted.digest, accepted.leaves)
         if accepted.place is not None:
             meta += save_time_meta(taken.saved_ns or accepted.place.mtime_ns, accepted.place.mtime_ns)

@@ -50,8 +50,8 @@ class InventoryTask:
             began, rows = time.monotonic(), self._ingestor.manifest.sketch().fold()
             try:
                 found = await self._scan()
-            except Exception as problem:  # nothing else would notice that this task has ended
-                why = f"the inventory of the store failed and will be retried: {problem!r}"
+            except Exception as error:  # nothing else would notice that this task has ended
+                why = f"the inventory of the store failed and will be retried: {error!r}"
                 self._ingestor.report(Report("warning", "tried_again", why))
                 await asyncio.sleep(RETRY_SECONDS)
                 continue

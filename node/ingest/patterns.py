@@ -12,6 +12,7 @@ import re
 from collections.abc import Mapping, Sequence
 from functools import reduce
 
+from protocol.errors import Code, SporeError
 from protocol.names import OWN_FOLDER, PEERS_FOLDER
 
 SIDECAR_SUFFIXES = ("-wal", "-shm", "-journal")  # SQLite's own files beside a database, never artifacts
@@ -23,8 +24,10 @@ _PIECE = re.compile(r"\*+|\?|\[!?.[^\]]*\]|.", re.DOTALL)  # an unclosed bracket
 NO_GLOBS: Mapping[str, Sequence[str]] = {}
 
 
-class InvalidPatternError(ValueError):
+class InvalidPatternError(SporeError, ValueError):
     """A glob that cannot be used; the message says why and what to do."""
+
+    code = Code.INVALID_CONFIG
 
 
 class KindPatterns:

@@ -57,7 +57,7 @@ class FolderUnread:
     """A folder whose files could not be listed now: what lies below it is unknown, not gone."""
 
     path: str
-    sentence: str
+    message: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class Refused:
     """Something that matches and cannot be an artifact, with the sentence that says why."""
 
     path: str
-    sentence: str
+    message: str
 
 
 StatsAt = Callable[[Sequence[str]], Collection[tuple[str, int, int, int]]]  # recorded path, inode, size and mtime

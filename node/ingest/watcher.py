@@ -329,11 +329,11 @@ class Watcher:
             case FolderSeen(path):
                 self.liveness.folder_unread(path)
                 self._say_once(path, f"folder {path[:80]!r} waits: too many folders in one tree; divide the tree")
-            case FolderUnread(path, sentence):
+            case FolderUnread(path, message):
                 self.liveness.folder_unread(path)
-                self._say_once(path, sentence)
-            case Refused(path, sentence):
-                self._say_once(path, sentence)
+                self._say_once(path, message)
+            case Refused(path, message):
+                self._say_once(path, message)
 
     def _enter_unit(self, seen: UnitSeen, live: bool) -> None:
         """A folder that is one artifact: what lies in it is looked at together."""
@@ -387,9 +387,9 @@ class Watcher:
                 self._log_marks.pop(candidate.path, None)
                 self._in_use.discard(candidate.path)
                 self._tell(self._on_gone, Path(candidate.path))
-            case Refused(path, sentence):
+            case Refused(path, message):
                 self.liveness.held_up(path)
-                self._say_once(path, sentence)
+                self._say_once(path, message)
             case State(database=True):
                 self._decide_database(candidate, state)
             case State(status) if candidate.kind in self._snapshot_kinds and not status.st_size:
@@ -481,12 +481,12 @@ class Watcher:
             return False
         return True
 
-    def _say_once(self, path: str, sentence: str) -> None:
-        self.unprotected.held_up(path, sentence)
+    def _say_once(self, path: str, message: str) -> None:
+        self.unprotected.held_up(path, message)
         if path in self._refused or len(self._refused) >= REFUSALS_MAX:
             return
         self._refused.add(path)
-        log.warning("%s", sentence)
+        log.warning("%s", message)
         if len(self._refused) == REFUSALS_MAX:
             log.warning("%d paths were refused; further ones are not named here", REFUSALS_MAX)
 

@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+FOLDER_VARIABLE = "SPORE_DIR"
+
 SOCKET_NAME = "agent.sock"
 LAPTOP_MARK = "laptop"  # a file beside it: this node holds no copies and only dials out
 ADDRESS_BYTES_MAX = 107  # sun_path of unix(7) has 108 bytes with its final zero

@@ -119,18 +119,18 @@ def _connect(directory: Path, seconds: float | None) -> socket.socket:
     except BlockingIOError:  # so many wait to be accepted that the kernel takes no more
         sock.close()
         raise TimeoutError from None
-    except OSError as problem:
+    except OSError as error:
         sock.close()
         raise CommandError(
-            f"the agent at {directory} cannot be reached ({problem.strerror}): run this as the agent's user or as a "
+            f"the agent at {directory} cannot be reached ({error.strerror}): run this as the agent's user or as a "
             "member of its group",
             EXIT_USAGE,
-        ) from problem
+        ) from error
     return sock
 
 
 def _nobody(directory: Path, quickly: bool) -> NoAgent:
-    from node.agent.startup import starting_at
+    from node.ipc.startup import starting_at
 
     if doing := starting_at(directory):
         return AgentStartingError(f"the agent at {directory} is starting and does not answer yet: it is {doing}")

@@ -1,32 +1,52 @@
-"""What can go wrong in a command: one sentence on stderr that says what to do next, and an exit code."""
+"""Errors of the local socket and of commands. Each has a message, a stable code and an exit code."""
 
 from __future__ import annotations
 
+from protocol.errors import Code, Reason, SporeError
+
 EXIT_DONE = 0
-EXIT_NOT_ACHIEVED = 1  # time-out, not durable, damage
+EXIT_NOT_ACHIEVED = 1  # timeout, not durable, or damage
 EXIT_USAGE = 2  # wrong usage or configuration
-EXIT_NO_AGENT = 3  # no agent running
+EXIT_NO_AGENT = 3
 
 
-class CommandError(Exception):
-    """Ends a command with its sentence and exit code."""
+class CommandError(SporeError):
+    """Ends a command with a message and an exit code.
 
-    def __init__(self, sentence: str, exit_code: int = EXIT_NOT_ACHIEVED) -> None:
-        super().__init__(sentence)
-        self.sentence = sentence
+    The code is `code` if given, else that of the message if it is a `Reason`, else `INVALID_REQUEST` for a usage error,
+    else that of the class.
+    """
+
+    def __init__(self, message: str, exit_code: int = EXIT_NOT_ACHIEVED, *, code: Code | None = None) -> None:
+        super().__init__(message)
+        self.message = message
         self.exit_code = exit_code
+        if code is not None:
+            self.code = code
+        elif isinstance(message, Reason):
+            self.code = message.code
+        elif exit_code == EXIT_USAGE:
+            self.code = Code.INVALID_REQUEST
+
+
+class ApiError(CommandError):
+    """Raised in the agent when a request fails. The server sends its message, code and exit code to the caller."""
 
 
 class AgentResponseError(CommandError):
-    """The agent answered with an error; sentence and code are its own."""
+    """Raised in the caller when the agent responds with an error."""
 
 
 class NoAgent(CommandError):
-    """Nobody answers at the node's socket."""
+    """No agent listens on the node's socket."""
 
-    def __init__(self, sentence: str) -> None:
-        super().__init__(sentence, EXIT_NO_AGENT)
+    code = Code.NO_AGENT
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, EXIT_NO_AGENT)
 
 
 class AgentStartingError(NoAgent):
-    """Nobody answers there yet: an agent is on its way."""
+    """An agent is starting and does not listen yet."""
+
+    code = Code.AGENT_STARTING

@@ -13,18 +13,6 @@ from typing import Any, Protocol
 
 JsonObject = dict[str, Any]
 
-EXIT_NOT_ACHIEVED = 1  # time-out, not durable, damage
-EXIT_USAGE = 2  # wrong usage or configuration
-
-
-class ApiError(Exception):
-    """A request that cannot be done: one sentence for the user, and the exit code of the command."""
-
-    def __init__(self, sentence: str, exit_code: int = EXIT_NOT_ACHIEVED) -> None:
-        super().__init__(sentence)
-        self.sentence = sentence
-        self.exit_code = exit_code
-
 
 @dataclass(frozen=True, slots=True)
 class PutRequest:

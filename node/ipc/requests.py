@@ -13,6 +13,7 @@ from typing import Any
 
 from node.ipc.address import LINE_BYTES_MAX
 from protocol.clock import HLC_MAX
+from protocol.errors import Code, SporeError
 
 ID_CHARACTERS_MAX = 100  # an id is echoed in every line of its answer
 COPIES_MAX = 10_000  # no fleet is larger
@@ -147,33 +148,35 @@ class Request:
         return self.command in OWNERS_ONLY or bool(self.arguments.get("rebuild") or self.arguments.get("origin"))
 
 
-class BadRequest(Exception):
+class BadRequestError(SporeError):
     """A line that is no request; one sentence. `skip_bytes` of content follow it, None when nobody can know."""
 
-    def __init__(self, sentence: str, request_id: Id = None, skip_bytes: int | None = 0) -> None:
-        super().__init__(sentence)
+    code = Code.INVALID_REQUEST
+
+    def __init__(self, message: str, request_id: Id = None, skip_bytes: int | None = 0) -> None:
+        super().__init__(message)
         self.request_id = request_id
         self.skip_bytes = skip_bytes
 
 
 def read_request(line: bytes) -> Request:
-    """The request in one line. Raises BadRequest."""
+    """The request in one line. Raises BadRequestError."""
     if len(line) > LINE_BYTES_MAX:
-        raise BadRequest(f"a request has at most {LINE_BYTES_MAX} bytes in its line; send content after the line")
+        raise BadRequestError(f"a request has at most {LINE_BYTES_MAX} bytes in its line; send content after the line")
     try:
         fields = json.loads(line)
     except (ValueError, RecursionError):
-        raise BadRequest("this line is no JSON; send one JSON object per line") from None
+        raise BadRequestError("this line is no JSON; send one JSON object per line") from None
     if not isinstance(fields, dict):
-        raise BadRequest('this line is no JSON object; send one like {"id": 1, "do": "status"}')
+        raise BadRequestError('this line is no JSON object; send one like {"id": 1, "do": "status"}')
     request_id = fields.get("id")
     if not _usable_id(request_id):
-        sentence = f"an id is a number or a text of at most {ID_CHARACTERS_MAX} characters"
-        raise BadRequest(sentence, None, _content_bytes(fields))
+        message = f"an id is a number or a text of at most {ID_CHARACTERS_MAX} characters"
+        raise BadRequestError(message, None, _content_bytes(fields))
     try:
         return Request(request_id, *_command(fields))
-    except ValueError as problem:
-        raise BadRequest(str(problem), request_id, _content_bytes(fields)) from None
+    except ValueError as error:
+        raise BadRequestError(str(error), request_id, _content_bytes(fields)) from None
 
 
 def _usable_id(request_id: Any) -> bool:

@@ -61,10 +61,10 @@ def _through_agent(node: str, directory: Path, pace: Pace) -> Iterator[Channel]:
         with Client(directory) as client:
             client.ask("tunnel", node=node)
             sock = client.sock.dup()
-    except CommandError as problem:
-        if problem.sentence.startswith("there is no command"):
+    except CommandError as error:
+        if error.message.startswith("there is no command"):
             raise Refused("the agent of this machine is a release without mirrors; upgrade it") from None
-        raise (Refused if problem.exit_code == EXIT_USAGE else Broken)(problem.sentence) from None
+        raise (Refused if error.exit_code == EXIT_USAGE else Broken)(error.message) from None
     with sock:
         yield Channel(sock.fileno(), sock.fileno(), pace)
 
@@ -84,8 +84,8 @@ def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
         try:
             where = scratch if address.pinned else None
             process = subprocess.Popen(command, stdin=far.fileno(), stdout=far.fileno(), stderr=said, cwd=where)
-        except OSError as problem:
-            raise Refused(f"{command[0]} cannot be run: {reason(problem)}") from None
+        except OSError as error:
+            raise Refused(f"{command[0]} cannot be run: {reason(error)}") from None
         far.close()
         try:
             try:

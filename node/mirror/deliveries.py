@@ -107,7 +107,7 @@ class Deliveries:
 
     async def _send(self, name: str, target: Target, records: list[Record]) -> tuple[str, bool]:
         """Why some were not sent, and whether that concerns all."""
-        from node.mirror.registry import python_running
+        from node.host.interpreter import python_running
 
         context, pipe = self._context, asyncio.subprocess.PIPE
         egress = context.core.ctx.egress_bytes_per_second

@@ -118,10 +118,10 @@ class Lane:
                 self.state = "connecting"
                 self.looked.wait()
                 work(self.sender)
-        except (Broken, Refused, OSError) as problem:
-            self.state, self.why = "refused" if isinstance(problem, Refused) else "away", reason(problem)
-        except Exception as problem:  # a fault of ours, or an answer without sense: it shows, and is tried again
-            self.state, self.why = "refused", f"this failed unexpectedly ({problem!r})"
+        except (Broken, Refused, OSError) as error:
+            self.state, self.why = "refused" if isinstance(error, Refused) else "away", reason(error)
+        except Exception as error:  # a fault of ours, or an answer without sense: it shows, and is tried again
+            self.state, self.why = "refused", f"this failed unexpectedly ({error!r})"
         self.sender, self._past_bytes = None, self._moved_bytes()
 
     def _follow(self, sender: Sender, tell: Callable[[Lane, Outcome | None], None]) -> None:

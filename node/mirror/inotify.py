@@ -46,8 +46,8 @@ class Notifications:
         try:
             if self._inotify:
                 self._folders[self._inotify.add_watch(os.path.join(self._root, folder), self._mask).wd] = folder
-        except OSError as problem:
-            if problem.errno == errno.ENOSPC:
+        except OSError as error:
+            if error.errno == errno.ENOSPC:
                 self.gap = "fs.inotify.max_user_watches is too low"
 
     def wait(self, seconds: float) -> Iterator[tuple[str, bool]]:

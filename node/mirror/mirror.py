@@ -110,8 +110,8 @@ class Source:
             if "" in paths and (now := os.path.realpath(self.typed)) != self.tree.path:
                 raise Refused(f"{self.typed} leads to {now} now; stop the mirror, and begin it anew with --take-over")
             changed = self.tree.look(paths) | {path for path in heard if path in self.tree.entries}
-        except Refused as problem:
-            self.trouble = str(problem)
+        except Refused as error:
+            self.trouble = str(error)
             return
         for lane in list(self.lanes.values()):
             lane.offer(changed, reconcile, everything=bool(self.trouble))
@@ -167,8 +167,8 @@ class Mirror:
     def follow_nodes(self, tell: Callable[[Lane, Outcome | None], None], paused: bool) -> None:
         try:
             made, self._trouble = self.new_lanes(), ""
-        except Refused as problem:
-            made, self._trouble = [], str(problem)
+        except Refused as error:
+            made, self._trouble = [], str(error)
         for lane in made:
             lane.pause(paused)
             threading.Thread(target=lane.keep, args=(tell,), daemon=True).start()

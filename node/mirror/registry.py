@@ -11,25 +11,18 @@ import json
 import os
 import re
 import subprocess
-import sys
 import time
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
+from node.host.interpreter import python_running
 from node.mirror.endpoint.channel import Refused
 from node.mirror.plans import Plan
 
 FOLDER = "mirrors"
 LOCK_TRIES, LOCK_SECONDS = 4, 0.05  # whoever only asks whether a mirror runs holds its lock for a moment
-_PACKAGES = str(Path(__file__).parents[2])
-
-
-def python_running(module: str, *options: str) -> list[str]:
-    """The command that runs `main` of a module of this very release, in whatever folder it is started."""
-    code = f"import sys; sys.path.insert(0, {_PACKAGES!r}); from {module} import main; main()"
-    return [sys.executable, "-P", *options, "-c", code]
 
 
 def folders_of(directory: Path) -> list[Path]:

@@ -44,8 +44,8 @@ def recipient_of(name: str, target: Target, directory: Path, command: tuple[str,
     if ssh.host_key:
         try:
             pinned = reach(Host(name, ssh=ssh), directory.absolute())
-        except ValueError as problem:
-            raise Refused(f"the target {name} cannot be reached: {problem}") from None
+        except ValueError as error:
+            raise Refused(f"the target {name} cannot be reached: {error}") from None
         return Recipient(name, Address(login, target.path, command, pinned), target.paths)
     port = ("-p", str(ssh.port)) if ssh.port != 22 else ()
     key = ("-i", str(directory / Path(ssh.key).expanduser())) if ssh.key else ()
@@ -59,8 +59,8 @@ def recipients(names: Sequence[str], directory: Path, project: Path, ssh: tuple[
     own = section(hsm.get("sync_targets"), f"{file}, sync_targets")
     try:
         fleets = load_fleet(directory).targets if os.path.exists(directory / HOSTS_FILE_NAME) else {}
-    except ConfigError as problem:
-        raise Refused(str(problem)) from None
+    except ConfigError as error:
+        raise Refused(str(error)) from None
     found = []
     for typed in dict.fromkeys(names or [str(hsm.get("default_target") or "")]):
         name = typed.strip().lower()

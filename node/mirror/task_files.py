@@ -9,14 +9,19 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from node.config import foreign_documents
 from node.mirror.endpoint.channel import Refused, reason
 from node.mirror.plans import Plan, source_path
-from node.workflows.bucket_mounts import BucketMount, LeftOut, read_mount
+from node.objectstore.locations import is_url, read_location
+from protocol.errors import Code, SporeError
+
+COPY, MODES = "COPY", ("MOUNT", "MOUNT_CACHED", "COPY")
+SCHEME_OF_STORE = {"s3": "s3", "gcs": "gs", "azure": "az"}
 
 SKY_WORKDIR = "~/sky_workdir"
 OSMO_WORKSPACE = re.compile(r"(?<=:)/osmo/run/workspace(?=/|$)")
@@ -28,8 +33,8 @@ def documents(file: Path) -> list[dict[str, Any]]:
     """The sections of a YAML or JSON file. Raises Refused."""
     try:
         return [section(each, str(file)) for each in foreign_documents(file)]
-    except (OSError, ValueError) as problem:
-        raise Refused(f"{file} cannot be read: {reason(problem)}") from None
+    except (OSError, ValueError) as error:
+        raise Refused(f"{file} cannot be read: {reason(error)}") from None
 
 
 def section(content: object, where: str, lower: bool = True) -> dict[str, Any]:
@@ -66,10 +71,10 @@ def sky_pairs(
         place = there if there.startswith(("/", "~")) else f"{SKY_WORKDIR}/{there}"
         try:
             if here is None:
-                raise LeftOut("its source is no path on this machine, and no bucket at S3, GCS or Azure")
+                raise UnsupportedMountError("its source is no path on this machine, and no bucket at S3, GCS or Azure")
             path = here if isinstance(here, str) else from_bucket(here, place)
-        except LeftOut as problem:
-            left.append(f"{there} is left out: {problem}")
+        except UnsupportedMountError as error:
+            left.append(f"{there} is left out: {error}")
             continue
         if path is not None:
             source = source_path(path).rstrip("/")
@@ -113,3 +118,35 @@ def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:
     if settings.get("allowed_paths"):
         notes.append("`allowed_paths` is for the receiving nodes to say: copy it as it is into the hosts file")
     return plan._replace(pairs=pairs, bytes_per_second=limit, **stated), notes
+
+
+class UnsupportedMountError(SporeError):
+    """A mount that cannot be served; what to do about it."""
+
+    code = Code.INVALID_CONFIG
+
+
+class BucketMount(NamedTuple):
+    """`url` has no scheme where the task leaves the store open. `exists`: the task names it as a source."""
+
+    url: str
+    mode: str = COPY
+    exists: bool = True
+
+
+def read_mount(said: object, filled: Callable[[str], str], where: str) -> str | BucketMount | None:
+    """A path on this machine, or a bucket; None of a volume, and of a store that spore does not know. `filled` puts in
+    the task's variables. Raises Refused."""
+    entry = said if isinstance(said, dict) else {"source": said, "mode": COPY}
+    source, name, store, mode = (filled(str(entry.get(key) or "")) for key in ("source", "name", "store", "mode"))
+    if isinstance(entry.get("source"), list) or (store and store.lower() not in SCHEME_OF_STORE):
+        return None
+    if mode and mode.upper() not in MODES:
+        raise Refused(f"{where}: the mode is one of {', '.join(MODES)}, not {mode[:40]!r}")
+    if is_url(source):
+        with suppress(ValueError):
+            return BucketMount(str(read_location(source)), mode.upper() or MODES[0])
+        return None
+    if name and not source:
+        return BucketMount(f"{SCHEME_OF_STORE.get(store.lower(), '')}://{name}", MODES[0], exists=False)
+    return source or None

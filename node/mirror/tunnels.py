@@ -26,7 +26,7 @@ from node.bulk.client import Job
 from node.bulk.http1 import MIRROR_PATH, Head, answer_head
 from node.bulk.stream import PIECE_BYTES, Stream, StreamBrokenError, sentence_of
 from node.ipc.address import peer_user, user_name
-from node.ipc.interface import EXIT_USAGE, ApiError
+from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.effects import Report
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
@@ -86,8 +86,8 @@ class Tunnels:
                 with closing(self._dial(node, asker)) as stream:
                     standing.set_result(None)
                     self._carry(stream, sock)
-        except (ApiError, StreamBrokenError, OSError) as problem:
-            standing.set_exception(problem if isinstance(problem, ApiError) else ApiError(sentence_of(problem)))
+        except (ApiError, StreamBrokenError, OSError) as error:
+            standing.set_exception(error if isinstance(error, ApiError) else ApiError(sentence_of(error)))
         finally:
             self._opened.release()
 
@@ -139,8 +139,8 @@ class Tunnels:
                     self._carry(stream, sock)
             else:
                 return "nobody waits for this call any more"
-        except OSError as problem:
-            return f"its end of a mirror cannot be started: {sentence_of(problem)}"
+        except OSError as error:
+            return f"its end of a mirror cannot be started: {sentence_of(error)}"
         finally:
             self._served.release()
         return ""
@@ -175,8 +175,8 @@ class Tunnels:
             self._carry(stream, near)
 
     def _start_end(self, node: str, asker: dict[str, str], sock: socket.socket) -> None:
+        from node.host.interpreter import python_running
         from node.mirror.permissions import access_of
-        from node.mirror.registry import python_running
 
         context = self._context
         holds_copies = not context.fleet.host(context.node).excluded
@@ -192,14 +192,14 @@ class Tunnels:
         with end:
             for line in end.stderr or ():
                 try:
-                    level, event, sentence = json.loads(line)
+                    level, event, message = json.loads(line)
                 except (ValueError, TypeError):
-                    level, event, sentence = "error", "mirror_fault", line.decode(errors="replace").rstrip()
+                    level, event, message = "error", "mirror_fault", line.decode(errors="replace").rstrip()
                 if event == "mirror_written":
                     if time.monotonic() - written_at < WRITTEN_SECONDS:
                         continue
                     written_at = time.monotonic()
-                self._context.report_from_thread(Report(level, event, sentence_of(sentence)))
+                self._context.report_from_thread(Report(level, event, sentence_of(message)))
 
     # --- both ---
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from protocol.errors import Code, SporeError
+
 HELLO_BYTES_MAX = 16 << 10  # a hello with post-quantum key shares is 2 kB; beyond this it is no client of ours
 
 _RECORD_HANDSHAKE = 22
@@ -22,8 +24,10 @@ _EXTENSION_SERVER_NAME = 0
 _EXTENSION_ALPN = 16
 
 
-class HelloRejectedError(ValueError):
+class HelloRejectedError(SporeError, ValueError):
     """Bytes that do not open a TLS connection. `reason` is plaintext or garbage; the message is a sentence."""
+
+    code = Code.PROTOCOL_ERROR
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)

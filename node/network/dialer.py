@@ -9,11 +9,11 @@ from typing import Any
 
 import aiohttp
 
-from node.network.listener import WEB_ALPN
 from node.network.session import CODE_REFUSED, SessionLimits, close_socket
 from node.pki.admission import HandshakeFault, PeerRejectedError, explain_handshake_error
-from node.pki.tls import IdentityContexts, shown_certificate
+from node.pki.tls import WEB_ALPN, IdentityContexts, shown_certificate
 from node.pki.tokens import TokenError, check_address
+from protocol.errors import Code, SporeError
 from protocol.values import NodeId
 from protocol.wire.codec import MESSAGE_BYTES_MAX
 
@@ -24,8 +24,10 @@ FRAME_BYTES_MAX = MESSAGE_BYTES_MAX + 1  # aiohttp refuses what reaches its boun
 ClientSocket = aiohttp.ClientWebSocketResponse[Any]
 
 
-class DialError(Exception):
+class DialError(SporeError):
     """A dial that did not come to a session; the message says why. `reason`: as in HandshakeFault, where it is one."""
+
+    code = Code.PEER_UNREACHABLE
 
     def __init__(self, message: str, reason: str = "") -> None:
         super().__init__(message)
@@ -57,13 +59,13 @@ async def open_socket(
                 compress=0,  # rows are mostly digests: they do not compress, and bombs need no defusing
                 timeout=aiohttp.ClientWSTimeout(ws_close=limits.close_seconds),
             )
-    except TokenError as problem:
-        raise DialError(str(problem)) from problem
-    except TimeoutError as problem:
-        raise DialError(f"{address} did not answer within {limits.connect_seconds:.0f} s") from problem
-    except (aiohttp.ClientError, OSError, ValueError) as problem:
-        fault = explain_dial_error(problem)
-        raise DialError(f"{address}: {fault.sentence}", fault.reason) from problem
+    except TokenError as error:
+        raise DialError(str(error)) from error
+    except TimeoutError as error:
+        raise DialError(f"{address} did not answer within {limits.connect_seconds:.0f} s") from error
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        fault = explain_dial_error(error)
+        raise DialError(f"{address}: {fault.message}", fault.reason) from error
     return connection, await _checked_certificate(connection, contexts, peer, limits)
 
 

@@ -27,11 +27,11 @@ from node.network.clienthello import HELLO_BYTES_MAX, ClientHello, HelloRejected
 from node.network.connections import ConnectionCount, ConnectionLimits, CountedSocket
 from node.pki.admission import HandshakeFault, explain_handshake_error
 from node.pki.rejection_log import RefusalLog
-from node.pki.tls import JOIN_ALPN, IdentityContexts
+from node.pki.tls import JOIN_ALPN, WEB_ALPN, IdentityContexts
 from protocol.effects import Report
+from protocol.errors import Code, SporeError
 
 BULK_ALPN = "spore-bulk"
-WEB_ALPN = ("http/1.1",)
 BACKLOG = 256  # a whole fleet redials within a second when this node comes back
 SHUTDOWN_SECONDS = 2.0  # how long a closing TLS connection waits for the other side's goodbye
 BULK_END_SECONDS = 5.0  # how long `stop` waits for bulk threads once their sockets are shut
@@ -41,8 +41,10 @@ ProtocolFactory = Callable[[], asyncio.Protocol]
 BulkHandler = Callable[[socket.socket, str], object]  # blocking; owns the socket from then on
 
 
-class ListenError(OSError):
+class ListenError(SporeError, OSError):
     """The port cannot be listened on; the message says what to do."""
+
+    code = Code.STARTUP_FAILED
 
 
 class Listener:
@@ -114,9 +116,9 @@ class Listener:
         while True:
             try:
                 accepted, name = await loop.sock_accept(listening)
-            except OSError as problem:
-                if problem.errno != errno.ECONNABORTED:  # that one was gone before we looked; the others stay a while
-                    self._report(Report("error", "accept-failed", f"cannot accept connections: {problem.strerror}"))
+            except OSError as error:
+                if error.errno != errno.ECONNABORTED:  # that one was gone before we looked; the others stay a while
+                    self._report(Report("error", "accept-failed", f"cannot accept connections: {error.strerror}"))
                     await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
                 continue
             self._admit(accepted, _host_text(name), f"{_host_text(name)}:{name[1]}")
@@ -144,9 +146,9 @@ class Listener:
             except HelloRejectedError as refusal:
                 self._refusals.refused(refusal.reason, host, f"refused: {refusal}")
                 sock.close()
-            except (OSError, EOFError) as problem:  # TimeoutError and SSLError are OSErrors
-                fault = _explain(problem)
-                self._refusals.refused(fault.reason, host, fault.sentence)
+            except (OSError, EOFError) as error:  # TimeoutError and SSLError are OSErrors
+                fault = _explain(error)
+                self._refusals.refused(fault.reason, host, fault.message)
                 sock.close()
         except asyncio.CancelledError:
             sock.close()
@@ -199,10 +201,10 @@ class Listener:
         )
         try:
             thread.start()
-        except RuntimeError as problem:
+        except RuntimeError as error:
             raw.close()
             self._bulk_done(duplicate)
-            raise HelloRejectedError("crowded", "this node cannot start another thread") from problem
+            raise HelloRejectedError("crowded", "this node cannot start another thread") from error
 
     def _run_bulk(
         self,
@@ -215,10 +217,8 @@ class Listener:
         try:
             sock.setblocking(True)
             handler(sock, address)
-        except Exception as problem:
-            self._report(
-                Report("error", "bulk-failed", f"serving {address} failed: {type(problem).__name__} {problem}")
-            )
+        except Exception as error:
+            self._report(Report("error", "bulk-failed", f"serving {address} failed: {type(error).__name__} {error}"))
         finally:
             sock.close()  # of no effect when the handler has closed or wrapped it
             with contextlib.suppress(RuntimeError):  # the loop has ended: `stop` was over before this thread was
@@ -290,19 +290,19 @@ async def _bind(host: str, port: int) -> socket.socket:
         found = await loop.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE | socket.AI_NUMERICSERV
         )
-    except OSError as problem:
+    except OSError as error:
         raise ListenError(
-            f"address {host!r} cannot be listened on ({problem.strerror}): name an address of this machine"
-        ) from problem
+            f"address {host!r} cannot be listened on ({error.strerror}): name an address of this machine"
+        ) from error
     # One socket: for every address the IPv6 one, which takes IPv4 too, else the first that the name stands for.
     found.sort(key=lambda entry: entry[0] != socket.AF_INET6 if everywhere else 0)
     problem_seen: OSError | None = None
     for family, kind, protocol, _, name in found:
         try:
             return _listening(family, kind, protocol, name, everywhere)
-        except OSError as problem:
-            problem_seen = problem_seen or problem
-            if problem.errno == errno.EADDRINUSE:
+        except OSError as error:
+            problem_seen = problem_seen or error
+            if error.errno == errno.EADDRINUSE:
                 break  # on IPv4 alone we might succeed, and be a node that half the fleet cannot reach
     raise _listen_error(host, port, problem_seen) from problem_seen
 

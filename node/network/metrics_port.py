@@ -30,8 +30,8 @@ class MetricsPort:
         await self._runner.setup()
         try:
             await web.TCPSite(self._runner, LOOPBACK, port).start()
-        except OSError as problem:
-            reason = problem.strerror or problem
+        except OSError as error:
+            reason = error.strerror or error
             self._report(Report("error", "metrics_port", f"metrics are not shown on {LOOPBACK}:{port}: {reason}"))
 
     async def stop(self) -> None:

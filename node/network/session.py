@@ -173,9 +173,9 @@ class Session:
                     await self._write_next()
         except TimeoutError:
             self.end(f"the peer took nothing for {self._limits.stall_seconds:.0f} s")
-        except (OSError, aiohttp.ClientError, RuntimeError) as problem:
+        except (OSError, aiohttp.ClientError, RuntimeError) as error:
             # The reader sees the same end, often with the peer's own words for it; those are preferred.
-            self._loop.call_later(1.0, self.end, f"the connection broke: {problem}")
+            self._loop.call_later(1.0, self.end, f"the connection broke: {error}")
 
     def _pending(self) -> bool:
         return bool(self._queue) or self._ping is not None or self._pong is not None
@@ -209,8 +209,8 @@ class Session:
                 taken += 1
                 if taken % READS_BEFORE_YIELD == 0:
                     await asyncio.sleep(0)
-        except Exception as problem:  # a fault of ours: the session ends with its name, and the peer may dial again
-            self.end(f"this node failed at a message: {type(problem).__name__}: {problem}")
+        except Exception as error:  # a fault of ours: the session ends with its name, and the peer may dial again
+            self.end(f"this node failed at a message: {type(error).__name__}: {error}")
             raise
 
     def _take(self, message: aiohttp.WSMessage, on_frame: Callable[[Session, bytes], None]) -> None:

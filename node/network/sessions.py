@@ -47,7 +47,7 @@ from protocol.events import Challenged, DialFailed, Event, Received, SessionDown
 from protocol.messages import Hello, Message
 from protocol.values import NodeId
 from protocol.wire import codec as wire
-from protocol.wire.fields import UnknownMessage, WireError
+from protocol.wire.fields import UnknownMessageError, WireError
 
 
 class _TurnedDown(Exception):
@@ -55,7 +55,7 @@ class _TurnedDown(Exception):
 
     def __init__(self, code: int, why: str) -> None:
         super().__init__(why)
-        self.code = code
+        self.close_code = code
 
 
 def keeps_current(current: Session, hello: Hello, *, dialled: bool, own: NodeId, now: float, contest: float) -> bool:
@@ -202,10 +202,10 @@ class Sessions:
         why = reason = ""
         try:
             await self._try_dial(peer, address)
-        except (DialError, _TurnedDown) as problem:
-            why, reason = str(problem), getattr(problem, "reason", "")
-        except Exception as problem:
-            why = f"this node failed at dialling: {type(problem).__name__}: {problem}"
+        except (DialError, _TurnedDown) as error:
+            why, reason = str(error), getattr(error, "reason", "")
+        except Exception as error:
+            why = f"this node failed at dialling: {type(error).__name__}: {error}"
             self._report(Report("error", "dial-failed", f"{peer}: {why}"))
         if why and self._standing(peer) is None:
             self.unreached.failed(peer, address, why, reason)
@@ -227,9 +227,9 @@ class Sessions:
             hello = await self._greet(connection, peer)
             await self._challenge(peer, hello)
             self._judge(peer, hello, dialled=True)
-        except BaseException as problem:  # also when this dial is cancelled: the connection must not stay
-            code = problem.code if isinstance(problem, _TurnedDown) else CODE_REFUSED
-            why = str(problem) or "the dial was given up"
+        except BaseException as error:  # also when this dial is cancelled: the connection must not stay
+            code = error.close_code if isinstance(error, _TurnedDown) else CODE_REFUSED
+            why = str(error) or "the dial was given up"
             await close_socket(connection, code, why, self._limits.close_seconds)
             raise
         session = self._session(connection, peer, hello, dialled=True, address=address, certificate=certificate)
@@ -243,8 +243,8 @@ class Sessions:
                 return await self._read_hello(connection, peer)
         except TimeoutError:
             raise DialError(f"{peer} did not answer our hello within {self._limits.hello_seconds:.0f} s") from None
-        except (OSError, aiohttp.ClientError) as problem:
-            raise DialError(f"{peer} was lost before its hello: {problem}") from problem
+        except (OSError, aiohttp.ClientError) as error:
+            raise DialError(f"{peer} was lost before its hello: {error}") from error
 
     async def accept(self, request: web.Request, facts: CertificateFacts) -> web.StreamResponse:
         """Serve `GET /v1/session` of an authenticated peer until the session is over."""
@@ -261,9 +261,9 @@ class Sessions:
             hello = await self._welcome(connection, peer)
             await self._challenge(peer, hello)
             self._judge(peer, hello, dialled=False)
-        except _TurnedDown as problem:
-            self._refusals.refused("session", peer, f"no session: {problem}")
-            await close_socket(connection, problem.code, str(problem), self._limits.close_seconds)
+        except _TurnedDown as error:
+            self._refusals.refused("session", peer, f"no session: {error}")
+            await close_socket(connection, error.close_code, str(error), self._limits.close_seconds)
             return connection
         address = request.remote or ""
         session = self._session(connection, peer, hello, dialled=False, address=address, certificate=certificate)
@@ -298,8 +298,8 @@ class Sessions:
             raise _TurnedDown(CODE_REFUSED, ending(message))
         try:
             hello = wire.decode(message.data)
-        except WireError as problem:
-            raise _TurnedDown(CODE_REFUSED, str(problem)) from problem
+        except WireError as error:
+            raise _TurnedDown(CODE_REFUSED, str(error)) from error
         if not isinstance(hello, Hello):
             raise _TurnedDown(CODE_REFUSED, f"the first message must be a Hello, not a {type(hello).__name__}")
         if hello.cluster != self._contexts.identity.cluster:
@@ -385,8 +385,8 @@ class Sessions:
         session.ping()
         try:
             self._on_event(SessionUp(session.peer, session.hello))
-        except Exception as problem:  # it must not stay without reader and writer: `_live` ends it, and says so
-            session.end(f"this node failed at its start: {type(problem).__name__}: {problem}")
+        except Exception as error:  # it must not stay without reader and writer: `_live` ends it, and says so
+            session.end(f"this node failed at its start: {type(error).__name__}: {error}")
             self._report(Report("error", "session-failed", f"session with {session.peer}: {session.why}"))
 
     # --- living -------------------------------------------------------------------------------------------------
@@ -430,11 +430,11 @@ class Sessions:
             message = wire.decode(frame)
             if isinstance(message, Hello):
                 raise WireError("a second Hello")
-        except UnknownMessage as problem:
-            self._refusals.refused("unknown-message", session.peer, str(problem))
-        except WireError as problem:
+        except UnknownMessageError as error:
+            self._refusals.refused("unknown-message", session.peer, str(error))
+        except WireError as error:
             session.faulty = True
-            session.end(f"unreadable message: {problem}", CODE_REFUSED)
+            session.end(f"unreadable message: {error}", CODE_REFUSED)
         else:
             self._on_event(Received(session.peer, message))
 

@@ -21,10 +21,10 @@ class Unreached:
     def failed(self, peer: NodeId, address: str, why: str, reason: str) -> None:
         """`reason`: of `HandshakeFault`, or nothing."""
         self._reasons[peer] = reason
-        sentence = why if address in why else f"{address}: {why}"
-        if self.why.get(peer) != sentence:
-            self.why[peer] = sentence
-            self._report(Report("warning", "unreachable", f"{peer} cannot be reached: {sentence}"))
+        message = why if address in why else f"{address}: {why}"
+        if self.why.get(peer) != message:
+            self.why[peer] = message
+            self._report(Report("warning", "unreachable", f"{peer} cannot be reached: {message}"))
 
     def reached(self, peer: NodeId) -> None:
         self.why.pop(peer, None)

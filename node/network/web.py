@@ -8,7 +8,7 @@
 | `POST /v1/renew` | on issuers: a new certificate for the node that asks, against a signing request |
 | `POST /v1/authority` | takes the key of the cluster's authority from an issuer |
 | `POST /v1/rows` | whether databases that lie here have a key, and how many rows: see `node.dbsearch` |
-| `POST /v1/safe` | this node's verdict, for `spore safe --with`: see `node.safety.group` |
+| `POST /v1/safe` | this node's verdict, for `spore safe --with`: see `node.agent.safety.group` |
 | `POST /v1/trash`, `GET /v1/trash/{digest}` | a page of this node's trash; the bytes of an entry: see
 `node.agent.trash` |
 | `GET /v1/healthz`, `GET /metrics` | a line of JSON; Prometheus text |
@@ -41,6 +41,7 @@ from node.pki.second_issuer import take_key
 from node.pki.tls import IdentityContexts, shown_certificate
 from protocol.chunks import LIST_PAGE_CHUNKS
 from protocol.effects import Report
+from protocol.errors import Code, SporeError
 from protocol.values import Digest
 from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
@@ -74,8 +75,10 @@ class BlobStore(Protocol):
     def leaves(self, digest: Digest) -> tuple[Digest, ...] | None: ...
 
 
-class RenewalRejectedError(Exception):
+class RenewalRejectedError(SporeError):
     """A certificate that is not renewed here; the message is a sentence for the asker."""
+
+    code = Code.CERTIFICATE_INVALID
 
 
 class _Unsatisfiable(Exception):
@@ -184,8 +187,8 @@ class Web(AppServer):
         key, facts = await request.read(), self._facts(request)
         try:
             await self._blocking(take_key, self._contexts, key)
-        except (IdentityError, OSError) as problem:
-            return _sentence(403, str(problem))
+        except (IdentityError, OSError) as error:
+            return _sentence(403, str(error))
         self._report(Report("info", "issuer", f"{facts.node} has sent the cluster's key: this node is an issuer now"))
         return _sentence(200, "this node is an issuer now")
 
@@ -259,8 +262,8 @@ class Web(AppServer):
         allow = self._allowance(request)
         try:
             piece = await self._blocking(self._read, blob, first, end, allow)
-        except (StoreError, OSError) as problem:
-            return _sentence(503, f"the bytes cannot be read any more: {problem}")
+        except (StoreError, OSError) as error:
+            return _sentence(503, f"the bytes cannot be read any more: {error}")
         await response.prepare(request)
         try:
             while True:
@@ -273,8 +276,8 @@ class Web(AppServer):
             await response.write_eof()
         except ConnectionError:
             pass  # the client has gone, as download tools do when they have what they wanted
-        except (StoreError, OSError) as problem:  # TimeoutError is an OSError, without words of its own
-            why = str(problem) or f"the receiver took less than {PIECE_BYTES} bytes in {STALL_SECONDS:.0f} s"
+        except (StoreError, OSError) as error:  # TimeoutError is an OSError, without words of its own
+            why = str(error) or f"the receiver took less than {PIECE_BYTES} bytes in {STALL_SECONDS:.0f} s"
             self._report(Report("warning", "blob-broken", f"sending to {request.remote} was cut short: {why}"))
             if request.transport is not None:
                 request.transport.abort()
@@ -301,12 +304,12 @@ async def _answer_json(
 ) -> web.Response:
     try:
         return web.json_response(await answer(await request.read()))
-    except (ValueError, RecursionError) as problem:
-        return _sentence(400, f"this is no question about {subject}: {problem}")
+    except (ValueError, RecursionError) as error:
+        return _sentence(400, f"this is no question about {subject}: {error}")
 
 
-def _sentence(status: int, sentence: str, headers: dict[str, str] | None = None) -> web.Response:
-    return web.Response(status=status, text=sentence + "\n", headers=headers)
+def _sentence(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:
+    return web.Response(status=status, text=message + "\n", headers=headers)
 
 
 def hung_up(request: web.Request) -> web.Response:

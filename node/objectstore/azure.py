@@ -18,7 +18,7 @@ from xml.etree.ElementTree import Element
 from node.objectstore.bucket import LABEL_BYTES, MD5, Bucket, Part, document_of, hex_of, vouched
 from node.objectstore.session import Body, Request, seconds_of
 from node.objectstore.signatures import sign_shared_key
-from node.objectstore.values import BucketError, Denied, Info, Missing, Replaces
+from node.objectstore.values import BucketDeniedError, BucketError, Info, Missing, Replaces
 
 VERSION = "2021-08-06"  # the first years' versions cannot list names with control characters
 NUMBER_BYTES = 2
@@ -85,7 +85,7 @@ class Azure(Bucket):
     def parts(self, key: str, upload: str) -> dict[int, Part]:
         try:
             answer = self._ask("GET", key, {"comp": "blocklist", "blocklisttype": "uncommitted"})
-        except (Missing, Denied):
+        except (Missing, BucketDeniedError):
             return {}
         found = {}
         for row in self._document(answer, "BlockList").iterfind("UncommittedBlocks/Block"):

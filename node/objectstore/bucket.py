@@ -131,11 +131,11 @@ class Bucket(ABC):
         headers = {**self._writing(), **self._metadata(metadata), **self._condition(replaces), **vouched(md5)}
         try:
             answer = self._ask("PUT", key, headers=headers, body=body)
-        except (Conflict, Missing) as problem:
+        except (Conflict, Missing) as error:
             there = self.stat(key)
             if there is not None and there.metadata == metadata:  # our own, whose answer was lost
                 return there
-            if isinstance(problem, Missing) and isinstance(replaces, Info):
+            if isinstance(error, Missing) and isinstance(replaces, Info):
                 raise Conflict(f"{self.named(key)} was deleted by somebody else meanwhile") from None
             raise
         etag, generation = answer.headers.get("etag", "").strip('"'), answer.headers.get("x-goog-generation", "")

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from node.config import ConfigError, load_fleet
 from node.objectstore.locations import Location, read_location
-from node.transfer.permissions import with_settings
+from protocol.fleet import ExternalStorage, Routing
+from protocol.placement.prices import Site, bucket_site
 
 
 def location_of(url: str, directory: Path) -> Location:
@@ -19,3 +22,24 @@ def location_of(url: str, directory: Path) -> Location:
             if (known := with_settings(routing, location)) != location:
                 return known
     return location
+
+
+def with_settings(routing: Routing, location: Location) -> Location:
+    known = _storage_of(routing, location)
+    return location if known is None else replace(known[0], prefix=location.prefix)
+
+
+def site_of_bucket(routing: Routing, location: Location) -> Site:
+    known = _storage_of(routing, location)
+    return bucket_site(str(location), location.endpoint, location.region, known[1].provider if known else "")
+
+
+def _storage_of(routing: Routing, location: Location) -> tuple[Location, ExternalStorage] | None:
+    same = [pair for pair in configured_buckets(routing) if replace(pair[0], prefix="").holds(location)]
+    return max(same, key=lambda pair: pair[0].holds(location), default=None)
+
+
+def configured_buckets(routing: Routing) -> Iterator[tuple[Location, ExternalStorage]]:
+    for storage in routing.allowed_external_storage:
+        if storage.url:
+            yield read_location(storage.url, storage.endpoint, storage.region, storage.profile), storage

@@ -15,7 +15,7 @@ from http.client import HTTPConnection, HTTPSConnection
 from io import BufferedReader
 from urllib.parse import unquote, urlsplit
 
-from node.objectstore.values import Unusable
+from node.objectstore.values import BucketUnusableError
 
 STALL_SECONDS = 30.0  # without a byte in either direction
 KEPT_SECONDS = 4.0  # servers close idle connections, the quickest (Node.js) after 5 s
@@ -101,5 +101,5 @@ class Connections:
         bundle = self._env.get("AWS_CA_BUNDLE") or self._env.get("SSL_CERT_FILE")
         try:
             return ssl.create_default_context(cafile=os.path.expanduser(bundle) if bundle else None)
-        except OSError as problem:
-            raise Unusable(f"the certificates in {bundle} cannot be read: {problem.strerror}") from None
+        except OSError as error:
+            raise BucketUnusableError(f"the certificates in {bundle} cannot be read: {error.strerror}") from None

@@ -12,7 +12,7 @@ from node.objectstore.credentials.renewal import Credential, Credentials
 from node.objectstore.gcs import ENDPOINT, Gcs
 from node.objectstore.locations import Location, read_endpoint
 from node.objectstore.s3 import S3, url_at_aws
-from node.objectstore.values import Control, Unusable
+from node.objectstore.values import BucketUnusableError, Control
 
 
 def open_bucket(
@@ -22,8 +22,8 @@ def open_bucket(
     opener = {"s3": _s3, "gs": _gcs, "az": _azure}[location.scheme]
     try:
         return opener(location, control or Control(), env, Credentials(Credential) if anonymous else None)
-    except ValueError as problem:
-        raise Unusable(f"{location} cannot be used: {problem}") from None
+    except ValueError as error:
+        raise BucketUnusableError(f"{location} cannot be used: {error}") from None
 
 
 def _s3(location: Location, control: Control, env: Mapping[str, str], nobody: Credentials | None) -> Bucket:

@@ -22,7 +22,7 @@ from xml.etree.ElementTree import Element
 from node.objectstore.bucket import LABEL_BYTES, Bucket, Part, document_of, vouched
 from node.objectstore.session import Answer, Body, Request
 from node.objectstore.signatures import sign_v4
-from node.objectstore.values import Denied, Info, InMemory, Missing, Replaces, Unavailable
+from node.objectstore.values import BucketDeniedError, Info, InMemory, Missing, Replaces, Unavailable
 
 LABEL_PARTS = (10_000, 9_999, 9_998, 9_997)
 PADDING_BYTES_MAX = 4096  # of each: 12 bits
@@ -150,19 +150,19 @@ class S3(Bucket):
         headers = {"content-type": "application/xml", **self._condition(replaces)}
         try:
             self._document(self._ask("POST", key, {"uploadId": upload}, headers, body), "Complete")
-        except Unavailable as problem:
-            if "ConditionalRequestConflict" in str(problem):  # such an upload has to be begun anew
+        except Unavailable as error:
+            if "ConditionalRequestConflict" in str(error):  # such an upload has to be begun anew
                 self._ask("DELETE", key, {"uploadId": upload})
             raise
 
     def drop_uploads(self, key: str) -> None:
         for upload, _ in self._labelled(key):
-            with suppress(Missing, Denied):
+            with suppress(Missing, BucketDeniedError):
                 self._ask("DELETE", key, {"uploadId": upload})
 
     def _labelled(self, key: str) -> Iterator[tuple[str, dict[int, Part]]]:
         """Our unfinished uploads to this key with their parts, oldest first; none for who may only write."""
-        with suppress(Denied):
+        with suppress(BucketDeniedError):
             # The key itself comes before all that begin with it, so the first page has its uploads.
             page = self._document(self._ask("GET", "", {"uploads": "", "prefix": key, **self.ENCODING}), "List")
             decoded = unquote_plus if page.findtext("EncodingType") == "url" else str

@@ -23,7 +23,16 @@ from urllib.parse import quote
 
 from node.objectstore.connections import Connection, Connections
 from node.objectstore.responses import Response
-from node.objectstore.values import BucketError, Conflict, Control, Denied, Missing, Source, Unavailable, Unusable
+from node.objectstore.values import (
+    BucketDeniedError,
+    BucketError,
+    BucketUnusableError,
+    Conflict,
+    Control,
+    Missing,
+    Source,
+    Unavailable,
+)
 
 PIECE_BYTES = 1 << 20  # read, hashed and sent at once: it stays in the processor's cache
 ANSWER_BYTES_MAX = 32 << 20  # 5,000 names of 1 KiB, escaped, with their properties
@@ -151,12 +160,12 @@ class Session:
                 answer = self._attempt(request)
             except _CallersFault as fault:
                 raise fault.args[0] from None
-            except ssl.SSLCertVerificationError as problem:
-                raise Unusable(
-                    f"{self._dialect.named('')}: its server is not trusted: {problem.verify_message}"
+            except ssl.SSLCertVerificationError as error:
+                raise BucketUnusableError(
+                    f"{self._dialect.named('')}: its server is not trusted: {error.verify_message}"
                 ) from None
-            except (OSError, HTTPException, Unavailable) as problem:
-                why = str(getattr(problem, "strerror", "") or problem) or type(problem).__name__
+            except (OSError, HTTPException, Unavailable) as error:
+                why = str(getattr(error, "strerror", "") or error) or type(error).__name__
             else:
                 if answer.is_good:
                     control.trouble = ""
@@ -236,13 +245,13 @@ class Session:
     def _refusal(self, request: Request, answer: Answer) -> BucketError:
         name = self._dialect.named(request.key)
         if answer.code in UNUSABLE_CODES or answer.status == 401:
-            return Unusable(f"{self._dialect.named('')} cannot be used: {_said(answer)}")
+            return BucketUnusableError(f"{self._dialect.named('')} cannot be used: {_said(answer)}")
         if answer.status == 404:
             return Missing(_printable(f"{name} is not there: {_said(answer)}"))
         if answer.status == 412 or answer.code in ("BlobAlreadyExists", "PreconditionFailed"):
             return Conflict(_printable(f"{name} was written by somebody else meanwhile"))
         verb = {"GET": "read" if request.key else "listed", "HEAD": "read", "DELETE": "deleted"}.get(request.method)
-        kind = Denied if answer.status == 403 else BucketError
+        kind = BucketDeniedError if answer.status == 403 else BucketError
         return kind(_printable(f"{name} cannot be {verb or 'written'}: {_said(answer)}"))
 
 
@@ -250,8 +259,8 @@ def callers(work: Callable[..., Result], *arguments: object) -> Result:
     """Do something of the caller's in the middle of a request: its full disk is no reason to ask the store again."""
     try:
         return work(*arguments)
-    except OSError as problem:
-        raise _CallersFault(problem) from None
+    except OSError as error:
+        raise _CallersFault(error) from None
 
 
 def seconds_of(date: str) -> int:

@@ -17,9 +17,9 @@ from node.objectstore.bucket import LABEL_BYTES, Bucket, Part
 from node.objectstore.session import Body
 from node.objectstore.values import (
     ANYTHING,
+    BucketDeniedError,
     BucketError,
     Conflict,
-    Denied,
     Info,
     Missing,
     Replaces,
@@ -136,7 +136,7 @@ class PartedUpload:
             self._bucket.drop_uploads(self._key)
         try:
             there = self._bucket.stat(self._key)
-        except Denied:  # who may only write has the store's word
+        except BucketDeniedError:  # who may only write has the store's word
             return Info(self._key, self._source.size, "", metadata=self._metadata)
         if there is None or not self._is_ours(there):
             raise BucketError(f"{self._bucket.named(self._key)} is not what was uploaded just now")
@@ -159,6 +159,6 @@ class PartedUpload:
 
     def _there(self) -> Info | None:
         """To who may not list, S3 says 403 of an object that is not there (HeadObject in its API reference)."""
-        with suppress(Denied):
+        with suppress(BucketDeniedError):
             return self._bucket.stat(self._key)
         return None

@@ -7,36 +7,50 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 
+from protocol.errors import Code, SporeError
+
 PATIENCE_SECONDS = 60.0  # of trying again without success: a store's restart fits, and a wrong endpoint is told soon
 ANYTHING: Final = "anything"
 
 
-class BucketError(Exception):
+class BucketError(SporeError):
     """What went wrong, as one sentence that names the object or the bucket, and never a secret."""
+
+    code = Code.BUCKET_ERROR
 
 
 class Missing(BucketError):
     """There is no such object, or no such unfinished upload."""
 
+    code = Code.NOT_FOUND
+
 
 class Conflict(BucketError):
     """The object is not the one that the caller expected: somebody else has written it."""
 
+    code = Code.CONFLICT
 
-class Denied(BucketError):
+
+class BucketDeniedError(BucketError):
     """The store does not let these credentials do this."""
 
+    code = Code.BUCKET_DENIED
 
-class Unusable(BucketError):
+
+class BucketUnusableError(BucketError):
     """No request can succeed: there is no such bucket, or there are no credentials that the store knows."""
 
 
 class Unavailable(BucketError):
     """The store did not answer, or asked for patience, for as long as it was tried. Later it may work."""
 
+    code = Code.BUCKET_UNAVAILABLE
+
 
 class Stopped(BucketError):
     """The caller gave up."""
+
+    code = Code.CANCELLED
 
 
 @dataclass(frozen=True, slots=True)

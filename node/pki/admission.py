@@ -12,13 +12,16 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from node.pki.certificates import CertificateError, CertificateFacts, describe
+from protocol.errors import Code, SporeError
 
 
-class PeerRejectedError(ssl.SSLError):
+class PeerRejectedError(SporeError, ssl.SSLError):
     """A peer that is not let in. `reason` is one of anonymous, foreign, expired, not_yet_valid, revoked, misnamed.
 
     It is an SSLError because it is raised inside handshakes: asyncio and aiohttp then treat it as a failed handshake.
     """
+
+    code = Code.CERTIFICATE_INVALID
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(ssl.SSLErrorNumber.SSL_ERROR_SSL, message)
@@ -30,7 +33,7 @@ class HandshakeFault(NamedTuple):
     """Why a handshake failed: a reason as in PeerRejectedError, or plaintext, protocol, closed, timeout, other."""
 
     reason: str
-    sentence: str
+    message: str
 
 
 def check_peer(
@@ -52,11 +55,11 @@ def check_peer(
         )
     try:
         facts = describe(certificate)
-    except CertificateError as problem:
-        raise PeerRejectedError("foreign", f"refused a peer: {problem}") from problem
+    except CertificateError as error:
+        raise PeerRejectedError("foreign", f"refused a peer: {error}") from error
     refusal = _refusal(facts, expected_node, cluster, now, revocations)
     if refusal:
-        raise PeerRejectedError(refusal.reason, f"refused {facts}: {refusal.sentence}")
+        raise PeerRejectedError(refusal.reason, f"refused {facts}: {refusal.message}")
     return facts
 
 

@@ -27,6 +27,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from protocol.errors import Code, SporeError
 from protocol.names import InvalidNameError, check_node
 
 DAY_SECONDS = 24 * 3600
@@ -48,8 +49,10 @@ _EPHEMERAL, _PERSISTENT = "ephemeral", "persistent"
 _DNS_LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?")
 
 
-class CertificateError(ValueError):
+class CertificateError(SporeError, ValueError):
     """A key, request or certificate that cannot be used; the message says why."""
+
+    code = Code.CERTIFICATE_INVALID
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,10 +163,10 @@ def describe(certificate: bytes) -> CertificateFacts:
             ephemeral=any(unit.value == _EPHEMERAL for unit in units),
             fingerprint_sha256=parsed.fingerprint(hashes.SHA256()).hex(),
         )
-    except (ValueError, x509.ExtensionNotFound) as problem:
-        if isinstance(problem, CertificateError):
+    except (ValueError, x509.ExtensionNotFound) as error:
+        if isinstance(error, CertificateError):
             raise
-        raise CertificateError(f"the certificate is not one of a node: {problem}") from problem
+        raise CertificateError(f"the certificate is not one of a node: {error}") from error
 
 
 def describe_ca(certificate: bytes) -> AuthorityFacts:
@@ -172,8 +175,8 @@ def describe_ca(certificate: bytes) -> AuthorityFacts:
     try:
         authority = parsed.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
         name = _common_name(parsed)
-    except (ValueError, x509.ExtensionNotFound) as problem:
-        raise CertificateError("the certificate is not one of a cluster authority") from problem
+    except (ValueError, x509.ExtensionNotFound) as error:
+        raise CertificateError("the certificate is not one of a cluster authority") from error
     if not authority:
         raise CertificateError("the certificate is not one of a cluster authority")
     return AuthorityFacts(name, ca_pin(certificate), int(parsed.not_valid_after_utc.timestamp()))
@@ -276,8 +279,8 @@ def _names(certificate: x509.Certificate) -> tuple[str, str, int | None]:
     cluster, _, node = nodes[0].partition("/")
     try:
         check_node(node)
-    except InvalidNameError as problem:
-        raise CertificateError(f"the certificate is not one of a node: {problem}") from problem
+    except InvalidNameError as error:
+        raise CertificateError(f"the certificate is not one of a node: {error}") from error
     if _common_name(certificate) != node:
         raise CertificateError("the certificate is not one of a node: its common name and its spore:// name differ")
     return node, unquote(cluster), int(joins[0]) if joins else None
@@ -297,8 +300,8 @@ def _load_certificate(content: bytes) -> x509.Certificate:
         if content.lstrip().startswith(b"-----BEGIN"):
             return x509.load_pem_x509_certificate(content)
         return x509.load_der_x509_certificate(content)
-    except (ValueError, TypeError) as problem:
-        raise CertificateError("the certificate cannot be read: it is damaged or no certificate") from problem
+    except (ValueError, TypeError) as error:
+        raise CertificateError("the certificate cannot be read: it is damaged or no certificate") from error
 
 
 def _load_request(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
@@ -308,8 +311,8 @@ def _load_request(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
     try:
         request = x509.load_pem_x509_csr(csr_pem)
         key, signed = request.public_key(), request.is_signature_valid
-    except Exception as problem:  # the parser raises several unrelated classes for hostile input
-        raise CertificateError("the signing request cannot be read: it is damaged or none") from problem
+    except Exception as error:  # the parser raises several unrelated classes for hostile input
+        raise CertificateError("the signing request cannot be read: it is damaged or none") from error
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise CertificateError("the signing request must be for an ECDSA P-256 key")
     if not signed:
@@ -320,8 +323,8 @@ def _load_request(csr_pem: bytes) -> ec.EllipticCurvePublicKey:
 def _load_key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(key_pem, password=None)
-    except Exception as problem:  # as above
-        raise CertificateError("the private key cannot be read: it is damaged, encrypted or none") from problem
+    except Exception as error:  # as above
+        raise CertificateError("the private key cannot be read: it is damaged, encrypted or none") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
         raise CertificateError("the private key must be an ECDSA P-256 key")
     return key
@@ -331,8 +334,8 @@ def sign_rs256(key_pem: bytes, content: bytes) -> bytes:
     """As Google's service accounts sign (`node.objectstore.credentials`). Raises ValueError for what is no RSA key."""
     try:
         key = serialization.load_pem_private_key(key_pem, None)
-    except TypeError as problem:  # it has a password
-        raise ValueError(problem) from None
+    except TypeError as error:  # it has a password
+        raise ValueError(error) from None
     if not isinstance(key, rsa.RSAPrivateKey):
         raise ValueError("this is no RSA key")
     return key.sign(content, padding.PKCS1v15(), hashes.SHA256())

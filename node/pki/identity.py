@@ -33,6 +33,7 @@ from node.pki.certificates import (
     key_matches,
     split_pem,
 )
+from protocol.errors import Code, SporeError
 from protocol.names import check_node
 
 IDENTITY_FOLDER = "identity"
@@ -43,8 +44,10 @@ _JOINING_FOLDER = "identity.joining"  # `spore join` at work; its key outlives a
 _OLD_FOLDER = "identity.old"  # what a new join replaced, until the new one is in place
 
 
-class IdentityError(Exception):
+class IdentityError(SporeError):
     """An identity that cannot be used or made. `reason`: missing, exists, permissions, damaged, mismatch, expired."""
+
+    code = Code.CERTIFICATE_INVALID
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -223,16 +226,16 @@ def _remove_keys(folder: Path, authorities: tuple[bytes, ...]) -> None:
 def _authorities(ca_pem: bytes) -> tuple[bytes, ...]:
     try:
         return split_pem(ca_pem, AUTHORITIES_MAX)
-    except CertificateError as problem:
-        raise IdentityError("damaged", f"the issuer returned something unusable: {problem}") from problem
+    except CertificateError as error:
+        raise IdentityError("damaged", f"the issuer returned something unusable: {error}") from error
 
 
 def _split_answer(identity: Identity, answer_pem: bytes) -> tuple[bytes, tuple[bytes, ...]]:
     """A renewal's certificate and the authorities after it; an issuer of an older version sends none."""
     try:
         first, *others = split_pem(answer_pem, 1 + AUTHORITIES_MAX)
-    except CertificateError as problem:
-        raise IdentityError("damaged", f"the issuer returned something unusable: {problem}") from problem
+    except CertificateError as error:
+        raise IdentityError("damaged", f"the issuer returned something unusable: {error}") from error
     authorities = tuple(others) or identity.authorities
     known = {ca_pin(trusted) for trusted in identity.authorities}
     if not known & {ca_pin(trusted) for trusted in authorities}:
@@ -248,8 +251,8 @@ def _check_returned(
         facts = describe(certificate_pem)
         signer = next((ca for ca in authorities if issued_by(certificate_pem, ca)), None)
         pins = {ca_pin(ca): describe_ca(ca) for ca in authorities}
-    except CertificateError as problem:
-        raise IdentityError("damaged", f"the issuer returned something unusable: {problem}") from problem
+    except CertificateError as error:
+        raise IdentityError("damaged", f"the issuer returned something unusable: {error}") from error
     if pin is not None and pin not in pins:
         raise IdentityError("mismatch", "the issuer's authority is not the one pinned: ask for a new token")
     if signer is None or facts.cluster != describe_ca(signer).cluster or (pin is not None and ca_pin(signer) != pin):
@@ -303,8 +306,8 @@ def _check_folder(folder: Path, directory: Path) -> None:
             f"{directory} has no identity: run `spore init {directory}` to begin a cluster, "
             f"or `spore join TOKEN {directory}` to enter one",
         ) from None
-    except OSError as problem:
-        raise _unreadable(folder, problem) from problem
+    except OSError as error:
+        raise _unreadable(folder, error) from error
 
 
 def _read(folder: Path, directory: Path) -> Identity:
@@ -319,10 +322,10 @@ def _read(folder: Path, directory: Path) -> Identity:
         signing = (
             next((ca for ca in authorities if key_matches(_read_file(folder / CA_KEY), ca)), None) if issuer else ours
         )
-    except CertificateError as problem:
+    except CertificateError as error:
         raise IdentityError(
-            "damaged", f"{folder} is damaged, {problem}: restore it, or run `spore join TOKEN {directory}` anew"
-        ) from problem
+            "damaged", f"{folder} is damaged, {error}: restore it, or run `spore join TOKEN {directory}` anew"
+        ) from error
     if not whole:
         raise IdentityError(
             "mismatch", f"{folder / NODE_KEY} is not the key of {NODE_CERTIFICATE}: restore the right one"
@@ -342,8 +345,8 @@ def _read_file(path: Path) -> bytes:
         return path.read_bytes()
     except FileNotFoundError:
         raise IdentityError("damaged", f"{path} is missing: restore it, or join anew with `spore join`") from None
-    except OSError as problem:
-        raise _unreadable(path, problem) from problem
+    except OSError as error:
+        raise _unreadable(path, error) from error
 
 
 def _unreadable(path: Path, problem: OSError) -> IdentityError:

@@ -13,13 +13,16 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from node.pki.admission import PeerRejectedError, explain_handshake_error
+from protocol.errors import Code, SporeError
 
 ANSWER_BYTES_MAX = 4 << 20  # a hosts file of a thousand hosts is 200 kB
 STEP_SECONDS = 10.0  # for connecting, and for each read
 
 
-class AskError(Exception):
+class IssuerRequestError(SporeError):
     """No answer; the message says why. `distrusted`: somebody answered, and is not the one who should."""
+
+    code = Code.ISSUER_UNAVAILABLE
 
     def __init__(self, message: str, *, distrusted: bool = False) -> None:
         super().__init__(message)
@@ -43,7 +46,7 @@ def ask(
 ) -> Answered:
     """Ask over a connection of its own. `check` sees the peer's certificate before anything is sent to it.
 
-    Raises AskError, with `distrusted` for a certificate that context or check refuse.
+    Raises IssuerRequestError, with `distrusted` for a certificate that context or check refuse.
     """
     host, _, port = address.rpartition(":")
     connection = http.client.HTTPSConnection(host.strip("[]"), int(port), context=context, timeout=seconds)
@@ -56,7 +59,7 @@ def ask(
         response = connection.getresponse()
         answer = response.read(ANSWER_BYTES_MAX + 1)
         if len(answer) > ANSWER_BYTES_MAX:
-            raise AskError(f"{address} answered more than {ANSWER_BYTES_MAX} bytes: that is no issuer")
+            raise IssuerRequestError(f"{address} answered more than {ANSWER_BYTES_MAX} bytes: that is no issuer")
         return Answered(response.status, answer)
 
 
@@ -64,13 +67,13 @@ def ask(
 def _explained(address: str) -> Iterator[None]:
     try:
         yield
-    except (PeerRejectedError, ssl.SSLCertVerificationError) as problem:
-        sentence = explain_handshake_error(problem).sentence
-        raise AskError(f"{address} is not the issuer: {sentence}", distrusted=True) from problem
-    except TimeoutError as problem:
-        raise AskError(f"{address} does not answer") from problem
-    except (ssl.SSLError, ConnectionResetError, BrokenPipeError, http.client.HTTPException) as problem:
-        cause = ConnectionResetError() if isinstance(problem, http.client.HTTPException) else problem
-        raise AskError(f"{address}: {explain_handshake_error(cause).sentence}") from problem
-    except OSError as problem:
-        raise AskError(f"{address} cannot be reached: {problem.strerror or problem}") from problem
+    except (PeerRejectedError, ssl.SSLCertVerificationError) as error:
+        message = explain_handshake_error(error).message
+        raise IssuerRequestError(f"{address} is not the issuer: {message}", distrusted=True) from error
+    except TimeoutError as error:
+        raise IssuerRequestError(f"{address} does not answer") from error
+    except (ssl.SSLError, ConnectionResetError, BrokenPipeError, http.client.HTTPException) as error:
+        cause = ConnectionResetError() if isinstance(error, http.client.HTTPException) else error
+        raise IssuerRequestError(f"{address}: {explain_handshake_error(cause).message}") from error
+    except OSError as error:
+        raise IssuerRequestError(f"{address} cannot be reached: {error.strerror or error}") from error

@@ -6,12 +6,9 @@ import time
 from pathlib import Path
 
 from node.config import HOSTS_FILE_NAME, load_fleet
+from node.config.errors import StartupError
 from node.pki.identity import Identity, IdentityError
 from protocol.fleet import Fleet
-
-
-class StartupError(Exception):
-    """The agent cannot run like this; one sentence says what is wrong and what to do."""
 
 
 def load_node(directory: Path) -> tuple[Identity, Fleet]:
@@ -31,10 +28,10 @@ def shut_out(directory: Path) -> str:
     it."""
     try:
         load_node(directory)
-    except StartupError as problem:
-        return str(problem)
-    except IdentityError as problem:
-        return str(problem) if problem.reason == "expired" else ""
+    except StartupError as error:
+        return str(error)
+    except IdentityError as error:
+        return str(error) if error.reason == "expired" else ""
     except Exception:  # what is wrong besides, `spore agent` says
         return ""
     return ""

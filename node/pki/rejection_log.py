@@ -31,14 +31,14 @@ class RefusalLog:
         self._lock = threading.Lock()
         self._told: dict[tuple[str, str], _Told] = {}
 
-    def refused(self, reason: str, peer: str, sentence: str) -> None:
+    def refused(self, reason: str, peer: str, message: str) -> None:
         """`peer` is an address without its port, or a node: what the same stranger keeps from try to try."""
         suppressed = self._suppressed((reason, peer))
         if suppressed is None:
             return
         more = f" ({suppressed} more like it since the last line)" if suppressed else ""
         level = "info" if reason in _QUIET else "warning"
-        self._report(Report(level, f"refused-{reason}", f"peer {peer}: {sentence}{more}"))
+        self._report(Report(level, f"refused-{reason}", f"peer {peer}: {message}{more}"))
 
     def _suppressed(self, key: tuple[str, str]) -> int | None:
         """How many refusals like this went unsaid, or None when this one is to go unsaid too."""

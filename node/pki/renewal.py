@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.network.listener import WEB_ALPN
 from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateError
 from node.pki.identity import Identity, IdentityError, replace_certificate
-from node.pki.issuer_client import AskError, ask
-from node.pki.tls import IdentityContexts
+from node.pki.issuer_client import IssuerRequestError, ask
+from node.pki.tls import WEB_ALPN, IdentityContexts
+from protocol.errors import Code, SporeError
 
 
-class RenewalFailedError(Exception):
+class RenewalFailedError(SporeError):
     """No issuer renewed our certificate; the message says why for each."""
+
+    code = Code.ISSUER_UNAVAILABLE
 
 
 def renew_certificate(
@@ -36,10 +38,10 @@ def renew_certificate(
         for issuer, address in issuers:
             try:
                 return _take(contexts, _ask_issuer(contexts, issuer, address, csr), now)
-            except (AskError, IdentityError) as problem:
-                problems.append(f"{issuer}: {problem}")
-    except (CertificateError, IdentityError, OSError) as problem:
-        problems.append(str(problem))
+            except (IssuerRequestError, IdentityError) as error:
+                problems.append(f"{issuer}: {error}")
+    except (CertificateError, IdentityError, OSError) as error:
+        problems.append(str(error))
     raise RenewalFailedError("the certificate was not renewed: " + ("; ".join(problems) or "no issuer is known"))
 
 
@@ -48,11 +50,13 @@ def _ask_issuer(contexts: IdentityContexts, issuer: str, address: str, csr: byte
         try:
             contexts.check(certificate, expected_node=issuer)
         except PeerRejectedError as refusal:
-            raise AskError(refusal.message, distrusted=True) from refusal
+            raise IssuerRequestError(refusal.message, distrusted=True) from refusal
 
     answered = ask(address, contexts.client(WEB_ALPN), "POST", "/v1/renew", csr, check=check)
     if answered.status != 200:
-        raise AskError(answered.body[:500].decode(errors="replace").strip() or f"it answered {answered.status}")
+        raise IssuerRequestError(
+            answered.body[:500].decode(errors="replace").strip() or f"it answered {answered.status}"
+        )
     return answered.body
 
 

@@ -10,16 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from node.host.atomic_files import replace_file
-from node.network.listener import WEB_ALPN
 from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateError, key_matches
 from node.pki.identity import CA_KEY, Identity, IdentityError
-from node.pki.issuer_client import AskError, ask
-from node.pki.tls import IdentityContexts
+from node.pki.issuer_client import IssuerRequestError, ask
+from node.pki.tls import WEB_ALPN, IdentityContexts
 
 
 def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[], float]) -> None:
-    """From an issuer to `node`, and to nobody else. Blocks. Raises AskError, IdentityError."""
+    """From an issuer to `node`, and to nobody else. Blocks. Raises IssuerRequestError, IdentityError."""
     if not identity.issuer:
         raise IdentityError("missing", f"{identity.node!r} holds no authority key: run this on an issuer")
     if len(identity.authorities) > 1:
@@ -30,14 +29,16 @@ def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[],
         try:
             contexts.check(certificate, expected_node=node)
         except PeerRejectedError as refusal:
-            raise AskError(refusal.message, distrusted=True) from refusal
+            raise IssuerRequestError(refusal.message, distrusted=True) from refusal
 
     key = (identity.folder / CA_KEY).read_bytes()
     answered = ask(address, contexts.client(WEB_ALPN), "POST", "/v1/authority", key, check=check)
     if answered.status == 404:
-        raise AskError(f"{node} runs an older release, which takes no key: upgrade it first")
+        raise IssuerRequestError(f"{node} runs an older release, which takes no key: upgrade it first")
     if answered.status != 200:
-        raise AskError(answered.body[:500].decode(errors="replace").strip() or f"it answered {answered.status}")
+        raise IssuerRequestError(
+            answered.body[:500].decode(errors="replace").strip() or f"it answered {answered.status}"
+        )
 
 
 def take_key(contexts: IdentityContexts, key_pem: bytes) -> None:
@@ -45,8 +46,8 @@ def take_key(contexts: IdentityContexts, key_pem: bytes) -> None:
     identity = contexts.identity
     try:
         ours = any(key_matches(key_pem, authority) for authority in identity.authorities)
-    except CertificateError as problem:
-        raise IdentityError("damaged", f"what was sent is no key: {problem}") from problem
+    except CertificateError as error:
+        raise IdentityError("damaged", f"what was sent is no key: {error}") from error
     if not ours:
         raise IdentityError("mismatch", "this is not the key of the authority that this node trusts")
     if not identity.issuer:

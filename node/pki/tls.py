@@ -23,6 +23,8 @@ from node.pki.admission import PeerRejectedError, check_peer
 from node.pki.certificates import AUTHORITIES_MAX, CertificateFacts, ca_pin, describe_ca, issued_by, split_pem
 from node.pki.identity import Identity
 
+WEB_ALPN = ("http/1.1",)
+
 JOIN_ALPN = "spore-join"
 _NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL's x509_vfy.h; the ssl module has no name for it
 

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from node.host.atomic_files import FILE_MODE, replace_file
+from protocol.errors import Code, SporeError
 from protocol.names import check_node
 
 TOKEN_PREFIX = "spore1-"  # noqa: S105 - the version of the format, no secret
@@ -46,20 +47,26 @@ BOOK_FILE = "tokens.json"
 _EPHEMERAL_FLAG = 1
 
 
-class TokenError(ValueError):
+class TokenError(SporeError, ValueError):
     """A token that cannot be read or made; the message says what to do."""
 
+    code = Code.TOKEN_INVALID
 
-class TokenRejectedError(Exception):
+
+class TokenRejectedError(SporeError):
     """A join that is not granted. `reason` is one of unknown, wrong_secret, expired, used_up, unlisted."""
+
+    code = Code.TOKEN_INVALID
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
         self.reason = reason
 
 
-class TokenStoreDamagedError(Exception):
+class TokenStoreDamagedError(SporeError):
     """The book cannot be read; nothing is granted until an operator has looked."""
+
+    code = Code.DATA_DAMAGED
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +112,8 @@ def parse_token(text: str) -> Token:
         for address in token.addresses:
             check_address(address)
         check_node(token.issuer)
-    except (binascii.Error, struct.error, UnicodeError, ValueError) as problem:
-        raise TokenError("the token is cut or damaged: copy the whole word again, or make a new one") from problem
+    except (binascii.Error, struct.error, UnicodeError, ValueError) as error:
+        raise TokenError("the token is cut or damaged: copy the whole word again, or make a new one") from error
     return token
 
 
@@ -250,10 +257,10 @@ class TokenStore:
             return {token_id: _entry(fields) for token_id, fields in written["tokens"].items()}
         except FileNotFoundError:
             return {}
-        except (ValueError, TypeError, KeyError, AttributeError) as problem:
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise TokenStoreDamagedError(
                 f"{self._path} is damaged: remove it and make new tokens with `spore token`"
-            ) from problem
+            ) from error
 
     def _write(self, entries: dict[str, _Entry]) -> None:
         tokens = {token_id: asdict(entry) for token_id, entry in entries.items()}

@@ -86,8 +86,8 @@ class Aws:
         lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_SECONDS)}
         try:
             answer = self.metadata.ask("PUT", TOKEN_PATH, lifetime, ASK_SECONDS_MAX)
-        except SourceError as problem:
-            raise SourceError(f"{problem}; {HOP_LIMIT}") from problem
+        except SourceError as error:
+            raise SourceError(f"{error}; {HOP_LIMIT}") from error
         if answer.status != 200 or not answer.text:
             raise SourceError(f"AWS gave no token: it answered {answer.status}")
         return answer.text

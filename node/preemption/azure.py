@@ -57,8 +57,8 @@ class Azure:
         try:
             events = json.loads(answer.text)["Events"]
             ours = [event for event in events if event["EventType"] in ENDS and self._name in event["Resources"]]
-        except (ValueError, KeyError, TypeError) as problem:
-            raise SourceError("the scheduled events of Azure cannot be read") from problem
+        except (ValueError, KeyError, TypeError) as error:
+            raise SourceError("the scheduled events of Azure cannot be read") from error
         self._at = {_key(event): self._time(event) for event in ours}
         first = min(ours, key=lambda event: self._at[_key(event)], default=None)
         if first is None:

@@ -61,8 +61,8 @@ class FileHook:
         except FileNotFoundError:
             self._hook = None  # removed again: the notice is withdrawn
             return Seen()
-        except OSError as problem:
-            raise SourceError(f"the notice file {self.path} cannot be read: {problem.strerror}") from problem
+        except OSError as error:
+            raise SourceError(f"the notice file {self.path} cannot be read: {error.strerror}") from error
         self._hook = self._hook or _Hook(self.seconds, self.clock)
         return Seen(self._hook.coming(line, f"{self.path} says that this machine will be taken away"))
 
@@ -88,8 +88,8 @@ class CommandHook:
                 timeout=COMMAND_SECONDS_MAX,
                 check=False,
             )
-        except (OSError, subprocess.TimeoutExpired) as problem:
-            raise SourceError(f"the notice command did not end: {problem}"[:300]) from problem
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise SourceError(f"the notice command did not end: {error}"[:300]) from error
         if done.returncode == NOT_COMING:
             self._hook = None
             return Seen()

@@ -38,7 +38,7 @@ class Metadata:
                 raise SourceError(f"{self.url}{path} answered with more than {ANSWER_BYTES_MAX} bytes")
             names = {name.lower(): value for name, value in answer.getheaders()}
             return Answer(answer.status, names, body.decode(errors="replace"))
-        except (OSError, HTTPException, ValueError) as problem:
-            raise SourceError(f"{self.url}{path} did not answer: {str(problem) or type(problem).__name__}") from problem
+        except (OSError, HTTPException, ValueError) as error:
+            raise SourceError(f"{self.url}{path} did not answer: {str(error) or type(error).__name__}") from error
         finally:
             connection.close()

@@ -92,9 +92,9 @@ class NoticePoller:
             pause = source.interval_seconds
             try:
                 latest = source.look()
-            except SourceError as problem:
+            except SourceError as error:
                 pause = max(pause, TROUBLE_SECONDS)
-                self._report_change(name, str(problem))
+                self._report_change(name, str(error))
             else:
                 self._report_change(name, "")
                 self._hand_over(name, seen, latest)

@@ -6,9 +6,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 
+from protocol.errors import Code, SporeError
 
-class SourceError(Exception):
+
+class SourceError(SporeError):
     """A source could not be read; one sentence. It is asked again."""
+
+    code = Code.METADATA_UNAVAILABLE
 
 
 @dataclass(frozen=True, slots=True)

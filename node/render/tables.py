@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import click
 
-from node.cli.options import WIDE
+from node.render import WIDE
 
 GAP = "  "
 NOTHING = "—"

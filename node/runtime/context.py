@@ -17,7 +17,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from node.agent.store_monitor import StoreMonitor
 from node.bulk.breakers import CircuitBreakers
 from node.bulk.server import BulkServer
 from node.bulk.throttle import Throttle
@@ -34,6 +33,7 @@ from node.pki.tokens import BOOK_FILE, TokenStore
 from node.runtime.event_log import Journal
 from node.runtime.group_commit import GroupCommitter
 from node.runtime.manifest_health import Unreadable
+from node.runtime.store_monitor import StoreMonitor
 from node.runtime.wal_index import PendingEntries
 from node.transports.relay_server import RelayServer
 from protocol import effects as f
@@ -77,7 +77,7 @@ class AgentContext:
     throttle: Throttle
     bulk: BulkServer
     transfers: Transfers
-    desk: RelayServer
+    relay_server: RelayServer
     sessions: Sessions
     listener: Listener
     perform: Callable[[f.Effect], None]
@@ -141,13 +141,13 @@ class AgentContext:
             self.guards.on_sign_of_life(event.peer)
         try:
             effects = self.core.handle(event, self.now_ms())
-        except sqlite3.Error as problem:
-            self.unreadable.failed(problem, time.monotonic())
-            self._fault(f"the core failed at {type(event).__name__}", problem)
-            self.halt(f"the disk of this node cannot be read: {problem}; check it, then try again")
+        except sqlite3.Error as error:
+            self.unreadable.failed(error, time.monotonic())
+            self._fault(f"the core failed at {type(event).__name__}", error)
+            self.halt(f"the disk of this node cannot be read: {error}; check it, then try again")
             return
-        except Exception as problem:
-            self._fault(f"the core failed at {type(event).__name__}", problem)
+        except Exception as error:
+            self._fault(f"the core failed at {type(event).__name__}", error)
             self.halt(INTERNAL_ERROR)
             return
         if isinstance(event, e.Timer):
@@ -155,8 +155,8 @@ class AgentContext:
         for effect in effects:
             try:
                 self.perform(effect)
-            except Exception as problem:
-                self._fault(f"the effect {type(effect).__name__} was not performed", problem)
+            except Exception as error:
+                self._fault(f"the effect {type(effect).__name__} was not performed", error)
                 self.halt(INTERNAL_ERROR)
             if self.halted:
                 return
@@ -269,8 +269,8 @@ class AgentContext:
             try:
                 await work(*arguments)
                 return
-            except MAY_PASS as problem:
-                why = f"{work.__name__} failed ({problem}) and is begun anew in {AGAIN_SECONDS:g} s"
+            except MAY_PASS as error:
+                why = f"{work.__name__} failed ({error}) and is begun anew in {AGAIN_SECONDS:g} s"
                 self.report(Report("warning", "tried_again", why))
             await asyncio.sleep(AGAIN_SECONDS)
 
@@ -291,8 +291,8 @@ class AgentContext:
 
     # --- peers ---
 
-    def on_wrong_bytes(self, peer: str, digest: bytes, sentence: str) -> None:
-        self.report_from_thread(Report("error", "wrong_bytes", f"{peer}: {sentence} ({digest.hex()[:12]})"))
+    def on_wrong_bytes(self, peer: str, digest: bytes, message: str) -> None:
+        self.report_from_thread(Report("error", "wrong_bytes", f"{peer}: {message} ({digest.hex()[:12]})"))
 
     def address_of(self, peer: NodeId) -> str | None:
         """Where a peer can be dialled: what it says of itself now, else the hosts file."""
@@ -308,9 +308,9 @@ class AgentContext:
             identity = await self.in_thread(
                 lambda: renew_certificate(self.contexts, known, now=time.time(), marked=marked)
             )
-        except RenewalFailedError as problem:
-            self.report(Report("error", "not_renewed", str(problem)))
-            return str(problem)
+        except RenewalFailedError as error:
+            self.report(Report("error", "not_renewed", str(error)))
+            return str(error)
         self.report(Report("info", "renewed", f"the certificate was renewed: {identity.facts}"))
         self.post(e.Declare(0, renewed_name(self.node), (("authorities", known_authorities(identity)),)))
         return ""

@@ -139,8 +139,8 @@ class GroupCommitter:
                 refused = (await self.manifest.apply(batches)).quarantined
         except asyncio.CancelledError:
             raise
-        except Exception as problem:  # whatever it is: nothing of this group is durable, and the next one is tried
-            self._fail(group, logs, ids, problem)
+        except Exception as error:  # whatever it is: nothing of this group is durable, and the next one is tried
+            self._fail(group, logs, ids, error)
             return
         finally:
             self._ended += len(group)
@@ -149,8 +149,8 @@ class GroupCommitter:
             self._rows -= sum(map(_row_count, batches))
         self.groups += 1
         self.effects += len(group)
-        for sentence in refused:
-            self.report(Report("error", "row_quarantined", sentence))
+        for message in refused:
+            self.report(Report("error", "row_quarantined", message))
         if group:
             self.post(Durable(group[-1].seq, refused=bool(refused)))
             self.on_committed(batches)

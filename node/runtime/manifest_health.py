@@ -47,8 +47,8 @@ class Unreadable:
         try:
             async with asyncio.timeout(LOOK_SECONDS_MAX):
                 await asyncio.to_thread(_read, self.folder / "manifest.db")
-        except (sqlite3.Error, TimeoutError) as problem:
-            self.failed(problem, time.monotonic())
+        except (sqlite3.Error, TimeoutError) as error:
+            self.failed(error, time.monotonic())
 
     async def readable(self) -> bool:
         """Whether the manifest can be read now."""

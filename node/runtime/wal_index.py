@@ -78,8 +78,8 @@ class PendingEntries:
                 source = decode_entry(found[0]).source
             except WalEntryNotLiveError:
                 continue  # released since
-            except (WalDamagedError, EntryUnreadableError, OSError) as problem:
-                trouble = str(problem)
+            except (WalDamagedError, EntryUnreadableError, OSError) as error:
+                trouble = str(error)
                 continue
             if isinstance(source, Inline):
                 if len(found) > 1:

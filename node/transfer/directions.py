@@ -12,7 +12,7 @@ from itertools import chain, islice
 from node.mirror.endpoint.access import READ, WRITE, Access
 from node.mirror.endpoint.disk import sync_all
 from node.objectstore.bucket import Bucket
-from node.objectstore.values import Denied, Info
+from node.objectstore.values import BucketDeniedError, Info
 from node.transfer import upload_dir
 from node.transfer.download_dir import Spot, problem_of
 from node.transfer.file_copy import Down, Move, Up
@@ -78,7 +78,7 @@ class FromFolder(Way):
         entries, folder = self.entries(), self.bucket.location.folder
         first = list(islice(entries, ASKED_MAX + 1))
         objects, listed, there = self.bucket.objects(folder), False, None
-        with suppress(Denied):  # who may only write
+        with suppress(BucketDeniedError):  # who may only write
             if len(first) > ASKED_MAX:
                 there, listed = next(objects, None), True
         for entry in chain(first, entries):
@@ -130,8 +130,8 @@ class ToFolder(Way):
         try:
             if not order.dry:
                 os.makedirs(self._root, exist_ok=True)
-        except OSError as problem:
-            raise Refusal(f"{self._root} cannot be made a folder: {problem.strerror}") from None
+        except OSError as error:
+            raise Refusal(f"{self._root} cannot be made a folder: {error.strerror}") from None
         self.view = upload_dir.view_of(self._root)
 
     def _one_object(self) -> Info | None:
@@ -139,8 +139,8 @@ class ToFolder(Way):
         location, denied = self.bucket.location, None
         try:
             one = self.bucket.stat(location.prefix) if location.prefix != location.folder else None
-        except Denied as problem:  # who may read only below it
-            one, denied = None, problem
+        except BucketDeniedError as error:  # who may read only below it
+            one, denied = None, error
         if one is not None and one.size:
             return one
         if next(self.bucket.objects(location.folder), None) is not None:

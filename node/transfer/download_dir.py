@@ -152,8 +152,8 @@ class Spot:
             name = stem if number == 1 else f"{stem}-{number}"
             try:
                 os.link(self.name, name, follow_symlinks=False, **here)
-            except OSError as problem:
-                if problem.errno == errno.EEXIST:
+            except OSError as error:
+                if error.errno == errno.EEXIST:
                     continue
                 os.rename(self.name, name, **here)
             break

@@ -13,7 +13,7 @@ from node.objectstore.bucket import Bucket
 from node.objectstore.comparison import has_md5, is_same, summed
 from node.objectstore.session import PIECE_BYTES
 from node.objectstore.uploads import VERSION, PartedUpload, ranges, upload
-from node.objectstore.values import Conflict, Denied, Info, Missing, Source
+from node.objectstore.values import BucketDeniedError, Conflict, Info, Missing, Source
 from node.transfer.download_dir import FOLDER_FLAGS, Spot, stamp_ns
 from node.transfer.jobs import Refusal
 from node.transfer.partition import Entry
@@ -75,7 +75,7 @@ class Up:
 
     def is_there(self) -> bool:
         if not self._known:
-            with suppress(Denied):  # who may only write
+            with suppress(BucketDeniedError):  # who may only write
                 self._there = self._bucket.stat(self._key)
         self._known = False
         if self._there is not None and is_same(self._bucket, self._there, self._source, self._source.version):

@@ -16,7 +16,7 @@ import zlib
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from node.ipc.interface import ApiError
+from node.ipc.errors import ApiError
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 from protocol.values import Record

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, NamedTuple, Self
 
 from node.objectstore.locations import is_url
+from protocol.errors import Code, SporeError
 
 NODE_MARK = "{node}"  # in either address: the name of the node that does the work
 EVERYTHING = ""  # as the name of a failure: whatever was not reached
@@ -19,8 +20,10 @@ FAILURES_MAX = 100_000  # that are kept by name: 20 MB
 JOINED, READY, MOVING, SENT, CLOSED, OVER, FAILED = "joined", "ready", "moving", "sent", "closed", "over", "failed"
 
 
-class Refusal(Exception):
+class Refusal(SporeError):
     """A file, or the whole transfer, cannot be moved; the sentence says why."""
+
+    code = Code.INVALID_REQUEST
 
 
 class Failure(NamedTuple):
@@ -91,8 +94,8 @@ class Order:
         try:
             given: Any = {name: tuple(value) if isinstance(value, list) else value for name, value in said.items()}
             order = cls(**given)
-        except (TypeError, AttributeError) as problem:
-            raise ValueError(problem) from None
+        except (TypeError, AttributeError) as error:
+            raise ValueError(error) from None
         if not (_is_like(order, blank) and _are(str, order.nodes + order.only) and _are(int, order.rates)):
             raise ValueError("a field has another type")
         if not 1 <= order.streams <= STREAMS_MAX:
@@ -132,8 +135,8 @@ class State:
             state = cls(**{each.name: said[each.name] for each in fields(cls) if each.name in said})
             state.chunks = [Chunk(*map(int, chunk[: len(Chunk._fields)])) for chunk in state.chunks]
             state.failures = [Failure(*map(str, failure[: len(Failure._fields)])) for failure in state.failures]
-        except (TypeError, KeyError) as problem:
-            raise ValueError(problem) from None
+        except (TypeError, KeyError) as error:
+            raise ValueError(error) from None
         if not (_is_like(state, cls()) and _are(str, state.team + state.kept)):
             raise ValueError("a field has another type")
         return state

@@ -56,9 +56,9 @@ def run(way: Way, node: str, state: State) -> Exception | None:
     try:
         work.send()
         state.failures = work.close()
-    except PROBLEMS as problem:
-        state.failures = [*work.failures(), Failure(EVERYTHING, reason(problem), node)]
-        return problem
+    except PROBLEMS as error:
+        state.failures = [*work.failures(), Failure(EVERYTHING, reason(error), node)]
+        return error
     finally:
         work.end()
     return None
@@ -70,6 +70,6 @@ def download(location: Location, folder: Path, overwrite: bool = False) -> list[
     try:
         with prepared(order, "", location, of_this_login(), None) as way:
             run(way, "", state)
-    except PROBLEMS as problem:
-        return [Failure(EVERYTHING, reason(problem))]
+    except PROBLEMS as error:
+        return [Failure(EVERYTHING, reason(error))]
     return state.failures

@@ -5,14 +5,12 @@ Neither credentials nor endpoints travel: an endpoint of the asker's choice woul
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
 
+from node.objectstore.configured import configured_buckets, with_settings
 from node.objectstore.locations import Location, is_url, read_location
 from node.transfer.jobs import Refusal
-from protocol.fleet import ExternalStorage, Routing
-from protocol.placement.prices import Site, bucket_site
+from protocol.fleet import Routing
 
 
 def allowed(routing: Routing, url: str, writes: bool) -> Location:
@@ -21,7 +19,7 @@ def allowed(routing: Routing, url: str, writes: bool) -> Location:
     Buckets in `allowed_paths` are as folders there. Those of `allowed_external_storage` may be read.
     """
     wanted = read_location(url)
-    rights = [(storage, False) for storage, _ in _storages(routing)]
+    rights = [(storage, False) for storage, _ in configured_buckets(routing)]
     for path, writable in routing.allowed_paths:
         with suppress(ValueError):
             rights += [(read_location(path), writable)] if is_url(path) else []
@@ -33,24 +31,3 @@ def allowed(routing: Routing, url: str, writes: bool) -> Location:
     if writes and (max(around)[1] or inside):
         raise Refusal(f"{wanted} may only be read, in whole or in part: it is not `writable` in `allowed_paths`")
     return with_settings(routing, wanted)
-
-
-def with_settings(routing: Routing, location: Location) -> Location:
-    known = _storage_of(routing, location)
-    return location if known is None else replace(known[0], prefix=location.prefix)
-
-
-def site_of_bucket(routing: Routing, location: Location) -> Site:
-    known = _storage_of(routing, location)
-    return bucket_site(str(location), location.endpoint, location.region, known[1].provider if known else "")
-
-
-def _storage_of(routing: Routing, location: Location) -> tuple[Location, ExternalStorage] | None:
-    same = [pair for pair in _storages(routing) if replace(pair[0], prefix="").holds(location)]
-    return max(same, key=lambda pair: pair[0].holds(location), default=None)
-
-
-def _storages(routing: Routing) -> Iterator[tuple[Location, ExternalStorage]]:
-    for storage in routing.allowed_external_storage:
-        if storage.url:
-            yield read_location(storage.url, storage.endpoint, storage.region, storage.profile), storage

@@ -50,8 +50,8 @@ class Line:
 def another(directory: Path) -> Line:
     try:
         return Line(directory)
-    except CommandError as problem:
-        raise Broken(problem.sentence) from None
+    except CommandError as error:
+        raise Broken(error.message) from None
 
 
 class Pace:

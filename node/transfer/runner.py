@@ -15,7 +15,7 @@ from functools import partial
 
 from node.mirror.endpoint.channel import Broken, Refused, reason
 from node.objectstore.uploads import PART_BYTES, WHOLE_BYTES_MAX, ranges
-from node.objectstore.values import BucketError, Denied, Missing, Stopped, Unavailable, Unusable
+from node.objectstore.values import BucketDeniedError, BucketError, BucketUnusableError, Missing, Stopped, Unavailable
 from node.transfer.directions import Way
 from node.transfer.file_copy import Move
 from node.transfer.jobs import FAILURES_MAX, Chunk, Failure, Refusal, State, the_rest
@@ -119,8 +119,8 @@ class Pass:
                     finally:
                         if is_large:
                             large.release()
-            except BaseException as problem:
-                self._give_up(problem)
+            except BaseException as error:
+                self._give_up(error)
 
         count = self._streams * FILES_A_STREAM
         threads = [threading.Thread(target=work, name="file", daemon=True) for _ in range(count)]
@@ -275,9 +275,9 @@ class Pass:
     def _fail(self, entry: Entry, problem: Exception, listed: bool) -> None:
         with self._lock:
             self._silences += isinstance(problem, Unavailable)
-            self._denials += isinstance(problem, Denied) and not self._successes
+            self._denials += isinstance(problem, BucketDeniedError) and not self._successes
             hopeless = self._silences >= SILENCES_MAX or self._denials >= DENIALS_MAX
-            if hopeless or isinstance(problem, Unusable | Stopped | Broken):
+            if hopeless or isinstance(problem, BucketUnusableError | Stopped | Broken):
                 self._give_up(problem)
             elif listed:
                 self._state.failed += 1

@@ -14,9 +14,9 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from node.ipc.interface import ApiError
+from node.host.interpreter import python_running
+from node.ipc.errors import ApiError
 from node.mirror.permissions import access_of
-from node.mirror.registry import python_running
 from node.transfer.jobs import FAILED, OVER, Order, Refusal, State
 from node.transfer.permissions import allowed
 from node.transfer.state_records import states_of, tell
@@ -62,10 +62,10 @@ class JobSupervisor:
         self._workers += 1
         try:
             await self._keep_working(place, order)
-        except (Refusal, ValueError, OSError) as problem:
-            context.report(Report("warning", "transfer_refused", f"the transfer of {order.who} ends here: {problem}"))
+        except (Refusal, ValueError, OSError) as error:
+            context.report(Report("warning", "transfer_refused", f"the transfer of {order.who} ends here: {error}"))
             own = self._own(place, order)
-            own.phase, own.trouble = FAILED, str(problem)
+            own.phase, own.trouble = FAILED, str(error)
             with suppress(ApiError):
                 await tell(context, place, own)
         finally:

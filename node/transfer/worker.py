@@ -56,8 +56,8 @@ class Worker:
                 self._wait(lambda: self._node in self._standing.states and not self._standing.silent(), until)
                 while not self._round(way):
                     pass
-        except PROBLEMS as problem:
-            self.state.phase, self.state.trouble = FAILED, reason(problem)
+        except PROBLEMS as error:
+            self.state.phase, self.state.trouble = FAILED, reason(error)
         self._tell()
 
     def _round(self, way: Way) -> bool:
@@ -133,8 +133,8 @@ class Worker:
         def guarded() -> None:
             try:
                 step()
-            except BaseException as problem:
-                problems.append(problem)
+            except BaseException as error:
+                problems.append(error)
 
         thread = threading.Thread(target=guarded, name="pass", daemon=True)
         thread.start()

@@ -54,10 +54,10 @@ class Aria2:
             with scratch_for(kit, order) as scratch:
                 self._download(order, nodes, scratch)
                 return absorb(kit, order, scratch)
-        except ProgramFailedError as problem:
-            return sentence_of(problem)
-        except (ScratchRejectedError, StoreError, OSError) as problem:
-            return sentence_of(problem)
+        except ProgramFailedError as error:
+            return sentence_of(error)
+        except (ScratchRejectedError, StoreError, OSError) as error:
+            return sentence_of(error)
 
     def _download(self, order: Order, nodes: tuple[NodeId, ...], scratch: Scratch) -> None:
         """Fetch the file. Raises ProgramFailedError."""
@@ -139,8 +139,8 @@ class _Rpc:
                 connection.request("POST", "/jsonrpc", body, {"Content-Type": "application/json"})
                 answer = json.loads(connection.getresponse().read(1 << 20))
             return answer["result"]
-        except (OSError, ValueError, http.client.HTTPException) as problem:
-            raise ProgramFailedError(f"aria2c does not answer: {problem}") from problem
+        except (OSError, ValueError, http.client.HTTPException) as error:
+            raise ProgramFailedError(f"aria2c does not answer: {error}") from error
         except (KeyError, TypeError):
             raise ProgramFailedError(f"aria2c refused {method}: {sentence_of(answer)}") from None
 

@@ -15,6 +15,7 @@ from node.bulk.fetcher import Fetcher
 from node.bulk.progress import CONNECTING
 from node.bulk.stream import StreamBrokenError, sentence_of
 from node.transports.base import Order, TransportContext
+from protocol.errors import Code, SporeError
 from protocol.values import NodeId
 
 ASK_SECONDS = 0.5  # between questions how far the carrier is
@@ -22,8 +23,10 @@ STALL_SECONDS = 60.0  # without news of more bytes from the carrier
 _ANSWER_BYTES_MAX = 4_096
 
 
-class RelayRejectedError(Exception):
+class RelayRejectedError(SporeError):
     """The carrier does not bring it; the message is its sentence."""
+
+    code = Code.PEER_REJECTED
 
 
 class Relay:
@@ -53,9 +56,9 @@ class Relay:
             if not why:
                 self._ask(order, node, done=True)
             return why
-        except (StreamBrokenError, RelayRejectedError) as problem:
+        except (StreamBrokenError, RelayRejectedError) as error:
             order.job.go_on()
-            return sentence_of(problem)
+            return sentence_of(error)
 
     def _until_there(self, order: Order, node: NodeId) -> None:
         """Until the carrier has it. Raises RelayRejectedError, StreamBrokenError."""
@@ -100,5 +103,5 @@ def _answer(connection: Connection, path: str) -> dict[str, object]:
     try:
         told = json.loads(body)
         return dict(told)
-    except (ValueError, TypeError) as problem:
-        raise StreamBrokenError(f"{connection.peer} answered in a way that is not understood: {problem}") from problem
+    except (ValueError, TypeError) as error:
+        raise StreamBrokenError(f"{connection.peer} answered in a way that is not understood: {error}") from error

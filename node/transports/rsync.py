@@ -60,11 +60,11 @@ class Rsync:
                 self._pull(order, loan, scratch)
                 self._guards.succeeded(node, RSYNC)
                 return self._judged(order, node, absorb(self._kit, order, scratch))
-        except (ProgramFailedError, ValueError) as problem:
-            self._guards.failed(node, RSYNC, sentence_of(problem))
-            return f"{node} over rsync: {problem}"
-        except (ScratchRejectedError, StoreError, OSError) as problem:
-            return sentence_of(problem)
+        except (ProgramFailedError, ValueError) as error:
+            self._guards.failed(node, RSYNC, sentence_of(error))
+            return f"{node} over rsync: {error}"
+        except (ScratchRejectedError, StoreError, OSError) as error:
+            return sentence_of(error)
 
     def _judged(self, order: Order, node: NodeId, why: str) -> str:
         """What came and was not what its digest says is told of, as for every source."""
@@ -87,18 +87,16 @@ class Rsync:
                 raise ValueError(f"{node} lends another file than the one asked for")
             self._learn_list(order, rows[1:])
             return loan
-        except (KeyError, TypeError, json.JSONDecodeError) as problem:
-            raise ProgramFailedError(
-                f"{node} answered `lend` in a way that is not understood: {problem!r}"
-            ) from problem
+        except (KeyError, TypeError, json.JSONDecodeError) as error:
+            raise ProgramFailedError(f"{node} answered `lend` in a way that is not understood: {error!r}") from error
 
     def _learn_list(self, order: Order, rows: list[dict[str, Any]]) -> None:
         partial = self._kit.blobstore.partial(order.record)
         try:
             if not partial.leaves_known and order.record.size > CHUNK_BYTES:
                 partial.set_leaves(split_leaves(b"".join(bytes.fromhex(row["leaves"]) for row in rows)))
-        except WrongBytesError as problem:
-            raise ProgramFailedError(f"the chunk list that came over SSH is wrong: {problem}") from problem
+        except WrongBytesError as error:
+            raise ProgramFailedError(f"the chunk list that came over SSH is wrong: {error}") from error
         finally:
             partial.close()
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from node.bulk.throttle import Throttle
 from protocol.chunks import LIST_PAGE_CHUNKS
+from protocol.errors import Code, SporeError
 from protocol.fleet import Priority
 from protocol.values import Digest
 from storage.blobstore.blobs import FileBlob, InlineBlob, whole, write_blob
@@ -26,8 +27,10 @@ LENT_SECONDS = 86_400.0  # a link is kept this long: a slow link and a large fil
 SHARES: dict[Priority, float] = {"low": 0.1, "normal": 0.25, "high": 0.5, "critical": 0.8}  # of what is not lent yet
 
 
-class NothingToExportError(Exception):
+class NothingToExportError(SporeError):
     """These bytes are not here; the message is a sentence."""
+
+    code = Code.NOT_FOUND
 
 
 class RsyncExporter:
@@ -44,8 +47,8 @@ class RsyncExporter:
         try:
             path, size = self._lent(digest)
             leaves = self._blobstore.leaves(digest) or ()
-        except (StoreError, OSError) as problem:
-            raise NothingToExportError(f"{digest.hex()} cannot be lent: {problem}") from problem
+        except (StoreError, OSError) as error:
+            raise NothingToExportError(f"{digest.hex()} cannot be lent: {error}") from error
         rate = self._throttle.lend(SHARES[priority], size)
         yield {"path": str(path), "size": size, "bytes_per_second": None if rate is None else round(rate)}
         for first in range(0, len(leaves), LIST_PAGE_CHUNKS):

@@ -21,6 +21,7 @@ from node.bulk.progress import DISK
 from node.bulk.stream import sentence_of
 from node.transports.base import Order, TransportContext
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_digest, chunk_length
+from protocol.errors import Code, SporeError
 from protocol.values import ChunkRange, Digest
 from storage.blobstore.partials import ChunkedPartial, Partial
 from storage.blobstore.staged_bytes import StagedBytes
@@ -30,8 +31,10 @@ from storage.files import FileLayer
 FILE = "content"
 
 
-class ScratchRejectedError(Exception):
+class ScratchRejectedError(SporeError):
     """There is no place for what a program would write; the message is a sentence."""
+
+    code = Code.IO_ERROR
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,8 +79,8 @@ def _owned(folder: Path) -> Iterator[Scratch]:
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
-    except OSError as problem:
-        raise ScratchRejectedError(f"{folder} cannot be made: {problem.strerror or problem}") from problem
+    except OSError as error:
+        raise ScratchRejectedError(f"{folder} cannot be made: {error.strerror or error}") from error
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -149,8 +152,8 @@ def absorb(kit: TransportContext, order: Order, scratch: Scratch) -> str:
             return (
                 _absorb_small(kit, order, source) if order.record.size <= CHUNK_BYTES else _absorb(kit, order, source)
             )
-    except (StoreError, OSError) as problem:
-        return sentence_of(problem)
+    except (StoreError, OSError) as error:
+        return sentence_of(error)
 
 
 @contextlib.contextmanager

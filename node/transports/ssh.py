@@ -42,8 +42,8 @@ def why_not(host: Host, folder: Path) -> str:
         return "its SSH entry has no host_key to pin"
     try:
         reach(host, folder)
-    except ValueError as problem:
-        return str(problem)
+    except ValueError as error:
+        return str(error)
     return ""
 
 

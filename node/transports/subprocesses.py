@@ -18,14 +18,17 @@ from pathlib import Path
 
 from node.bulk.client import Job
 from node.bulk.stream import sentence_of
+from protocol.errors import Code, SporeError
 
 OUTPUT_BYTES_MAX = 8 << 20  # of an answer that is read whole: chunk lists of 100 GB are 3.2 MB, 6.4 in hexadecimal
 KILL_SECONDS = 2.0  # between the polite signal and the other one
 LOOK_SECONDS = 0.2  # between looks at how far a program is
 
 
-class ProgramFailedError(Exception):
+class ProgramFailedError(SporeError):
     """A program ended badly, or did not end; the message is a sentence with its last words."""
+
+    code = Code.PROGRAM_FAILED
 
 
 class Program:
@@ -48,8 +51,8 @@ class Program:
                 start_new_session=True,
                 close_fds=True,
             )
-        except OSError as problem:
-            raise ProgramFailedError(f"{self.name} cannot be started: {problem.strerror or problem}") from problem
+        except OSError as error:
+            raise ProgramFailedError(f"{self.name} cannot be started: {error.strerror or error}") from error
         self._reader = threading.Thread(target=self._read, name=f"{self.name}-output", daemon=True)
         self._reader.start()
 

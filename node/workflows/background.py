@@ -25,10 +25,10 @@ def agent_at(directory: Path) -> None:
     """Return once an agent answers there. Raises NoAgent."""
     try:
         Client(directory).close()
-    except NoAgent as problem:
+    except NoAgent as error:
         if not is_laptop(directory):
             raise
-        _await(directory, None if isinstance(problem, AgentStartingError) else _spawn(directory), PEERS_SECONDS)
+        _await(directory, None if isinstance(error, AgentStartingError) else _spawn(directory), PEERS_SECONDS)
 
 
 def start(directory: Path, peers_seconds: float) -> int:
@@ -49,7 +49,7 @@ def started_here(directory: Path, process: int) -> bool:
 def _spawn(directory: Path) -> int:
     import subprocess
 
-    from node.mirror.registry import python_running
+    from node.host.interpreter import python_running
 
     command = [*python_running("node.cli"), "agent", str(directory.absolute())]
     with open(os.open(directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as log:

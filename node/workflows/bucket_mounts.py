@@ -13,50 +13,18 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import NamedTuple
 
 from node.config import ConfigError, load_fleet
 from node.mirror.endpoint.access import is_ours
-from node.mirror.endpoint.channel import Broken, Refused
+from node.mirror.endpoint.channel import Broken
+from node.mirror.task_files import COPY, BucketMount, UnsupportedMountError
 from node.objectstore.configured import location_of
-from node.objectstore.locations import Location, is_url, read_location
+from node.objectstore.locations import Location
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError
 from protocol.fleet import matches_any
 
-COPY, MODES = "COPY", ("MOUNT", "MOUNT_CACHED", "COPY")
-SCHEME_OF_STORE = {"s3": "s3", "gcs": "gs", "azure": "az"}
 RULES = ".skyignore"
-
-
-class LeftOut(Exception):
-    """A mount that cannot be served; what to do about it."""
-
-
-class BucketMount(NamedTuple):
-    """`url` has no scheme where the task leaves the store open. `exists`: the task names it as a source."""
-
-    url: str
-    mode: str = COPY
-    exists: bool = True
-
-
-def read_mount(said: object, filled: Callable[[str], str], where: str) -> str | BucketMount | None:
-    """A path on this machine, or a bucket; None of a volume, and of a store that spore does not know. `filled` puts in
-    the task's variables. Raises Refused."""
-    entry = said if isinstance(said, dict) else {"source": said, "mode": COPY}
-    source, name, store, mode = (filled(str(entry.get(key) or "")) for key in ("source", "name", "store", "mode"))
-    if isinstance(entry.get("source"), list) or (store and store.lower() not in SCHEME_OF_STORE):
-        return None
-    if mode and mode.upper() not in MODES:
-        raise Refused(f"{where}: the mode is one of {', '.join(MODES)}, not {mode[:40]!r}")
-    if is_url(source):
-        with suppress(ValueError):
-            return BucketMount(str(read_location(source)), mode.upper() or MODES[0])
-        return None
-    if name and not source:
-        return BucketMount(f"{SCHEME_OF_STORE.get(store.lower(), '')}://{name}", MODES[0], exists=False)
-    return source or None
 
 
 class BucketMounts:
@@ -66,13 +34,14 @@ class BucketMounts:
         self._hosts, self._directory, self._dry, self._note = tuple(hosts), directory, dry, note
 
     def source(self, mount: BucketMount, place: str) -> str | None:
-        """What is to be mirrored to this place; None where nothing is. Raises LeftOut, Refused and Broken."""
+        """What is to be mirrored to this place; None where nothing is. Raises UnsupportedMountError, Refused and
+        Broken."""
         if mount.mode != COPY and (url := self._written_to(mount, place)):
             self._note(f"what jobs write in {place} goes to {url}; `spore adopt {url}` brings back what is there")
             return None
         add = f"add {_entry(mount, place)} to `allowed_external_storage` in the hosts file"
         if not mount.exists:
-            raise LeftOut(f"for what jobs write there to go to the bucket, {add}")
+            raise UnsupportedMountError(f"for what jobs write there to go to the bucket, {add}")
         if mount.mode != COPY:
             self._note(f"{place} is a copy, not a mount; if jobs write there, {add} instead")
         if self._dry:
@@ -124,8 +93,8 @@ def _listed(location: Location) -> tuple[set[str], str]:
             one = bucket.stat(location.prefix) if location.prefix != location.folder else None
             below = () if one and one.size else bucket.objects(location.folder)
             names = {each.key.removeprefix(location.folder) for each in below}
-    except BucketError as problem:
-        raise Broken(str(problem)) from None
+    except BucketError as error:
+        raise Broken(str(error)) from None
     single = "" if names else location.prefix.rpartition("/")[2]
     return names or {single}, single
 

@@ -34,8 +34,8 @@ def main() -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)  # the courier of an agent that was killed may still be at work
         try:
             _bring_all(order, outbox)
-        except (Broken, Refused) as problem:
-            print(json.dumps([None, str(problem), 0]))
+        except (Broken, Refused) as error:
+            print(json.dumps([None, str(error), 0]))
             sys.exit(1)
         finally:
             _clear(outbox)
@@ -66,8 +66,8 @@ def _bring(order: dict[str, Any], number: int, outbox: Path, path: str, channel:
         if shutil.disk_usage(outbox).free - size < order["free_bytes_min"]:
             raise OSError(f"there is no room for a copy of it in {outbox}")
         fetch({"name": called(name) + "/" * is_folder(name)}, str(outbox / path), Path(order["directory"]))
-    except (CommandError, OSError) as problem:
-        return f"{called(name)}: {reason(problem)}", 0
+    except (CommandError, OSError) as error:
+        return f"{called(name)}: {reason(error)}", 0
     tree = Tree(str(outbox))
     tree.look()
     outcome = Sender(channel, tree, Manner()).burst()

@@ -56,8 +56,8 @@ def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
         status["destinations"] = mirror.facts()
         if status != told:
             registered.write_status(status)
-            for sentence in set(status["notes"]) - set(told["notes"]):
-                _say(sentence)
+            for message in set(status["notes"]) - set(told["notes"]):
+                _say(message)
             told = status
             yield status
         time.sleep(TICK_SECONDS)

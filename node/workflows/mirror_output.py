@@ -12,8 +12,8 @@ from node.mirror.endpoint.access import STATE
 from node.render.text import LISTED_MAX, Fields, counted, in_bytes, in_time, plain, print_json, print_table
 
 
-def note(sentence: str) -> None:
-    print(f"note: {plain(sentence)}", file=sys.stderr)
+def note(message: str) -> None:
+    print(f"note: {plain(message)}", file=sys.stderr)
 
 
 def place_of(row: Fields) -> str:
@@ -98,8 +98,8 @@ def print_mirrors(mirrors: list[Fields], targets: list[Fields]) -> None:
     elif not mirrors:
         print("no mirrors; `spore mirror SRC DEST` begins one")
     for mirror in mirrors:
-        for sentence in mirror["notes"]:
-            print(plain(f"{mirror['name']}: {sentence}"))
+        for message in mirror["notes"]:
+            print(plain(f"{mirror['name']}: {message}"))
         for row in mirror["destinations"]:
             if lines := list(remarks(row)):
                 print(plain(place_of(row)), *lines, sep="\n")

@@ -12,11 +12,10 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from node.cli.options import FOLDER_VARIABLE
-from node.ipc.address import user_name
+from node.host.interpreter import python_running
+from node.ipc.address import FOLDER_VARIABLE, user_name
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgent
-from node.mirror.registry import python_running
 from node.workflows.background import LOOK_SECONDS, started_here
 from node.workflows.systemd_unit import Unit
 

@@ -81,9 +81,10 @@ class Unit:
     def text(self, directory: Path, command: list[str]) -> str:
         """For the node in this folder, by an absolute path. Raises CommandError."""
         from node.config import ConfigError
+        from node.config.errors import StartupError
         from node.config.local_host import root_of
         from node.pki.identity import IdentityError
-        from node.pki.load_node import StartupError, load_node
+        from node.pki.load_node import load_node
 
         try:
             identity, fleet = load_node(directory)
@@ -91,8 +92,8 @@ class Unit:
             if self.system and host.root:  # `~` is the home directory of the unit's user, not of the installing one
                 host = replace(host, root=re.sub(r"^~(?=/|$)", f"~{_owner(directory)}", host.root))
             root = root_of(host, directory)
-        except (ConfigError, IdentityError, StartupError) as problem:
-            raise CommandError(str(problem), EXIT_USAGE) from problem
+        except (ConfigError, IdentityError, StartupError) as error:
+            raise CommandError(str(error), EXIT_USAGE) from error
         node = identity.node
         mounts = " ".join(_word(str(path)) for path in (directory, root))
         start = " ".join(_word(word).replace("$", "$$") for word in [*command, "agent", str(directory)])

@@ -126,10 +126,10 @@ class SharedRootPeers:
                     "correct nfs_sharing_groups, or what is mounted",
                 )
 
-    def _contradict(self, node: NodeId, sentence: str) -> None:
-        if self._contradictions.get(node) != sentence:
-            self._contradictions[node] = sentence
-            self.ctx.report("error", "mate_contradicted", sentence)
+    def _contradict(self, node: NodeId, message: str) -> None:
+        if self._contradictions.get(node) != message:
+            self._contradictions[node] = message
+            self.ctx.report("error", "mate_contradicted", message)
 
     def contradictions(self) -> dict[NodeId, str]:
         """Where file and reality differ, by node."""

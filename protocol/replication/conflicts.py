@@ -6,7 +6,8 @@ the new one. Where nobody could do so, since two wrote in a partition or one of 
 outranked writer does it once it hears of the other, else whoever holds the bytes, after a while, and anybody where all
 who hold them are away; until then `retention` drops no such version. Whoever makes such a record makes the same one.
 
-A writer is a node, or all that share a store (see writers.py). A machine that took over a node's name without its files
+A writer is a node, or all that share a store (see frameworks.py). A machine that took over a node's name without its
+files
 is another writer (see lineage.py). A sibling has no path and is never broadcast; for
 retention, repair and deletes it is a name like any other, which is why released agents keep it too.
 """

@@ -272,7 +272,7 @@ class ReplicationBacklog:
             self.out_of_reach(pending, holding.node)
 
     def out_of_reach(self, pending: PendingReplication, node: NodeId) -> None:
-        """There is no session with it: what it states is asked for by way of others (see inquiries.py)."""
+        """There is no session with it: what it states is asked for by way of others (see indirect_queries.py)."""
         if node in pending.stated:
             self.unreached.setdefault(node, {})[pending.record.key] = None
 

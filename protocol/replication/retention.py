@@ -1,7 +1,7 @@
 """Which versions a name keeps, and what becomes of the bytes of those it does not.
 
 By rule, without tombstones: a version is dropped once at least `versions` newer ones of its name exist and the newest
-of all is durable, if its own writer has a newer one or it has a name of its own (see siblings.py); once it is older
+of all is durable, if its own writer has a newer one or it has a name of its own (see conflicts.py); once it is older
 than `expire_after`, unless it is the newest checkpoint of its series; and when a user removes it (see removals.py). A
 tombstone drops every version below it, and goes itself after 120 days: by then whoever has not heard of it has lost its
 certificate, and joins anew without its rows. Each node applies the rule to what it has committed, so that all end with

@@ -20,6 +20,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
 
+from protocol.errors import Code, SporeError
+
 CELLS_MAX = 1 << 14  # resolves 10,000 differences at 1.4 cells each with room for a wrong estimate; 230 kB to send
 PREFIX_CELLS = 64  # of a first message: 0.9 kB, which resolves some 40 differences at once
 ROWS_MAX = (1 << 63) - 1  # of a set, as SQLite counts; a claim above it is no count
@@ -49,8 +51,10 @@ _HEADER = struct.Struct("<BHHQQ")  # version, first cell, count of cells, rows, 
 Fold = tuple[int, int]  # (count, exclusive-or) of all items: what two equal sets have in common
 
 
-class InvalidCellsError(ValueError):
+class InvalidCellsError(SporeError, ValueError):
     """Bytes that are no run of cells, or cells that do not fit together; one sentence says why."""
+
+    code = Code.PROTOCOL_ERROR
 
 
 @dataclass(frozen=True, slots=True)

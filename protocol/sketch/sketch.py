@@ -16,6 +16,7 @@ from array import array
 from collections.abc import Sequence
 from typing import Self
 
+from protocol.errors import Code, SporeError
 from protocol.sketch.cells import (
     CELLS_MAX,
     TAG_MASK,
@@ -38,8 +39,10 @@ _MAGIC = b"SPS1"  # another form, or other places or tags for the same item, hav
 _HEADER = struct.Struct("<4sIQqI")  # magic, count of cells, key, rows, checksum
 
 
-class SketchDamagedError(ValueError):
+class SketchDamagedError(SporeError, ValueError):
     """A saved sketch that cannot be used: made by another release or cluster, or damaged. It is made anew."""
+
+    code = Code.DATA_DAMAGED
 
 
 class Sketch:

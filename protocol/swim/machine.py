@@ -1,7 +1,7 @@
 """Who is alive: SWIM with Lifeguard, over kept sessions along two rings.
 
 (Das, Gupta and Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group Membership Protocol", 2002;
-for Lifeguard see circle.py.) Differences from the papers, each because sessions are kept and stalls are common:
+for Lifeguard see state.py.) Differences from the papers, each because sessions are kept and stalls are common:
 
 - A node is probed by its three predecessors on ring A, not by anybody at random: those have a session with it.
 - A suspicion is told to the suspect and to its other probers, not to everybody: each of them probes at once, and either

@@ -3,7 +3,8 @@
 The record keeps its stamp and its origin, so that it is the same version wherever it turns up; our own log answers for
 it until it is durable. Whose disk it is makes no difference, nor whether that node is alive: it may be a new machine of
 the same name, or the folder a copy that went on by itself. What counts is whether the bytes are there, and whether the
-rules still keep them. A version whose name others went on with comes back under the name that is its own (siblings.py).
+rules still keep them. A version whose name others went on with comes back under the name that is its own
+(conflicts.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Asking through a third node whether a store that cannot be reached holds an artifact for its own sake.
 
-Only who has answered for a record counts as a holder of it (see debts.py), and between two nodes there may be no way:
+Only who has answered for a record counts as a holder of it (see pending.py), and between two nodes there may be no way:
 both only dial out, or a firewall stands between them. Then one that reaches both passes the question on, and the answer
 back.
 """

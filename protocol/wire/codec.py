@@ -32,7 +32,7 @@ from protocol.wire.claims import CLAIMS_TABLE, INCARNATION_MAX
 from protocol.wire.fields import (
     Pack,
     Packed,
-    UnknownMessage,
+    UnknownMessageError,
     Unpack,
     WireError,
     are_bytes,
@@ -341,9 +341,9 @@ _TABLE |= CLAIMS_TABLE
 _NUMBERS = {row[0]: number for number, row in _TABLE.items()}
 
 
-def _clip(sentence: str) -> str:
+def _clip(message: str) -> str:
     """A reason as long as the other side takes it: a name of 1,024 bytes in it must not make the message unreadable."""
-    return sentence if len(sentence) <= SENTENCE_CHARS_MAX else sentence[: SENTENCE_CHARS_MAX - 1] + "…"
+    return message if len(message) <= SENTENCE_CHARS_MAX else message[: SENTENCE_CHARS_MAX - 1] + "…"
 
 
 def encode(message: m.Message) -> bytes:
@@ -360,7 +360,7 @@ def decode(frame: bytes) -> m.Message:
         raise WireError(f"the peer speaks protocol version {spoken}, this node speaks {VERSION}: upgrade the older")
     number = parts[1]
     if type(number) is not int or number not in _TABLE:
-        raise UnknownMessage(f"message type {shown(number)} is not known here; it is ignored")
+        raise UnknownMessageError(f"message type {shown(number)} is not known here; it is ignored")
     kind, known, _, unpack = _TABLE[number]
     fields = parts[2:]
     if len(fields) < known:
@@ -399,8 +399,8 @@ def _loads(frame: bytes, bytes_max: int) -> object:
         raise WireError(f"a message of {len(frame)} bytes is over the bound of {bytes_max}")
     try:
         return cast(object, msgpack.unpackb(frame, raw=False, strict_map_key=True))
-    except (ValueError, RecursionError, msgpack.exceptions.UnpackException) as problem:
-        raise WireError(f"a message cannot be decoded: {type(problem).__name__} {problem}"[:300]) from problem
+    except (ValueError, RecursionError, msgpack.exceptions.UnpackException) as error:
+        raise WireError(f"a message cannot be decoded: {type(error).__name__} {error}"[:300]) from error
 
 
 def _fingerprints(value: object) -> tuple[int, ...]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
+from protocol.errors import Code, SporeError
 from protocol.names import InvalidNameError, check_name, check_node
 
 META_ITEMS_MAX = 32  # fields carried along unread
@@ -16,11 +17,13 @@ Pack = Callable[[Any], Packed]  # from a message to its fields
 Unpack = Callable[[Packed], Any]  # and back; raises `WireError`
 
 
-class WireError(ValueError):
+class WireError(SporeError, ValueError):
     """A message that cannot be taken: truncated, too large, of another version, or with a field out of bounds."""
 
+    code = Code.PROTOCOL_ERROR
 
-class UnknownMessage(WireError):
+
+class UnknownMessageError(WireError):
     """A message type of a later version: to be ignored, not punished."""
 
 

@@ -182,5 +182,5 @@ class Inspection:
             self._folded, self._fold = set(), SharedSketch(self._fingerprints.key, CELLS)
             self.look_at(self.nodes[name])
 
-    def _violation(self, sentence: str) -> None:
-        self.around.oracle.violation(sentence)
+    def _violation(self, message: str) -> None:
+        self.around.oracle.violation(message)

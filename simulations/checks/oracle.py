@@ -120,8 +120,8 @@ class Oracle:
         if all(known is not store for known in self._distinct):  # a copied root has the UUID of another
             self._distinct.append(store)
 
-    def violation(self, sentence: str) -> None:
-        line = f"at {self.schedule.now_ms} ms: {sentence}"
+    def violation(self, message: str) -> None:
+        line = f"at {self.schedule.now_ms} ms: {message}"
         if len(self.violations) < VIOLATIONS_MAX and line not in self.violations:
             self.violations.append(line)
 

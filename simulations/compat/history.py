@@ -17,12 +17,16 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from protocol.errors import Code, SporeError
+
 CORE = "protocol"
 IMPORTS = re.compile(rf"^(\s*(?:from|import) ){CORE}\b", re.MULTILINE)
 
 
-class NoHistoryError(ValueError):
+class NoHistoryError(SporeError, ValueError):
     """The repository is not here, or has not this commit; the message says what needs it."""
+
+    code = Code.NOT_FOUND
 
 
 def sources(commit: str, *paths: str) -> dict[str, bytes]:
@@ -30,9 +34,9 @@ def sources(commit: str, *paths: str) -> dict[str, bytes]:
     try:
         root = _git(Path(__file__).parent, "rev-parse", "--show-toplevel").decode().strip()
         packed = _git(Path(root), "archive", "--format=tar", commit, "--", *paths)
-    except (OSError, subprocess.CalledProcessError) as problem:
+    except (OSError, subprocess.CalledProcessError) as error:
         why = f"this needs a checkout of the repository with its whole history: version {commit[:7]} comes out of it"
-        raise NoHistoryError(why) from problem
+        raise NoHistoryError(why) from error
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
         files = ((member.name, archive.extractfile(member)) for member in archive)
         return {name: file.read() for name, file in files if file is not None}

@@ -13,7 +13,9 @@ from importlib import import_module
 from types import NoneType
 from typing import Any, get_args
 
-PLAIN = (int, str, bytes, float, bool, NoneType)
+from protocol.errors import Reason
+
+PLAIN = (Reason, int, str, bytes, float, bool, NoneType)
 HOMES = ("values", "fleet", "messages", "effects", "events")  # where a class is looked for that has moved
 ASKED_AGAIN = ("Record", "Holding", "Member", "Place", "Fleet")  # rows are looked up all the time, and never change
 RENAMED = {

@@ -13,7 +13,7 @@ from typing import cast
 from protocol.messages import Hello, Message, RowsMessage, TablePage
 from protocol.values import Holding, Member, Record
 from protocol.wire import codec as wire
-from protocol.wire.fields import UnknownMessage
+from protocol.wire.fields import UnknownMessageError
 
 PROVEN_MAX = 200_000  # rows remembered as proven: about 20 MB; beyond, they are proven anew
 
@@ -55,7 +55,7 @@ class Frames:
         frame = wire.pack_value(said)
         try:
             wire.decode(wire.pack_value([version, LATER_MESSAGE, LATER_FIELD]))
-        except UnknownMessage:
+        except UnknownMessageError:
             self.bites["unknown_message"] = self.bites.get("unknown_message", 0) + 1
         return frame, wire.decode(frame)
 

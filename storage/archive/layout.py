@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from protocol.chunks import CHUNK_BYTES
+from protocol.errors import Code
 from storage.archive.headers import BLOCK, ZEROS, Entry, Type, comment, header, is_plain, padding
 from storage.errors import StoreError
 
@@ -40,6 +41,8 @@ Read = Callable[[int, int], bytes]  # (size, offset) → that many bytes, fewer 
 
 class InvalidListingError(StoreError):
     """What came is not the listing of a folder, or one that no folder can have."""
+
+    code = Code.DATA_DAMAGED
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +69,8 @@ class Listing:
                     f"a folder of format {version!r} came; this release knows {FORMAT}: upgrade it"
                 )
             entries = tuple(_entry(row) for row in rows)
-        except (ValueError, TypeError, KeyError, RecursionError) as problem:
-            raise InvalidListingError("the listing of the folder is garbled") from problem
+        except (ValueError, TypeError, KeyError, RecursionError) as error:
+            raise InvalidListingError("the listing of the folder is garbled") from error
         check_entries(entries)
         return cls(entries, _mode(mode))
 

@@ -111,8 +111,8 @@ class BlobStore:
             content = self._lookups.inline_of(digest)
             if content is not None:
                 return InlineBlob(content)
-        except StorageFailedError as problem:
-            trouble = problem
+        except StorageFailedError as error:
+            trouble = error
         blob = self._open_file(digest)
         if blob is None and trouble is not None:
             raise trouble

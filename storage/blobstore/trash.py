@@ -26,6 +26,7 @@ from heapq import nsmallest
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from protocol.errors import Code, SporeError
 from protocol.multimap import Multimap
 from protocol.names import is_folder
 from protocol.values import SNAPSHOT_MARK, SPACE_MARK, Digest, Record, State
@@ -128,8 +129,10 @@ class _Entry:
         return cls(int(at, 16), Reason(reason), owner == "replica", int(size), group, bytes.fromhex(digest))
 
 
-class OtherFileSystemError(Exception):
+class OtherFileSystemError(SporeError):
     """The file is on another file system than the trash, so it can only be copied there."""
+
+    code = Code.IO_ERROR
 
 
 class Trash:

@@ -11,6 +11,7 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
+from protocol.errors import Code, SporeError
 from storage.files import FileLayer
 from storage.manifest.lookups import BUSY_SECONDS, connect_reader
 from storage.manifest.migrations import SchemaTooNewError, migrate, steps_taken
@@ -26,8 +27,10 @@ SALVAGED_FACTS = ("boot", "last_hlc")  # what peers remember of us, so that a re
 SET_FACT = "INSERT INTO facts (key, value) VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 
 
-class ManifestRejectedError(Exception):
+class ManifestRejectedError(SporeError):
     """This file cannot be the manifest of this node; one sentence says why and what to do."""
+
+    code = Code.MANIFEST_ERROR
 
 
 class ManifestDamagedError(ManifestRejectedError):
@@ -50,14 +53,14 @@ def prepare(path: Path, cluster: str, node: str) -> int:
         _keep_private(path)
         with closing(sqlite3.connect(path, isolation_level=None, timeout=BUSY_SECONDS)) as connection:
             return _prepare(connection, path, cluster, node)
-    except SchemaTooNewError as problem:
-        raise ManifestRejectedError(str(problem)) from problem
-    except sqlite3.OperationalError as problem:
+    except SchemaTooNewError as error:
+        raise ManifestRejectedError(str(error)) from error
+    except sqlite3.OperationalError as error:
         raise ManifestRejectedError(
-            f"the manifest {path} cannot be opened ({problem}): check the disk's room and the folder's permissions"
-        ) from problem
-    except sqlite3.DatabaseError as problem:
-        raise ManifestDamagedError(f"the manifest {path} is damaged ({problem}): {REBUILD}") from problem
+            f"the manifest {path} cannot be opened ({error}): check the disk's room and the folder's permissions"
+        ) from error
+    except sqlite3.DatabaseError as error:
+        raise ManifestDamagedError(f"the manifest {path} is damaged ({error}): {REBUILD}") from error
 
 
 def _keep_private(path: Path) -> None:

@@ -241,8 +241,6 @@ class Manifest(ManifestReader):
     async def _all(self, statement: str, parameters: Sequence[object] = ()) -> list[Row]:
         try:
             return [tuple(row) for row in await self._scanner.execute_fetchall(statement, parameters)]
-        except (sqlite3.Error, ValueError) as problem:  # aiosqlite says ValueError of a closed connection
+        except (sqlite3.Error, ValueError) as error:  # aiosqlite says ValueError of a closed connection
             self._writer.doubted = True
-            raise ManifestFailedError(
-                f"the manifest {self.path} cannot be read ({problem}): check the disk"
-            ) from problem
+            raise ManifestFailedError(f"the manifest {self.path} cannot be read ({error}): check the disk") from error

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import sqlite3
 
+from protocol.errors import Code, SporeError
+
 # Parts of several steps, as unchangeable as these.
 _RECORDS = """CREATE TABLE records (
     name   TEXT    NOT NULL CHECK (typeof(name) = 'text'),
@@ -128,8 +130,10 @@ CREATE INDEX records_gone ON records (state) WHERE state <> 0;
 MIGRATIONS: tuple[str, ...] = (_FIRST, _SKETCH, _POLICY, _SIZES, _WITHDRAWN, _SHORT_DIGESTS)
 
 
-class SchemaTooNewError(Exception):
+class SchemaTooNewError(SporeError):
     """The file was written by a later release; one sentence says what to do."""
+
+    code = Code.FORMAT_TOO_NEW
 
 
 def steps_taken(connection: sqlite3.Connection) -> int:

@@ -19,6 +19,7 @@ from itertools import pairwise
 import aiosqlite
 
 from protocol.catalog import HOLDERS_MAX
+from protocol.errors import Code, SporeError
 from protocol.names import PEERS_FOLDER, folder_name, is_folder
 from protocol.values import CONFLICT_OF, COPIES_ASKED, DIGEST_BYTES, Digest, Holding, Member, NodeId, Place, Record
 from protocol.wire.codec import pack_value
@@ -118,8 +119,10 @@ _WILD = re.compile(r"[*?\[]")
 PREFIXES_MAX = 1_000  # kinds times nodes, or times first folders
 
 
-class InvalidQueryError(ValueError):
+class InvalidQueryError(SporeError, ValueError):
     """A question that cannot be asked this way; one sentence says why and what to do."""
+
+    code = Code.INVALID_REQUEST
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,8 +320,8 @@ class Queries:
             return [tuple(row) for row in await self._connection.execute_fetchall(statement, parameters)]
         except UnicodeEncodeError:
             return []  # a text that is not valid UTF-8 stands in no row
-        except sqlite3.ProgrammingError as problem:
-            raise InvalidQueryError(f"this cannot be looked up ({problem}): ask again once the agent runs") from problem
+        except sqlite3.ProgrammingError as error:
+            raise InvalidQueryError(f"this cannot be looked up ({error}): ask again once the agent runs") from error
 
 
 def _slices(count: int) -> Iterable[tuple[bytes, bytes]]:

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from protocol.errors import Code, SporeError
 from protocol.messages import TableRows
 from protocol.values import Batch, Hlc
 from storage.manifest.counters import CLEAR_NOTES, READ_NOTES, SCHEMA, Ledger
@@ -74,8 +75,10 @@ _TRIM_ASIDE = (
 )
 
 
-class ManifestFailedError(Exception):
+class ManifestFailedError(SporeError):
     """The disk did not take a transaction: nothing of it is applied. One sentence says why and what to do."""
+
+    code = Code.MANIFEST_ERROR
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,12 +206,12 @@ class Writer:
             if leaves:
                 await self._connection.executemany(_PUT_CHUNKS, leaves.items())
             await self._connection.execute("COMMIT")
-        except BaseException as problem:
+        except BaseException as error:
             await asyncio.shield(self._roll_back())
             await self._look_what_stands(saving)
-            if isinstance(problem, sqlite3.Error) and not isinstance(problem, _POISON):
+            if isinstance(error, sqlite3.Error) and not isinstance(error, _POISON):
                 self.doubted = True
-                raise ManifestFailedError(self._sentence(problem)) from problem
+                raise ManifestFailedError(self._sentence(error)) from error
             raise
         self._shelf.leaves_committed(leaves)
         if saving:
@@ -286,10 +289,10 @@ class Writer:
         mark = self._ledger.mark()
         try:
             await self._write(batches)
-        except _POISON as problem:
+        except _POISON as error:
             await self._connection.execute("ROLLBACK TO apart")
             self._ledger.back_to(mark)
-            return f"{type(problem).__name__}: {ascii(str(problem))[1:-1]}"[:ROW_TEXT_MAX]
+            return f"{type(error).__name__}: {ascii(str(error))[1:-1]}"[:ROW_TEXT_MAX]
         finally:
             if self._connection.in_transaction:
                 await self._connection.execute("RELEASE apart")

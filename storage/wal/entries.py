@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import cast
 
 from protocol.effects import Entry, Inline, PrivateCopy, Referenced
+from protocol.errors import Code, SporeError
 from protocol.values import Digest, Place
 from protocol.wire.codec import pack_value, unpack_value
 from protocol.wire.fields import WireError
@@ -18,8 +19,10 @@ ENTRY_VERSION = 1
 ENTRY_BYTES_MAX = 1 << 18  # 64 KiB of bytes, a name of 1 KiB, 2 KiB of meta, and room for later fields
 
 
-class EntryUnreadableError(ValueError):
+class EntryUnreadableError(SporeError, ValueError):
     """A WAL entry that this version cannot read; it is kept where it is and reported."""
+
+    code = Code.WAL_ERROR
 
 
 def encode_entry(entry: Entry) -> bytes:
@@ -50,8 +53,8 @@ def decode_entry(payload: bytes) -> Entry:
         if version != ENTRY_VERSION:
             raise EntryUnreadableError(f"a WAL entry of version {version} is newer than this agent; upgrade the agent")
         record = unpack_record(row)
-    except (WireError, TypeError, ValueError) as problem:
-        raise EntryUnreadableError(f"a WAL entry cannot be read: {problem}") from problem
+    except (WireError, TypeError, ValueError) as error:
+        raise EntryUnreadableError(f"a WAL entry cannot be read: {error}") from error
     if kind == 0:
         return Entry(record, Inline(cast(bytes, content)))
     place = Place(

@@ -30,6 +30,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from protocol.errors import Code, SporeError
 from storage.files import FileLayer
 from storage.wal import format as fmt
 from storage.wal.recovery import Recovered, Recovery, quarantine, recover, segment_path
@@ -57,23 +58,31 @@ MOVE_BYTES_MAX = 4 << 20  # one `compact` call copies this much, about 20 ms, so
 _ID_SHIFT = 32  # an id is sequence << 32 | count: no segment holds 2**32 frames, and 2**31 segments fit SQLite
 
 
-class WalFullError(Exception):
+class WalFullError(SporeError):
     """The log has reached its bound; nothing of this append was written. Release entries, then `compact`."""
 
+    code = Code.WAL_FULL
 
-class WalEntryTooLargeError(ValueError):
+
+class WalEntryTooLargeError(SporeError, ValueError):
     """An entry is larger than `ENTRY_BYTES_MAX`; nothing of this append was written."""
 
+    code = Code.LIMIT_EXCEEDED
 
-class WalEntryNotLiveError(LookupError):
+
+class WalEntryNotLiveError(SporeError, LookupError):
     """The id was released, was lost with a failed group, or never existed."""
 
+    code = Code.WAL_ERROR
 
-class WalDamagedError(Exception):
+
+class WalDamagedError(SporeError):
     """A live entry's bytes are not what was written."""
 
+    code = Code.WAL_ERROR
 
-class WalWriteFailedError(OSError):
+
+class WalWriteFailedError(SporeError, OSError):
     """A write or sync failed. `lost_ids` are the entries since the last `sync`, which are not live any more.
 
     They include entries of a failing `append` whose ids nobody has seen, and not those that `compact` synced before
@@ -83,13 +92,15 @@ class WalWriteFailedError(OSError):
     a start would then find them live: deliver such an entry, or release it.
     """
 
+    code = Code.WAL_ERROR
+
     def __init__(self, error: OSError, path: Path, lost_ids: tuple[int, ...]) -> None:
         reason = error.strerror or str(error)
-        sentence = (
+        message = (
             f"The write-ahead log cannot be written in {path} ({reason}): {len(lost_ids)} entries that were not "
             "synced are given up; free space or check the disk, then accept them again"
         )
-        super().__init__(error.errno, sentence)
+        super().__init__(error.errno, message)
         self.lost_ids = lost_ids
 
 
@@ -449,21 +460,21 @@ class Wal:
             if error.errno != errno.EIO:  # anything else may pass, and the entry is still there then
                 raise
             trouble = "cannot be read"
-        sentence = (
+        message = (
             f"WAL entry {entry_id} {trouble} ({segment.path.name}, offset {place.offset}): check the disk, "
             "and put the artifact again if it is still there."
         )
-        self._table.note_damage(entry_id, sentence)
-        raise WalDamagedError(sentence)
+        self._table.note_damage(entry_id, message)
+        raise WalDamagedError(message)
 
     def _payload_or_give_up(self, entry_id: int, place: EntryPlace) -> bytes | None:
         """One bad entry must not hold up the others: its bytes go to quarantine, and `damaged()` tells of it."""
         try:
             return self._payload(entry_id, place)
         except WalDamagedError as damage:
-            sentence = str(damage)
+            message = str(damage)
         bad = fmt.BadRange(place.offset, place.offset + place.frame_bytes)
         where = quarantine(self._directory, self._files, place.segment, bad)
-        self._table.note_damage(entry_id, f"{sentence} Its bytes: {where}.")
+        self._table.note_damage(entry_id, f"{message} Its bytes: {where}.")
         self._table.forget([entry_id])
         return None

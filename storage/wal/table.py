@@ -111,11 +111,11 @@ class EntryTable:
                 place.segment.live_bytes -= place.frame_bytes
         return forgotten
 
-    def note_damage(self, entry_id: int, sentence: str) -> None:
+    def note_damage(self, entry_id: int, message: str) -> None:
         """Remember what was found wrong, unless the entry has ceased to be live while it was read."""
         with self._lock:
             if entry_id in self._places:
-                self._damaged[entry_id] = sentence
+                self._damaged[entry_id] = message
 
     def damaged(self) -> dict[int, str]:
         with self._lock:

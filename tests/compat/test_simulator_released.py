@@ -182,5 +182,5 @@ def test_where_there_is_no_history_the_scenario_is_refused_in_a_sentence(tmp_pat
         check=False,
     )
     assert (ended.returncode, ended.stdout) == (2, "")
-    (sentence,) = ended.stderr.splitlines()
-    assert "this needs a checkout of the repository with its whole history: version 77f4cbb comes out of it" in sentence
+    (message,) = ended.stderr.splitlines()
+    assert "this needs a checkout of the repository with its whole history: version 77f4cbb comes out of it" in message

@@ -52,6 +52,6 @@ def test_a_bundle_for_hosts_of_another_kind_is_refused_with_the_line_that_makes_
     command = [sys.executable, str(INSTALL), *(str(tmp_path / name) for name in ("bundle.tar.gz", "made", "current"))]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 1
-    (sentence,) = done.stderr.splitlines()
-    assert f"has no aiohttp==3.13.0 for Python {sys.version_info.major}.{sys.version_info.minor} on" in sentence
-    assert "make bundle BUNDLE=" in sentence
+    (message,) = done.stderr.splitlines()
+    assert f"has no aiohttp==3.13.0 for Python {sys.version_info.major}.{sys.version_info.minor} on" in message
+    assert "make bundle BUNDLE=" in message

@@ -110,8 +110,8 @@ def test_an_agent_that_runs_without_systemd_is_seen_by_the_process_of_its_script
         ({"mates": ["b"], "root": "/nowhere/shared"}, "/nowhere/shared does not exist: mount the folder shared with b"),
     ],
 )
-def test_what_is_wrong_is_said(facts: dict[str, Any], changed: dict[str, Any], sentence: str) -> None:
-    assert sentence in says("host", facts | changed)
+def test_what_is_wrong_is_said(facts: dict[str, Any], changed: dict[str, Any], message: str) -> None:
+    assert message in says("host", facts | changed)
 
 
 def test_an_excluded_host_needs_no_room_for_others(facts: dict[str, Any]) -> None:
@@ -186,20 +186,20 @@ LOOKS = {
 
 
 @pytest.mark.parametrize("sentence", LOOKS)
-def test_what_is_wrong_with_a_machine_is_said(facts: dict[str, Any], sentence: str) -> None:
+def test_what_is_wrong_with_a_machine_is_said(facts: dict[str, Any], message: str) -> None:
     program = f"""
 import importlib.util, platform, shutil, sys
 specification = importlib.util.spec_from_file_location("preflight", {str(SCRIPT)!r})
 preflight = importlib.util.module_from_spec(specification)
 specification.loader.exec_module(preflight)
 FACTS = {facts!r}
-{LOOKS[sentence].strip()}
+{LOOKS[message].strip()}
 print(*preflight.host(FACTS), sep="\\n")
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=120)
     assert done.stderr == ""
     (said,) = done.stdout.splitlines()
-    assert sentence in said
+    assert message in said
 
 
 @pytest.mark.parametrize("beside", ["python3.12", ""])

@@ -68,8 +68,8 @@ def test_a_bad_name_is_refused_over_the_socket_in_one_sentence(fleet: LocalFleet
         client.sock.sendall(request_line(1, "put", terms) + b"abc")
         with pytest.raises(AgentResponseError) as refused:
             client.receive()
-    assert "\n" not in refused.value.sentence
-    assert "Traceback" not in refused.value.sentence
+    assert "\n" not in refused.value.message
+    assert "Traceback" not in refused.value.message
     assert not list(fleet.folder.rglob("*escape*"))
 
 

@@ -55,10 +55,10 @@ def test_one_command_makes_a_second_issuer() -> None:
 @pytest.mark.processes
 def test_a_fleet_with_one_issuer_says_so() -> None:
     with running({"a": {}, "b": {}}) as fleet:
-        sentence = "only a can issue certificates"
-        assert sentence in fleet.spore("b", "status").stdout
+        message = "only a can issue certificates"
+        assert message in fleet.spore("b", "status").stdout
         rows = fleet.until(lambda: fleet.ask("b", "recommend"), "there is advice", GENEROUS_SECONDS)
-        assert [row["action"] for row in rows if sentence in row["why"]] == ["issuer"]
+        assert [row["action"] for row in rows if message in row["why"]] == ["issuer"]
 
 
 def test_the_key_of_another_authority_is_not_taken(tmp_path: Path) -> None:

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import node.daemon
-from node.agent.startup import NAME, starting_at
 from node.demo.local_fleet import LocalFleet
+from node.ipc.startup import NAME, starting_at
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,
@@ -59,8 +59,8 @@ def test_two_agents_on_one_folder_are_one_too_many(fleet: LocalFleet) -> None:
 
 
 def test_a_port_in_use_is_named(fleet: LocalFleet, tmp_path: Path) -> None:
-    sentence = one_sentence(refused_start(copied(fleet, "a", tmp_path / "copy")))
-    assert str(fleet.nodes["a"].port) in sentence
+    message = one_sentence(refused_start(copied(fleet, "a", tmp_path / "copy")))
+    assert str(fleet.nodes["a"].port) in message
     assert fleet.ask("a", "status")["node"] == "a"
 
 
@@ -74,9 +74,9 @@ def test_a_node_that_the_hosts_file_does_not_name_is_told_where_to_be_added(flee
     folder = copied(fleet, "b", tmp_path / "unlisted")
     hosts = folder / "distributed_hosts.yaml"
     hosts.write_text(hosts.read_text().replace('"b": {', '"other": {'))
-    sentence = one_sentence(refused_start(folder))
-    assert f"node b is not in {hosts}" in sentence
-    assert "add it under hosts" in sentence
+    message = one_sentence(refused_start(folder))
+    assert f"node b is not in {hosts}" in message
+    assert "add it under hosts" in message
 
 
 def test_a_folder_on_a_network_file_system_is_refused(
@@ -85,9 +85,9 @@ def test_a_folder_on_a_network_file_system_is_refused(
     folder = copied(fleet, "a", tmp_path / "shared")
     monkeypatch.setattr(node.daemon, "network_file_system", lambda path: "nfs4" if path == folder else None)
     assert node.daemon.run(folder) == 2
-    sentence = one_sentence(capsys.readouterr().err)
-    assert "network file system (nfs4)" in sentence
-    assert "local disk" in sentence
+    message = one_sentence(capsys.readouterr().err)
+    assert "network file system (nfs4)" in message
+    assert "local disk" in message
     assert not (folder / "manifest.db").exists()
 
 

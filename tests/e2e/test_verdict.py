@@ -13,9 +13,9 @@ from contextlib import closing
 
 import pytest
 
+from node.agent.safety.files import UNRECORDED
 from node.demo.local_fleet import LocalFleet
 from node.ingest.unmatched import TICK_NS
-from node.safety.files import UNRECORDED
 from tests.support.agents import (
     GENEROUS_SECONDS,
     HOSTS,

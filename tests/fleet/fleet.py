@@ -127,8 +127,8 @@ class Fleet:
             try:
                 if condition():
                     return
-            except HostFailed as problem:
-                what = f"{what} ({problem})" if len(what) < 200 else what
+            except HostFailed as error:
+                what = f"{what} ({error})" if len(what) < 200 else what
             if time.monotonic() > deadline:
                 raise AssertionError(f"not within {seconds:.0f} s: {what}")
             time.sleep(0.5)
@@ -142,8 +142,8 @@ class Fleet:
             )
             try:
                 told.append(f"--- {host.name}\n{self.on(host.name, command)}")
-            except (HostFailed, subprocess.TimeoutExpired) as problem:
-                told.append(f"--- {host.name}: {problem}")
+            except (HostFailed, subprocess.TimeoutExpired) as error:
+                told.append(f"--- {host.name}: {error}")
         return "\n".join(told)
 
 

@@ -124,10 +124,10 @@ class TestHost:
             try:
                 self.ssh(login, "systemctl is-system-running --wait || true")
                 return
-            except HostFailed as problem:
+            except HostFailed as error:
                 if time.monotonic() > deadline or (self.process is not None and self.process.poll() is not None):
                     console = (self.folder / "console.log").read_text(errors="replace")
-                    raise HostFailed(f"{self.name} does not come up: {problem}\n{console}") from None
+                    raise HostFailed(f"{self.name} does not come up: {error}\n{console}") from None
                 time.sleep(0.2)
 
     def ssh(self, login: Path, command: str, seconds: float = 120.0, stdin: str | None = None) -> str:

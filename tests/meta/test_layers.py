@@ -29,6 +29,7 @@ BELOW = {
 # The rooms of a package from below, a floor a line: each room imports only from floors under its own.
 FLOORS = {
     "protocol": """
+        errors
         names multimap config_hash
         values fleet
         chunks clock frameworks
@@ -52,9 +53,9 @@ FLOORS = {
 
 # The core decides and does nothing: what it may know of the world besides itself. (numpy: for sketches, in one module.)
 PURE = {
-    "__future__", "array", "collections", "collections.abc", "dataclasses", "enum", "fnmatch", "functools", "hashlib",
-    "heapq", "itertools", "json", "math", "random", "re", "struct", "typing", "unicodedata", "zlib", "blake3", "numpy",
-    "numpy.typing",
+    "__future__", "array", "collections", "collections.abc", "dataclasses", "enum", "errno", "fnmatch", "functools",
+    "hashlib", "heapq", "itertools", "json", "math", "random", "re", "struct", "typing", "unicodedata", "zlib",
+    "blake3", "numpy", "numpy.typing",
 }  # fmt: skip
 
 # Libraries that one module of ours knows, so that all others speak of our values.

@@ -15,7 +15,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         VERDICT,
         "a probe returns a result from before the call",
-        "node/agent/store_monitor.py",
+        "node/runtime/store_monitor.py",
         "                if self._running is not None:",
         "                if False:",
         "-x tests/node/agent/test_store_monitor.py",

@@ -364,8 +364,8 @@ def test_cells_come_back_from_the_wire_as_they_were() -> None:
         assert parse(pack(sketch.cells(first, end))) == sketch.cells(first, end)
 
 
-def refused(frame: bytes, sentence: str) -> None:
-    with pytest.raises(InvalidCellsError, match=sentence):
+def refused(frame: bytes, message: str) -> None:
+    with pytest.raises(InvalidCellsError, match=message):
         parse(frame)
 
 

@@ -13,7 +13,7 @@ from protocol.values import Holding, Member, OfferItem, Record, Rows
 from protocol.wire import codec as wire
 from protocol.wire import rows as wire_rows
 from protocol.wire.codec import decode, encode
-from protocol.wire.fields import UnknownMessage, WireError
+from protocol.wire.fields import UnknownMessageError, WireError
 from tests.support.wire_messages import (
     D1,
     MESSAGES,
@@ -191,7 +191,7 @@ def test_fields_beyond_those_known_are_ignored_in_rows_too() -> None:
 
 @pytest.mark.parametrize("number", [0, 98, 99, -1, 1 << 40, True, "1", None, [1], 1.0])
 def test_an_unknown_type_is_told_apart_so_that_it_can_be_ignored(number: object) -> None:
-    with pytest.raises(UnknownMessage) as caught:
+    with pytest.raises(UnknownMessageError) as caught:
         decode(msgpack.packb([wire.VERSION, number, "whatever"]))
     is_one_sentence(caught.value)
 
@@ -200,7 +200,7 @@ def test_an_unknown_type_is_told_apart_so_that_it_can_be_ignored(number: object)
 def test_another_version_is_refused_whatever_follows(version: object) -> None:
     with pytest.raises(WireError, match="version") as caught:
         decode(msgpack.packb([version, *packed(MESSAGES["goodbye"])[1:]]))
-    assert not isinstance(caught.value, UnknownMessage)
+    assert not isinstance(caught.value, UnknownMessageError)
     is_one_sentence(caught.value)
 
 

@@ -97,8 +97,8 @@ def test_an_oversized_frame_is_refused_before_it_is_decoded() -> None:
 def test_random_bytes_are_refused_or_mean_a_message(frame: bytes) -> None:
     try:
         message = decode(frame)
-    except WireError as problem:
-        is_one_sentence(problem)
+    except WireError as error:
+        is_one_sentence(error)
     else:
         assert isinstance(message, tuple(MESSAGES[kind].__class__ for kind in MESSAGES))
 
@@ -113,8 +113,8 @@ def test_a_message_with_a_byte_changed_is_refused_or_means_another_sound_message
     whole[at] ^= choice.draw(st.integers(1, 255))
     try:
         heard = decode(bytes(whole))
-    except WireError as problem:
-        is_one_sentence(problem)
+    except WireError as error:
+        is_one_sentence(error)
     else:
         assert decode(encode(heard)) == heard
 
@@ -152,8 +152,8 @@ def test_junk_in_any_field_is_refused_or_harmless(kind: str, choice: st.DataObje
     inside[last] = content
     try:
         heard = decode(msgpack.packb(fields))
-    except WireError as problem:
-        is_one_sentence(problem)
+    except WireError as error:
+        is_one_sentence(error)
     else:
         assert decode(encode(heard)) == heard
 

@@ -27,8 +27,8 @@ class Account:
     def __init__(self) -> None:
         self.violations: list[str] = []
 
-    def violation(self, sentence: str) -> None:
-        self.violations.append(sentence)
+    def violation(self, message: str) -> None:
+        self.violations.append(message)
 
 
 def run(sends: list[tuple[str, int]], until_ms: int) -> tuple[dict[str, int], list[str]]:

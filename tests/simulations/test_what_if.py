@@ -80,8 +80,8 @@ def test_a_scenario_breaks_no_promise_and_is_what_it_says(scenario: str) -> None
 
 
 def test_every_scenario_is_described_in_a_sentence_and_can_be_run_by_name() -> None:
-    for scenario, sentence in SCENARIOS.items():
-        assert len(sentence.split()) > 5
+    for scenario, message in SCENARIOS.items():
+        assert len(message.split()) > 5
         assert build_case(Case(scenario)).options.nodes >= 3
 
 

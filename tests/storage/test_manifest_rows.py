@@ -48,9 +48,9 @@ def test_one_poison_row_is_set_aside_and_the_rest_of_its_group_is_applied(tmp_pa
         rows = Batch(Rows((beside, poison), (holding(),)), (place("a"),), forget_places=("b",))
         applied = await manifest.apply([of(good), rows, of(after)])
         assert [found.row for found in applied.refused] == [poison]
-        (sentence,) = applied.quarantined
-        assert "quarantined" in sentence
-        assert sentence.isascii()
+        (message,) = applied.quarantined
+        assert "quarantined" in message
+        assert message.isascii()
         assert [page[0] for page in (await manifest.scan(START, 10))[0]] == [good, beside, after]
         assert manifest.holdings(D1) == (holding(),)
         assert manifest.places(D1) == (place("a"),)
@@ -198,8 +198,8 @@ def test_threads_look_up_places_and_chunk_lists_while_groups_are_applied(tmp_pat
                 assert all(found.digest == digest for found in manifest.places_of(digest))
                 found = manifest.thread_catalog.place(f"{number}")
                 assert found is None or found.digest == digest
-        except BaseException as problem:
-            problems.append(problem)
+        except BaseException as error:
+            problems.append(error)
 
     async def story(manifest: Manifest) -> None:
         stop = threading.Event()

@@ -79,10 +79,10 @@ def failing_once(call: Callable[[], object]) -> bool:
     try:
         call()
     except StoreError as error:
-        sentence = str(error)
-        assert sentence
-        assert "\n" not in sentence
-        assert "Errno" not in sentence
+        message = str(error)
+        assert message
+        assert "\n" not in message
+        assert "Errno" not in message
         return True
     return False
 

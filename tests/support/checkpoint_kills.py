@@ -216,8 +216,8 @@ def main() -> int:
     broken, counts = ordeal(folder, asked.kills, asked.seed)
     for what, count in counts.items():
         print(f"{what:36}{count:>10,}")
-    for sentence in broken:
-        print(f"BROKEN: {sentence}")
+    for message in broken:
+        print(f"BROKEN: {message}")
     print(
         f"{asked.kills} kills, seed {asked.seed}: {'see ' + str(folder) if broken else 'no checkpoint lost, none half'}"
     )

@@ -5,7 +5,8 @@ import fnmatch
 from collections.abc import AsyncIterator
 from typing import Any
 
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest, WaitRequest
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject, PutRequest, WaitRequest
 from protocol.chunks import digest_of
 from storage.archive.layout import read_listing
 

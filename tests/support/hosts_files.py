@@ -14,4 +14,4 @@ def host(body: str) -> str:
 
 
 def errors(text: str | bytes) -> list[str]:
-    return [problem.sentence("f") for problem in inspect_fleet(text).errors]
+    return [problem.describe("f") for problem in inspect_fleet(text).errors]

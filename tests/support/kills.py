@@ -89,8 +89,8 @@ class Writer(threading.Thread):
             while not self.ending.wait(self.random.random() * 0.3):
                 if not self.lull.is_set():
                     self.write()
-        except BaseException as problem:
-            self.fault = problem  # raised where the writers end
+        except BaseException as error:
+            self.fault = error  # raised where the writers end
 
     def write(self) -> None:
         raise NotImplementedError
@@ -139,7 +139,7 @@ class Putter(Writer):
         except TimeoutError as silent:
             raise AssertionError(f"{self.node} neither answered a put nor died in {SETTLE_SECONDS:g} s") from silent
         except AgentResponseError as refused:
-            raise AssertionError(f"{self.node} refused a put: {refused.sentence}") from refused
+            raise AssertionError(f"{self.node} refused a put: {refused.message}") from refused
         except (CommandError, OSError):
             self.promises.unanswered(what, len(waiting))
 

@@ -111,8 +111,8 @@ def broken_databases(fleet: LocalFleet, origin: str, path: str, wanted: int) -> 
             continue
         try:
             games = count_games(copy)
-        except (ValueError, sqlite3.Error) as problem:
-            yield f"the copy of {path} at {node} is not whole: {problem}"
+        except (ValueError, sqlite3.Error) as error:
+            yield f"the copy of {path} at {node} is not whole: {error}"
             continue
         if games != wanted:
             yield f"the copy of {path} at {node} has {games} games of {wanted}"

@@ -9,9 +9,9 @@ from typing import Any
 import aiohttp
 
 from node.network.dialer import FRAME_BYTES_MAX, new_client
-from node.network.listener import WEB_ALPN
 from node.network.session import SessionLimits
 from node.pki.identity import Identity
+from node.pki.tls import WEB_ALPN
 from protocol.events import Event, Received, SessionDown, SessionUp
 from protocol.messages import Goodbye, Hello
 from protocol.values import Member

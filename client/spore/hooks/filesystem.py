@@ -70,9 +70,9 @@ class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         file = tempfile.TemporaryFile(prefix="spore-")  # noqa: SIM115 - its user closes it
         try:
             call(self.directory, work, Limit(None))
-        except BaseException as problem:
+        except BaseException as error:
             file.close()
-            if isinstance(problem, NotFound):
+            if isinstance(error, NotFound):
                 raise _missing(path) from None
             raise
         return file

@@ -61,9 +61,9 @@ class Ranks:
         outcome: tuple[Any, Exception | None]
         try:
             outcome = work(), None
-        except Exception as problem:
-            known = isinstance(problem, (SporeError, OSError))  # others may not get through pickle
-            outcome = None, problem if known else SporeError(f"rank {self.rank} failed: {problem!r}")
+        except Exception as error:
+            known = isinstance(error, (SporeError, OSError))  # others may not get through pickle
+            outcome = None, error if known else SporeError(f"rank {self.rank} failed: {error!r}")
         outcomes: list[Any] = [None] * self.count
         self._dist.all_gather_object(outcomes, outcome, group=self._group)
         for _, failure in outcomes:
@@ -110,8 +110,8 @@ class Ranks:
                 self._dist.recv(torch.frombuffer(piece, dtype=torch.uint8), sender, group=self._group)
             try:
                 _read_into(piece, path, at) if self.rank else _write(piece, _temp_file(path), at)
-            except OSError as problem:
-                failure = problem
+            except OSError as error:
+                failure = error
             if piece and self.rank:
                 self._dist.send(torch.frombuffer(piece, dtype=torch.uint8), 0, group=self._group)
         return failure

@@ -78,8 +78,8 @@ class Run:
         def is_written() -> None:
             try:
                 written.result()
-            except BaseException as problem:  # a `CheckpointException` is no `Exception`
-                raise api.SporeError(f"{whole} was not saved: {problem}") from problem
+            except BaseException as error:  # a `CheckpointException` is no `Exception`
+                raise api.SporeError(f"{whole} was not saved: {error}") from error
 
         def work() -> api.Saved | None:
             ranks.each(is_written)
@@ -105,9 +105,9 @@ class Run:
             for failures in range(FETCHES_MAX - 1):
                 try:
                     return attempt()
-                except api.OutOfReach as problem:
+                except api.OutOfReach as error:
                     if not (failures or ranks.rank):
-                        LOGGER.warning("spore: waiting until its holder is back, or known to be down: %s", problem)
+                        LOGGER.warning("spore: waiting until its holder is back, or known to be down: %s", error)
                 pause(STILL_SECONDS)
             return attempt()
 
@@ -121,11 +121,11 @@ class Run:
             self.fits_bytes = ranks.first(lambda: self._space(saved))
             if self.wait:
                 self.saved = ranks.first(lambda: self._waited_for(saved))
-        except (api.SporeError, OSError) as problem:
+        except (api.SporeError, OSError) as error:
             if self.required:
                 raise
             if not ranks.rank:
-                LOGGER.error("spore: %s is not safe, and training goes on: %s", path, problem)
+                LOGGER.error("spore: %s is not safe, and training goes on: %s", path, error)
         return self.saved
 
     def _put(self, path: Path) -> api.Saved:

@@ -6,9 +6,10 @@ import math
 import time
 from typing import TYPE_CHECKING
 
+from node.agent.safety.backups import verify
 from node.backup.buckets import Fate
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
-from node.safety.backups import verify
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
 from protocol.clock import SCANNED_MAX
 from protocol.names import called, folder_name
 from protocol.values import OPEN_MARK, Record

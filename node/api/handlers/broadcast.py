@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import ApiError, JsonObject
+from node.ipc.errors import ApiError
+from node.ipc.interface import JsonObject
 from protocol import effects as f
 from protocol import events as e
 from protocol.clock import stamp_ms

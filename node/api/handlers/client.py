@@ -13,7 +13,8 @@ from node.api.handlers.folder import FolderAnswers
 from node.api.handlers.safety import LOOK_SECONDS_MAX
 from node.ingest.barrier import POLL_SECONDS, look
 from node.ingest.patterns import reserved
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
 from protocol.clock import modified_ns
 from protocol.fleet import Kind
 from protocol.names import InvalidNameError, folder_name, is_folder, name_of

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.ingest.stability import has_log, look
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
 from protocol import effects as f
 from protocol import events as e
 from protocol.names import PEERS_FOLDER, is_folder_path, is_hidden, name_apart
@@ -114,8 +115,8 @@ class ConflictAnswers:
         try:
             accept = self.agent.blobstore.accept_folder if folder else self.agent.blobstore.accept_file
             accepted = await self.agent.in_thread(accept, path)
-        except StoreError as problem:
-            raise ApiError(f"your own file stays where it is, since it cannot be set aside: {problem}") from problem
+        except StoreError as error:
+            raise ApiError(f"your own file stays where it is, since it cannot be set aside: {error}") from error
         same = accepted.digest == record.digest
         put = (accepted.digest, accepted.blake3, accepted.size, accepted.mode, accepted.source, accepted.place)
         meta: tuple[tuple[str, str | int], ...] = () if same else ((CONFLICT_OF, record.name),)

@@ -13,7 +13,8 @@ from node.api.permissions import require_readable
 from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Looked, Question
 from node.dbsearch.queries import is_usable
 from node.dbsearch.search import Database, Search
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
 from protocol.clock import modified_ns
 from protocol.names import called, is_folder, kind_in
 from protocol.values import Record
@@ -148,8 +149,8 @@ class FindAnswers(FolderAnswers):
                     self.let_go(record, blob, staged)
         except TimeoutError:
             return Looked("failed", why=TIME_IS_UP)
-        except ApiError as problem:
-            return Looked("failed", why=f"it cannot be fetched: {problem.sentence}")
+        except ApiError as error:
+            return Looked("failed", why=f"it cannot be fetched: {error.message}")
 
 
 def _question(rows: str, key: str | None) -> Question:

@@ -17,8 +17,9 @@ from node.api.handlers.version import VersionAnswers
 from node.api.verified_chunks import VerifiedChunks
 from node.bulk.range_reader import SourceFailed
 from node.bulk.remote_ranges import Elsewhere
+from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.interface import JsonObject
 from protocol import events as e
 from protocol.chunks import CHUNK_BYTES
 from protocol.fleet import RESERVED_KIND
@@ -96,8 +97,8 @@ class FolderAnswers(VersionAnswers):
             except BaseException:
                 brought.close()
                 raise
-        except (SourceFailed, StoreError, OSError) as problem:
-            raise ApiError(f"the file cannot be fetched: {problem}") from problem
+        except (SourceFailed, StoreError, OSError) as error:
+            raise ApiError(f"the file cannot be fetched: {error}") from error
         return brought
 
     async def copy_of(self, record: Record) -> Copy:
@@ -115,8 +116,8 @@ class FolderAnswers(VersionAnswers):
                 if (blob := await asyncio.to_thread(blobstore.open_staged, record)) is not None:
                     return blob, True
                 await asyncio.sleep(PUBLISHED_LOOK_SECONDS)  # we are to hold it as well, and it is being published
-        except StoreError as problem:
-            raise ApiError(str(problem)) from problem
+        except StoreError as error:
+            raise ApiError(str(error)) from error
         raise ApiError(f"the bytes of {called(record.name)} came and went again; try once more")
 
     async def newest_of(self, glob: str) -> str:
@@ -228,16 +229,16 @@ class Copy:
         while True:
             try:
                 return await asyncio.to_thread(self._chunks.read, index)
-            except BlobChangedError as problem:
-                await self._replace(str(problem))
-            except StoreError as problem:
+            except BlobChangedError as error:
+                await self._replace(str(error))
+            except StoreError as error:
                 self._is_suspect = True
                 self._elsewhere = self._elsewhere or self._answers.other_holders(self._record)
                 with suppress(SourceFailed, StoreError):
                     return await asyncio.to_thread(self._elsewhere.read, CHUNK_BYTES, index * CHUNK_BYTES)
                 await self._verify(self.blob)  # once it is withdrawn, holders that cannot be dialled upload theirs
                 name = called(self._record.name)
-                why = f"the bytes of {name} came wrong ({problem}), and no other holder sent them; see `spore where`"
+                why = f"the bytes of {name} came wrong ({error}), and no other holder sent them; see `spore where`"
                 try:
                     await self._replace(why)
                 except ApiError as failure:
@@ -300,8 +301,8 @@ def _layout(blob: Blob) -> Layout:
 
     try:
         return Layout(read_listing(blob.size, read))
-    except StoreError as problem:
-        raise ApiError(str(problem)) from problem
+    except StoreError as error:
+        raise ApiError(str(error)) from error
 
 
 async def _blocks(source: Copy | Brought, size: int, offset: int) -> AsyncIterator[memoryview]:

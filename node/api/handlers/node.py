@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from node.config import few_issuers
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
 from node.pki.identity import IdentityError
 from node.pki.rotation import renewed_name, state
 from node.pki.tokens import TokenError
@@ -49,8 +50,8 @@ class NodeAnswers:
                     now=now,
                 )
             )
-        except TokenError as problem:
-            raise ApiError(str(problem), EXIT_USAGE) from problem
+        except TokenError as error:
+            raise ApiError(str(error), EXIT_USAGE) from error
         return {"token": token, "expires_at": now + ttl_seconds, "uses": uses, "ephemeral": ephemeral}
 
     def issuers(self) -> str:
@@ -79,8 +80,8 @@ class NodeAnswers:
         agent = self.agent
         try:
             await asyncio.to_thread(agent.contexts.reload)
-        except IdentityError as problem:
-            raise ApiError(str(problem)) from problem
+        except IdentityError as error:
+            raise ApiError(str(error)) from error
         problem_found = await agent.renew()
         if problem_found:
             raise ApiError(problem_found)

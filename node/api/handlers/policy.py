@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 from node.backup.uploaders import price_between
 from node.config import few_issuers
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject, PutRequest
 from protocol import effects as f
 from protocol import events as e
 from protocol.clock import age_ms

@@ -10,8 +10,9 @@ from typing import Any
 
 from node.agent.trash import glob_matches, is_glob
 from node.api.handlers.version import VersionAnswers
+from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_names
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.interface import JsonObject
 from protocol import events as e
 from protocol.clock import age_ms
 from protocol.fleet import RESERVED_KIND
@@ -113,8 +114,8 @@ class RemovalAnswers(VersionAnswers):
 async def _refusal(removal: Awaitable[None]) -> str:
     try:
         await removal
-    except ApiError as problem:
-        return problem.sentence
+    except ApiError as error:
+        return error.message
     return ""
 
 

@@ -10,7 +10,8 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from node.ipc.address import CLUSTER_RISKS_MAX
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject, PutRequest
 from protocol.catalog import HOLDERS_MAX
 from protocol.clock import HLC_MAX, age_ms
 from protocol.effects import PrivateCopy
@@ -61,8 +62,8 @@ class SpotAnswers:
         try:
             record = _adopted(request, accepted)
             answer = await self.agent.ask(lambda number: Adopt(number, record, accepted.source))
-        except (WireError, ValueError, TypeError) as problem:
-            raise ApiError(f"this is no record to adopt: {problem}", EXIT_USAGE) from problem
+        except (WireError, ValueError, TypeError) as error:
+            raise ApiError(f"this is no record to adopt: {error}", EXIT_USAGE) from error
         finally:
             if isinstance(accepted.source, PrivateCopy):
                 await self._end_intake(accepted.source.place)
@@ -80,8 +81,8 @@ class SpotAnswers:
     async def missing(self, records: list[Any], left_ms: int) -> list[JsonObject]:
         try:
             known = [_described(row) for row in records]
-        except (WireError, ValueError, TypeError) as problem:
-            raise ApiError(f"this is no record to adopt: {problem}", EXIT_USAGE) from problem
+        except (WireError, ValueError, TypeError) as error:
+            raise ApiError(f"this is no record to adopt: {error}", EXIT_USAGE) from error
         core = self.agent.core
         core.ctx.catalog.expect([record.name for record in known], [record.digest for record in known])
         verdicts = [core.adoption.judge(record, left_ms) for record in known]

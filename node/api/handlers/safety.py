@@ -9,14 +9,15 @@ import asyncio
 import time
 from typing import Any
 
+from node.agent.safety.group import ask_members
+from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection, within
 from node.api.handlers.backup import OutsideAnswers
 from node.api.handlers.policy import PolicyAnswers
 from node.api.handlers.unprotected import ROWS_MAX, UnprotectedAnswers
 from node.ingest.barrier import look
+from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, WaitRequest
-from node.safety.group import ask_members
-from node.safety.inspection import OVERTIME_SECONDS, Inspection, within
+from node.ipc.interface import JsonObject, WaitRequest
 from protocol import events as e
 from protocol.effects import Answer
 from protocol.fleet import matches_any

@@ -7,7 +7,8 @@ import time
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
 from protocol import events as e
 from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import WEIGHTS

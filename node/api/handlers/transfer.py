@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from node.api.permissions import require_readable
 from node.ipc.address import peer_user, user_name
-from node.ipc.interface import EXIT_USAGE, ApiError
+from node.ipc.errors import EXIT_USAGE, ApiError
 from node.mirror.endpoint.channel import Broken, Channel, Head, Refused
+from node.objectstore.configured import site_of_bucket, with_settings
 from node.objectstore.locations import read_location
 from node.transfer import job_records
 from node.transfer.job_status import ANSWER_SECONDS, Standing
 from node.transfer.jobs import Order, Refusal, State
-from node.transfer.permissions import site_of_bucket, with_settings
 from node.transfer.state_records import states_of, tell
 from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import UNLIMITED, Flow, budgets_of
@@ -79,8 +79,8 @@ class Desk:
                 asked = channel.receive()[0]
                 try:
                     channel.send(*self._answer(asked.pop("do", ""), asked))
-                except (ApiError, InvalidQueryError, Refusal, ValueError, TypeError, KeyError) as problem:
-                    channel.send({"error": str(problem)})
+                except (ApiError, InvalidQueryError, Refusal, ValueError, TypeError, KeyError) as error:
+                    channel.send({"error": str(error)})
 
     def _answer(self, what: str, asked: Head) -> tuple[Head, bytes]:
         if self._user and what in OWNERS_ONLY:

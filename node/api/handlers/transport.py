@@ -7,7 +7,8 @@ import re
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
 from node.transports.rsync_export import SHARES, NothingToExportError
 from node.transports.selection import P2P_HTTP
 from protocol.effects import Report
@@ -33,8 +34,8 @@ class TransportAnswers:
         lender = self.agent.transport_setup.lender
         try:
             rows = await asyncio.to_thread(lambda: list(lender.lend(bytes.fromhex(digest), priority)))
-        except NothingToExportError as problem:
-            raise ApiError(str(problem)) from problem
+        except NothingToExportError as error:
+            raise ApiError(str(error)) from error
         self.agent.report(Report("info", "lent", f"{digest[:12]} ({rows[0]['size']} bytes) is lent to {to} over SSH"))
         for row in rows:
             yield row

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING
 
 from node.agent import trash
 from node.agent.trash import Found
-from node.dbsearch.queries import NotAsked
+from node.dbsearch.queries import QueryFailedError
 from node.ipc.address import INLINE_BYTES_MAX
+from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_names
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest
+from node.ipc.interface import JsonObject, PutRequest
 from protocol.chunks import Hasher
 from protocol.clock import modified_ns
 from protocol.names import called, is_folder
@@ -127,8 +128,8 @@ class TrashAnswers:
             try:
                 await self._submit(record, node)
                 return row
-            except (ApiError, NotAsked, StoreError) as problem:
-                failures.append(f"from {node}: {problem}")
+            except (ApiError, QueryFailedError, StoreError) as error:
+                failures.append(f"from {node}: {error}")
         return {**row, "restored_as": "", "error": "; ".join(failures[:NODES_NAMED_MAX])}
 
     async def _submit(self, record: Record, node: NodeId) -> None:

@@ -7,7 +7,8 @@ import json
 from node.api.handlers.conflict import ConflictAnswers
 from node.api.replacement import directory_hash, stated_source
 from node.ingest.wall_clock import save_time_meta
-from node.ipc.interface import EXIT_USAGE, ApiError, JsonObject, PutRequest
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject, PutRequest
 from protocol import events as e
 from protocol.clock import modified_ns
 from protocol.replication.removals import standing
@@ -80,8 +81,8 @@ def stated_meta(request: PutRequest) -> tuple[tuple[str, str | int], ...]:
     """What the client of a put says: when its file was last modified, and whether it is rotated. Raises ApiError."""
     try:
         stated = as_meta(json.loads(request.meta or "[]"))
-    except (ValueError, RecursionError) as problem:
-        raise ApiError(f"put: 'meta' is no list of fields: {problem}", EXIT_USAGE) from problem
+    except (ValueError, RecursionError) as error:
+        raise ApiError(f"put: 'meta' is no list of fields: {error}", EXIT_USAGE) from error
     modified = number_in(stated, MODIFIED)
     times = () if modified is None else ((MODIFIED, modified), *save_time_meta(modified, modified))
     numbers, directory = text_in(stated, ON_DISK), directory_hash(stated_source(request))

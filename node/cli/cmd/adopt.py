@@ -102,8 +102,8 @@ def _bring_back(delivery: Delivery, left: Path, root: Path) -> list[str]:
     with TemporaryDirectory(prefix="spore-adopt-") as scratch:
         try:
             disk = LeftDisk(left, root, Path(scratch))
-        except OSError as problem:
-            raise CommandError(f"the log of {left} cannot be read: {problem}", EXIT_NOT_ACHIEVED) from problem
+        except OSError as error:
+            raise CommandError(f"the log of {left} cannot be read: {error}", EXIT_NOT_ACHIEVED) from error
         with closing(disk):
             delivery.bring(disk.unreplicated(), disk.contents)
             delivery.bring(disk.held(), disk.contents, disk.heard_ms())
@@ -137,10 +137,8 @@ def _same_cluster(left: Path, cluster: str) -> None:
 
     try:
         found = load_fleet(left / HOSTS_FILE_NAME).cluster
-    except ConfigError as problem:
-        raise CommandError(
-            f"the hosts file of {left} cannot be read, so its cluster is unknown", EXIT_USAGE
-        ) from problem
+    except ConfigError as error:
+        raise CommandError(f"the hosts file of {left} cannot be read, so its cluster is unknown", EXIT_USAGE) from error
     if found != cluster:
         raise CommandError(
             f"{left} is of cluster {found}, this node is of {cluster}; run this on a node of {found}", EXIT_USAGE

@@ -43,7 +43,7 @@ def issuer(node: str, directory: Path, as_json: bool) -> None:
     """
     from node.config import HOSTS_FILE_NAME, ConfigError, load_fleet
     from node.pki.identity import Identity, IdentityError
-    from node.pki.issuer_client import AskError
+    from node.pki.issuer_client import IssuerRequestError
     from node.pki.second_issuer import send_key
 
     try:
@@ -54,10 +54,10 @@ def issuer(node: str, directory: Path, as_json: bool) -> None:
                 f"{node} needs {marks} in {directory / HOSTS_FILE_NAME}: others ask it there", EXIT_USAGE
             )
         send_key(Identity.load(directory, now=time.time()), node, host.dial_address, clock=time.time)
-    except (ConfigError, IdentityError) as problem:
-        raise CommandError(str(problem), EXIT_USAGE) from problem
-    except (AskError, OSError) as problem:
-        raise CommandError(f"{node} has not got the key: {problem}", EXIT_NOT_ACHIEVED) from problem
+    except (ConfigError, IdentityError) as error:
+        raise CommandError(str(error), EXIT_USAGE) from error
+    except (IssuerRequestError, OSError) as error:
+        raise CommandError(f"{node} has not got the key: {error}", EXIT_NOT_ACHIEVED) from error
     if as_json:
         print_json({"node": node, "issuer": True})
     else:
@@ -80,12 +80,12 @@ def rotate(step: str | None, directory: Path, as_json: bool) -> None:
     late = _behind(directory)
     try:
         identity = STEPS[step](directory, now=time.time()) if step else Identity.load(directory, now=time.time())
-    except IdentityError as problem:
-        raise CommandError(str(problem), EXIT_USAGE) from problem
-    except OSError as problem:
+    except IdentityError as error:
+        raise CommandError(str(error), EXIT_USAGE) from error
+    except OSError as error:
         raise CommandError(
-            f"{directory} cannot be written ({problem.strerror or problem}); run this as the agent's user", EXIT_USAGE
-        ) from problem
+            f"{directory} cannot be written ({error.strerror or error}); run this as the agent's user", EXIT_USAGE
+        ) from error
     facts = state(identity)
     if as_json:
         print_json(facts)

@@ -50,11 +50,11 @@ def completion(ctx: click.Context, shell: str | None, install: bool, remove: boo
             _remove(shell)
         else:
             print(_script(ctx, shell))
-    except OSError as problem:
+    except OSError as error:
         raise CommandError(
-            f"{problem.filename} cannot be written ({problem.strerror}); have your shell load what `spore completion "
+            f"{error.filename} cannot be written ({error.strerror}); have your shell load what `spore completion "
             f"{shell}` prints"
-        ) from problem
+        ) from error
 
 
 def login_shell() -> str | None:

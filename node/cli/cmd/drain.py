@@ -63,9 +63,9 @@ def _news(risk: dict[str, int]) -> str:
     return f", and then first sends what was written just now ({amount(risk)})"
 
 
-def _say(as_json: bool, sentence: str) -> None:
+def _say(as_json: bool, message: str) -> None:
     if not as_json:
-        print(sentence)
+        print(message)
 
 
 @click.command()

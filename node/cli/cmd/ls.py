@@ -195,8 +195,8 @@ def events(follow: bool, directory: Path, as_json: bool) -> None:
             return
         for row in rows:
             when = time.strftime("%m-%d %H:%M:%S", time.localtime(row["at"]))
-            sentence = f"{when}  {row['level']:7}  {plain(row['message'])}"
-            print(json.dumps(row) if as_json else sentence, flush=True)
+            message = f"{when}  {row['level']:7}  {plain(row['message'])}"
+            print(json.dumps(row) if as_json else message, flush=True)
 
 
 def loss(total: dict[str, int], survival: dict[str, Any]) -> str:

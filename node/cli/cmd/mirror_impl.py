@@ -44,14 +44,14 @@ def _sentences() -> Iterator[None]:
     gc.set_threshold(100_000)  # a burst makes many values and no cycles
     try:
         yield
-    except Refused as problem:
-        raise CommandError(plain(problem), EXIT_USAGE) from None
-    except Broken as problem:
-        raise CommandError(plain(f"{problem}; run it again, and it goes on where it was")) from None
+    except Refused as error:
+        raise CommandError(plain(error), EXIT_USAGE) from None
+    except Broken as error:
+        raise CommandError(plain(f"{error}; run it again, and it goes on where it was")) from None
     except BrokenPipeError:
         raise
-    except OSError as problem:
-        raise CommandError(plain(f"{problem.filename or 'a file'} cannot be used: {reason(problem)}")) from None
+    except OSError as error:
+        raise CommandError(plain(f"{error.filename or 'a file'} cannot be used: {reason(error)}")) from None
 
 
 # --- mirror ---
@@ -113,8 +113,8 @@ def _plan(
         from node.mirror.task_files import with_osmo
 
         plan, notes = with_osmo(plan, osmo)
-    for sentence in (*left, *notes):
-        note(sentence)
+    for message in (*left, *notes):
+        note(message)
     plan = plan._replace(**{name: value for name, value in stated.items() if value is not None})
     return plan._replace(bytes_per_second=_rate(limit)) if limit else plan, len(left)
 
@@ -355,8 +355,8 @@ def _require_agent(addresses: Iterable[Address], directory: Path) -> None:
 def _words(command: str) -> tuple[str, ...]:
     try:
         return tuple(shlex.split(command)) or ("ssh",)
-    except ValueError as problem:
-        raise Refused(f"--ssh cannot be read: {problem}") from None
+    except ValueError as error:
+        raise Refused(f"--ssh cannot be read: {error}") from None
 
 
 def _rate(text: str) -> int | None:
@@ -365,5 +365,5 @@ def _rate(text: str) -> int | None:
 
     try:
         return read_rate(text).bytes_per_second
-    except BadValueError as problem:
-        raise Refused(f"--limit: {problem.message}; write 50, or '400 Mbit/s'") from None
+    except BadValueError as error:
+        raise Refused(f"--limit: {error.message}; write 50, or '400 Mbit/s'") from None

@@ -152,14 +152,14 @@ def _fail(failed: list[tuple[Source, CommandError]]) -> None:
     """Tell what failed, each once: ten thousand files may share one reason."""
     reasons: dict[str, list[Source]] = {}
     for source, problem in failed:
-        reasons.setdefault(problem.sentence, []).append(source)
+        reasons.setdefault(problem.message, []).append(source)
     sentences = []
-    for sentence, sources in reasons.items():
-        where = "" if str(sources[0]) in sentence else f"{sources[0]}: "
+    for message, sources in reasons.items():
+        where = "" if str(sources[0]) in message else f"{sources[0]}: "
         others = f" (and so for {counted(len(sources) - 1, 'more file')})" if len(sources) > 1 else ""
-        sentences.append(f"{where}{sentence}{others}")
-    for sentence in sentences[:-1]:
-        click.echo(f"spore: {sentence}", err=True)
+        sentences.append(f"{where}{message}{others}")
+    for message in sentences[:-1]:
+        click.echo(f"spore: {message}", err=True)
     if sentences:
         raise CommandError(sentences[-1], max(problem.exit_code for _, problem in failed))
 
@@ -189,9 +189,9 @@ def _fleet(directory: Path) -> Fleet:
 
     try:
         return load_fleet(directory / HOSTS_FILE)
-    except ConfigError as problem:
-        first = str(problem).splitlines()[0]
-        raise CommandError(f"the kinds cannot be read ({first}); say which with --kind", EXIT_USAGE) from problem
+    except ConfigError as error:
+        first = str(error).splitlines()[0]
+        raise CommandError(f"the kinds cannot be read ({first}); say which with --kind", EXIT_USAGE) from error
 
 
 def _kind_of(path: Path, fleet: Fleet | None) -> str:

@@ -65,7 +65,7 @@ def _ask(client: Client, arguments: dict[str, Any]) -> dict[str, Any]:
     try:
         return dict(client.ask("safe", **arguments))
     except AgentResponseError as refusal:
-        if not refusal.sentence.startswith(OLDER_AGENT):
+        if not refusal.message.startswith(OLDER_AGENT):
             raise
         if "ending" in arguments or "local" in arguments:
             raise CommandError("the running agent is too old for --with; restart it to upgrade it") from None

@@ -37,5 +37,5 @@ def service(action: str, system: bool | None, name: str, directory: Path) -> Non
             systemd.install(unit, directory)
         else:
             print(systemd.text_of(unit, directory), end="")
-    except OSError as problem:
-        raise CommandError(f"{problem.filename} cannot be used: {problem.strerror}") from problem
+    except OSError as error:
+        raise CommandError(f"{error.filename} cannot be used: {error.strerror}") from error

@@ -67,14 +67,14 @@ def init(
         hosts = _others(others)
         found = _hosts_file(place, cluster, named, address or (_address_towards(hosts) if start else None), hosts)
         identity = init_identity(place, found, named, now=time.time())
-    except ConfigError as problem:
-        raise CommandError(str(problem), EXIT_USAGE) from problem
-    except (IdentityError, InvalidNameError, CertificateError) as problem:
-        raise CommandError(str(problem), EXIT_USAGE) from problem
-    except OSError as problem:
+    except ConfigError as error:
+        raise CommandError(str(error), EXIT_USAGE) from error
+    except (IdentityError, InvalidNameError, CertificateError) as error:
+        raise CommandError(str(error), EXIT_USAGE) from error
+    except OSError as error:
         raise CommandError(
-            f"{place} cannot be written ({problem.strerror or problem}); name another folder", EXIT_USAGE
-        ) from problem
+            f"{place} cannot be written ({error.strerror or error}); name another folder", EXIT_USAGE
+        ) from error
     print(f"{identity.node} begins cluster {identity.cluster} in {place}")
     if start:
         _print_joins(place, named, _start(place, peers_seconds=0))
@@ -84,8 +84,8 @@ def init(
         )
         print(f"      `spore token --dir {place}` lets another machine in")
     print(f"{'later:' if start else '':5} {_second_issuer(place, named)}, so that this node may be lost")
-    if sentence := offer():
-        print(f"{'':{6 if start else 5}} {sentence}")
+    if message := offer():
+        print(f"{'':{6 if start else 5}} {message}")
 
 
 def _start(place: Path, peers_seconds: float) -> int:
@@ -214,8 +214,8 @@ def join(
     word = sys.stdin.read() if word == "-" else word
     try:
         joined = join_cluster(word, place, node or _host_name(), clock=time.time, anew=anew)
-    except JoinError as problem:
-        raise CommandError(str(problem), EXIT_NOT_ACHIEVED) from problem
+    except JoinError as error:
+        raise CommandError(str(error), EXIT_NOT_ACHIEVED) from error
     print(f"{joined.identity.node} belongs to cluster {joined.identity.cluster}")
     if not (laptop or start):
         print(f"next: `spore agent {place}`")
@@ -283,12 +283,12 @@ def _make_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dict
             issuer=identity.node,
             now=now,
         )
-    except (ConfigError, IdentityError, TokenError, TokenStoreDamagedError) as problem:
-        raise CommandError(str(problem), EXIT_USAGE) from problem
-    except OSError as problem:
+    except (ConfigError, IdentityError, TokenError, TokenStoreDamagedError) as error:
+        raise CommandError(str(error), EXIT_USAGE) from error
+    except OSError as error:
         raise CommandError(
-            f"{directory} cannot be written ({problem.strerror or problem}); run this as the agent's user", EXIT_USAGE
-        ) from problem
+            f"{directory} cannot be written ({error.strerror or error}); run this as the agent's user", EXIT_USAGE
+        ) from error
     return {"token": made, "expires_at": now + ttl, "uses": uses, "ephemeral": ephemeral}
 
 
@@ -318,7 +318,7 @@ def agent(folder: Path | None, directory: Path) -> int:
     hosts file again.
     """
     place = chosen(folder, directory)
-    from node.agent.startup import Starting
+    from node.ipc.startup import Starting
 
     with Starting(place) as starting:
         from node.daemon import run

@@ -99,8 +99,8 @@ def simulate(
     watched = replace(case, watch=lambda at, busy: line.show(_position(at, busy)))
     try:
         report = _run(watched, plot)
-    except ValueError as problem:
-        raise CommandError(str(problem), EXIT_USAGE) from problem
+    except ValueError as error:
+        raise CommandError(str(error), EXIT_USAGE) from error
     line.clear()
     facts = _facts(report)
     if not as_json:
@@ -145,8 +145,8 @@ def _run(case: Case, plot: Path | None) -> Report:
     verdict = f"{_verdict(asdict(report) | {'passed': report.passed})} ({report.nodes} nodes)"
     try:
         plot.write_text(draw(samples, f"{report.reproduce} --plot {plot}", verdict))
-    except OSError as problem:
-        raise CommandError(f"{plot} cannot be written: {problem.strerror}; give --plot another path") from problem
+    except OSError as error:
+        raise CommandError(f"{plot} cannot be written: {error.strerror}; give --plot another path") from error
     return report
 
 
@@ -210,10 +210,10 @@ def _fleet(hosts: Path) -> Fleet:
 
     try:
         return load_fleet(hosts)
-    except ConfigError as problem:
+    except ConfigError as error:
         raise CommandError(
-            f"{str(problem).splitlines()[0]}; `spore check {hosts}` lists every mistake", EXIT_USAGE
-        ) from problem
+            f"{str(error).splitlines()[0]}; `spore check {hosts}` lists every mistake", EXIT_USAGE
+        ) from error
 
 
 # --- for people ---

@@ -105,8 +105,8 @@ def _print_disk(disk: dict[str, Any]) -> None:
 def _print_root(store: dict[str, Any]) -> None:
     if store.get("mates"):
         print(f"root     shared with {plain(', '.join(store['mates']))}: one store, which holds each artifact once")
-    for sentence in store.get("contradictions", ()):
-        print(f"wrong    {plain(sentence)}")
+    for message in store.get("contradictions", ()):
+        print(f"wrong    {plain(message)}")
 
 
 def _print_siblings(facts: dict[str, Any]) -> None:
@@ -156,8 +156,8 @@ def _next_copy(place: dict[str, Any]) -> str:
 def _print_health(facts: dict[str, Any]) -> None:
     if facts.get("issuers"):
         print(f"issuers  {plain(facts['issuers'])}")
-    for sentence in facts.get("not_applied", ()):
-        print(f"config   {plain(sentence)}")
+    for message in facts.get("not_applied", ()):
+        print(f"config   {plain(message)}")
     if facts.get("draining"):
         print(f"drained  it takes no copies for others; {plain(facts.get('drain_why') or 'it may be stopped')}")
     if not facts.get("healthy", True):

@@ -24,10 +24,10 @@ def verdict(directory: Path) -> list[str]:
             peers = client.ask("peers") if facts["members"]["down"] + facts["members"]["suspect"] else []
     except TimeoutError:
         return [f"the agent at {directory} does not answer: it is busy or hangs; `spore status` waits for it"]
-    except CommandError as problem:
-        return [plain(problem.sentence)]
-    except (OSError, ValueError) as problem:
-        return [plain(f"the agent at {directory} cannot be asked: {problem}")]
+    except CommandError as error:
+        return [plain(error.message)]
+    except (OSError, ValueError) as error:
+        return [plain(f"the agent at {directory} cannot be asked: {error}")]
     return [plain(line) for line in judged(facts, peers)]
 
 

@@ -21,7 +21,7 @@ from node.mirror.endpoint.access import of_this_login
 from node.mirror.endpoint.channel import Broken, Head, Refused, reason
 from node.objectstore.locations import Location, is_url, read_location
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import ANYTHING, BucketError, Control, Unusable
+from node.objectstore.values import ANYTHING, BucketError, BucketUnusableError, Control
 from node.render.text import print_json
 from node.transfer import local
 from node.transfer.job_status import ANSWER_SECONDS, RETURN_SECONDS, Standing
@@ -62,13 +62,13 @@ def run_transfer(options: Options) -> None:
     try:
         with ExitStack() as stack:
             _run(options, stack)
-    except (Refusal, Refused, Unusable, ValueError) as problem:
-        raise CommandError(str(problem), EXIT_USAGE) from None
+    except (Refusal, Refused, BucketUnusableError, ValueError) as error:
+        raise CommandError(str(error), EXIT_USAGE) from None
     except Broken:
-        sentence = "the agent of this machine has stopped; nodes go on, and the same command shows them again"
-        raise CommandError(sentence, EXIT_NO_AGENT) from None
-    except BucketError as problem:
-        raise CommandError(str(problem)) from None
+        message = "the agent of this machine has stopped; nodes go on, and the same command shows them again"
+        raise CommandError(message, EXIT_NO_AGENT) from None
+    except BucketError as error:
+        raise CommandError(str(error)) from None
 
 
 def _run(options: Options, stack: ExitStack) -> None:
@@ -115,8 +115,8 @@ def _order(options: Options) -> Order | None:
     )
     try:
         re.compile(order.match)
-    except re.error as problem:
-        raise Refusal(f"--match takes a regular expression, such as '\\.pt$'; this one has {problem.msg}") from None
+    except re.error as error:
+        raise Refusal(f"--match takes a regular expression, such as '\\.pt$'; this one has {error.msg}") from None
     if order.nodes and (options.endpoint or options.region or options.profile or options.anonymous):
         raise Refusal("nodes use the endpoint and the credentials of their own agent and hosts file; state them there")
     if options.background and (not order.nodes or options.report or order.dry):
@@ -153,21 +153,21 @@ def _rate(text: str | None) -> int:
 
     try:
         return read_rate(text).bytes_per_second or 0
-    except BadValueError as problem:
-        raise Refusal(f"--limit: {problem}; write 50 or '400 Mbit/s'") from None
+    except BadValueError as error:
+        raise Refusal(f"--limit: {error}; write 50 or '400 Mbit/s'") from None
 
 
 def _line(directory: Path, needed: bool) -> Line | None:
     """Where no agent runs, there are no budgets to obey."""
     try:
         return Line(directory)
-    except CommandError as problem:
-        older = isinstance(problem, AgentResponseError) and problem.sentence.startswith("there is no command")
-        sentence = "the agent of this machine is a release without transfers" if older else problem.sentence
+    except CommandError as error:
+        older = isinstance(error, AgentResponseError) and error.message.startswith("there is no command")
+        message = "the agent of this machine is a release without transfers" if older else error.message
         if needed:
-            raise CommandError(sentence, problem.exit_code) from None
-        if not isinstance(problem, NoAgent):
-            note(f"the egress limits of this node are not obeyed: {sentence}")
+            raise CommandError(message, error.exit_code) from None
+        if not isinstance(error, NoAgent):
+            note(f"the egress limits of this node are not obeyed: {message}")
         return None
 
 
@@ -199,10 +199,10 @@ def _alone(order: Order, node: str, location: Location, line: Line | None, optio
         progress = stack.enter_context(closing(Progress(quiet=options.as_json or order.dry)))
         try:
             way = stack.enter_context(local.prepared(order, node, location, of_this_login(), line, options.anonymous))
-        except PROBLEMS as problem:
-            if not options.report or isinstance(problem, Refusal | Refused | Unusable):
+        except PROBLEMS as error:
+            if not options.report or isinstance(error, Refusal | Refused | BucketUnusableError):
                 raise
-            return {node: state}, [Failure(EVERYTHING, reason(problem), node)]
+            return {node: state}, [Failure(EVERYTHING, reason(error), node)]
         threads = ThreadPoolExecutor(1, "pass")
         stack.callback(threads.shutdown, wait=False)
         work = threads.submit(local.run, way, node, state)
@@ -212,7 +212,9 @@ def _alone(order: Order, node: str, location: Location, line: Line | None, optio
         if not work.done():
             return {node: state}, [Failure(EVERYTHING, STOPPED, node)]
     ending = work.result()
-    if isinstance(ending, Unusable | Refusal) and not state.chunks[-1].size_bytes:  # a mistake, not a bad day
+    if (
+        isinstance(ending, BucketUnusableError | Refusal) and not state.chunks[-1].size_bytes
+    ):  # a mistake, not a bad day
         raise ending
     return {node: state}, state.failures
 
@@ -317,8 +319,8 @@ def _read(origin: str, options: Options) -> bytes:
     if not is_url(origin):
         try:
             return (Path(origin) / FILE_NAME if os.path.isdir(origin) else Path(origin)).read_bytes()
-        except OSError as problem:
-            raise Refusal(f"{origin} cannot be read: {problem.strerror}") from None
+        except OSError as error:
+            raise Refusal(f"{origin} cannot be read: {error.strerror}") from None
     with ExitStack() as stack:
         if line := _line(options.directory, needed=False):
             stack.callback(line.close)
@@ -338,16 +340,16 @@ def _write(target: str, report: Report, options: Options, line: Line | None) -> 
             with open_bucket(location, Control(patience_seconds=options.patience)) as bucket:
                 bucket.put(_report_key(location), content, ANYTHING)
             return location.url(_report_key(location))
-        except (BucketError, ValueError) as problem:
+        except (BucketError, ValueError) as error:
             path = Path(f"result_all-{time.strftime('%Y%m%d-%H%M%S')}.json")
             path.write_bytes(content)
-            raise CommandError(f"the report is in {path}, for {problem}") from None
+            raise CommandError(f"the report is in {path}, for {error}") from None
     path = path / FILE_NAME if path.is_dir() or target.endswith("/") else path
     try:
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content)
-    except OSError as problem:
-        raise CommandError(f"the report {path} cannot be written: {problem.strerror}") from None
+    except OSError as error:
+        raise CommandError(f"the report {path} cannot be written: {error.strerror}") from None
     return str(path)
 
 

@@ -162,12 +162,12 @@ def _rebuild(directory: Path, as_json: bool) -> None:
     with _agent_stopped(directory):
         try:
             aside = rebuild(directory / MANIFEST_NAME)
-        except OSError as problem:
+        except OSError as error:
             raise CommandError(
-                f"the manifest of {directory} cannot be replaced ({problem.strerror or problem}); run this as the "
+                f"the manifest of {directory} cannot be replaced ({error.strerror or error}); run this as the "
                 "agent's user",
                 EXIT_NOT_ACHIEVED,
-            ) from problem
+            ) from error
     if as_json:
         print_json({"manifest": str(directory / MANIFEST_NAME), "aside": None if aside is None else str(aside)})
         return
@@ -185,10 +185,10 @@ def _agent_stopped(directory: Path) -> Iterator[None]:
         raise CommandError(f"no node lives at {directory}; name its folder with --dir or $SPORE_DIR", EXIT_USAGE)
     try:
         lock = open_lock(directory / LOCK_NAME)
-    except OSError as problem:
+    except OSError as error:
         raise CommandError(
-            f"{directory} cannot be used ({problem.strerror}); run this as the agent's user", EXIT_USAGE
-        ) from problem
+            f"{directory} cannot be used ({error.strerror}); run this as the agent's user", EXIT_USAGE
+        ) from error
     with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

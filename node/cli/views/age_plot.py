@@ -14,5 +14,5 @@ def draw(rows: list[dict[str, Any]], path: Path) -> None:
     title = f"Age of the newest version, {time.strftime('%Y-%m-%d %H:%M %Z')}"
     try:
         path.write_text(ages(rows, title), encoding="utf-8")
-    except OSError as problem:
-        raise CommandError(f"{path} cannot be written: {problem.strerror}; give --plot another path") from problem
+    except OSError as error:
+        raise CommandError(f"{path} cannot be written: {error.strerror}; give --plot another path") from error

@@ -16,8 +16,8 @@ DRAW_SECONDS, LOG_SECONDS = 0.25, 10.0  # on a terminal; into a file
 RATE_SECONDS = 10.0  # over which a rate is taken
 
 
-def note(sentence: str) -> None:
-    print(f"spore: {plain(sentence)}", file=sys.stderr)
+def note(message: str) -> None:
+    print(f"spore: {plain(message)}", file=sys.stderr)
 
 
 class Progress:

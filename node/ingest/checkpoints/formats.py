@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from node.ingest.checkpoints import pickles
+from protocol.errors import Code, SporeError
 
 PARSED_BYTES_MAX = 64 << 20  # of what is read whole; the history in a long run's trainer_state.json takes some 10 MB
 SAFETENSORS_HEADER_MAX = 100_000_000  # safetensors/src/tensor.rs, MAX_HEADER_SIZE
@@ -30,8 +31,10 @@ GARBLED = "is garbled"
 UNREADABLE = "cannot be read"
 
 
-class Damaged(Exception):
+class Damaged(SporeError):
     """A file is not what its name says. The text follows its name."""
+
+    code = Code.DATA_DAMAGED
 
 
 @contextmanager

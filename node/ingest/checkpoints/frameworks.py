@@ -28,6 +28,7 @@ from node.ingest.checkpoints.formats import (
     read_shards,
     read_whole,
 )
+from protocol.errors import Code, SporeError
 from storage.archive.tree import Tree
 
 CLOCKS_DIFFER_NS = 2_000_000_000  # between nodes that write one folder on a shared file system, and the file system's
@@ -42,8 +43,10 @@ _TEMPORARY = re.compile(
 )
 
 
-class Incomplete(Exception):
+class Incomplete(SporeError):
     """Raised by a rule. The text says what is missing or broken, as in "trainer_state.json is missing"."""
+
+    code = Code.CHECKPOINT_INCOMPLETE
 
 
 def is_temp_file(name: str) -> bool:

@@ -231,8 +231,8 @@ class WholeFolders:
             self._again(path, replace(waiting, due=time.monotonic() + LOOK_SECONDS_MIN, mark=0))
         except (FileGoneError, FileNotFoundError):
             self._gone(path)
-        except Exception as problem:  # whatever it is: this folder waits, and the others go on
-            why = f"{problem}" if isinstance(problem, StoreError | InvalidNameError | OSError) else repr(problem)
+        except Exception as error:  # whatever it is: this folder waits, and the others go on
+            why = f"{error}" if isinstance(error, StoreError | InvalidNameError | OSError) else repr(error)
             self._ingestor.say_once(path, Report("error", "not_accepted", f"{path} was not accepted: {why}"))
             self._again(path, replace(waiting, due=time.monotonic() + RETRY_SECONDS, why=why))
         finally:

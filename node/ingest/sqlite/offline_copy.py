@@ -28,6 +28,7 @@ from node.ingest.sqlite.snapshot import (
     snapshot_database,
     state_of,
 )
+from protocol.errors import Code
 
 QUIET_SECONDS = 120.0  # NFS clients keep what they know of a file for at most a minute
 LOCAL_QUIET_SECONDS = 1.0  # well above the tick of the clock that stamps files
@@ -36,6 +37,8 @@ SUFFIXES = ("", "-wal", "-journal")  # the shared memory holds nothing that the 
 
 class InUseElsewhereError(SnapshotError):
     """It is written by nobody here, and was written lately."""
+
+    code = Code.FILE_IN_USE
 
 
 def copy_in_use(

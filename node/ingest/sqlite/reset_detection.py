@@ -33,7 +33,7 @@ class Judged:
 
     note: tuple[tuple[str, str], ...] = ()
     apart: Apart = ()
-    sentence: str = ""
+    message: str = ""
 
 
 @dataclass(slots=True)
@@ -60,8 +60,8 @@ class Lineage:
         apart = tuple((version, _label(version)) for version in left)
         stays = name_apart(left[0].name, apart[0][1])
         why = f"; its rows are being rewritten, for it is time {APART_MAX} within an hour: no more such names are made"
-        sentence = f"{left[0].name} was begun anew, and what it held before stays as {stays}{why * self._rewritten}"
-        return Judged(note, apart, sentence)
+        message = f"{left[0].name} was begun anew, and what it held before stays as {stays}{why * self._rewritten}"
+        return Judged(note, apart, message)
 
     def _left(self, copy: Path, versions: Sequence[Record], scan: bool, stop: Callable[[], bool]) -> list[Record]:
         """The versions of which the copy has nothing, without those that a later one of them has looked at."""

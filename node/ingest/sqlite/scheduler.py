@@ -205,11 +205,11 @@ class Databases:
                     self._threads, self._lay_here, database.path
                 )
                 self._put(database, taken, known=not lay_here)
-        except Exception as problem:  # a database that cannot be copied must not end the snapshots of the others
-            locked = isinstance(problem, SourceBusyError)
+        except Exception as error:  # a database that cannot be copied must not end the snapshots of the others
+            locked = isinstance(error, SourceBusyError)
             database.wanted = True
             database.cost_seconds = 0 if locked else loop.time() - started
-            self._failed(database, problem)
+            self._failed(database, error)
         finally:
             # Nothing new came of a transaction that is under way: what it commits is still to come.
             brief = locked or (not database.trouble and database.digest == before)

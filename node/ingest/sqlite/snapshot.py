@@ -34,6 +34,7 @@ from urllib.parse import quote
 from node.ingest.patterns import SIDECAR_SUFFIXES
 from node.ingest.sqlite.checks import execute, findings
 from node.ingest.stability import DATABASE_MAGIC, FileIdentity, log_identity
+from protocol.errors import Code, SporeError
 
 PAGES_PER_STEP = 1024  # 4 MiB at the usual page size: some milliseconds of lock, and as often a look at `stop`
 BUSY_SECONDS = 10.0  # without any progress; twice the time-out that writers use by default
@@ -58,24 +59,34 @@ _sources: set[tuple[int, int]] = set()  # being copied or looked into now, by de
 _sources_lock = threading.Lock()
 
 
-class SnapshotError(Exception):
+class SnapshotError(SporeError):
     """No snapshot was taken; the message is one sentence that says why and what to do. Nothing is left behind."""
+
+    code = Code.IO_ERROR
 
 
 class NotADatabaseError(SnapshotError):
     """The source is no SQLite database, or not yet one."""
 
+    code = Code.UNSUPPORTED_FILE
+
 
 class SourceBusyError(SnapshotError):
     """Writers kept the source locked, or it is being copied already; later it may work."""
+
+    code = Code.FILE_IN_USE
 
 
 class SourceDamagedError(SnapshotError):
     """The source is corrupt, or was left by a crash in a state that only its own program may repair."""
 
+    code = Code.DATA_DAMAGED
+
 
 class SnapshotStoppedError(SnapshotError):
     """The caller's `stop` said so."""
+
+    code = Code.CANCELLED
 
 
 class SnapshotFailedError(SnapshotError):

@@ -48,8 +48,8 @@ class Publication:
     def _try(self, step: Callable[[str], None], path: str) -> None:
         try:
             step(path)
-        except OSError as problem:
-            self._outcome.left[path] = f"it cannot be written: {reason(problem)}"
+        except OSError as error:
+            self._outcome.left[path] = f"it cannot be written: {reason(error)}"
 
     def _put(self, path: str) -> None:
         entry, digest, staged = self._staging.ready[path]
@@ -165,8 +165,8 @@ class Publication:
             (os.rmdir if stat.S_ISDIR(status.st_mode) else os.unlink)(name, dir_fd=above)
         except FileNotFoundError:
             pass  # it was saved by a rename
-        except OSError as problem:
-            if problem.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                 raise
             return False
         return True

@@ -68,8 +68,8 @@ def has_writer(descriptor: int) -> bool:
     try:
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # the usual signal of a lease would end this process
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-    except OSError as problem:
-        return problem.errno == errno.EAGAIN and _file_system(descriptor) not in ASKING_THEIR_SERVER
+    except OSError as error:
+        return error.errno == errno.EAGAIN and _file_system(descriptor) not in ASKING_THEIR_SERVER
     fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     return False
 

@@ -77,8 +77,8 @@ class Folder:
         try:
             above, name = self.at(path)
             return os.lstat(name, dir_fd=above)
-        except OSError as problem:
-            if problem.errno in ABSENT:
+        except OSError as error:
+            if error.errno in ABSENT:
                 return None
             raise
 

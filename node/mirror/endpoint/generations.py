@@ -41,8 +41,8 @@ def twin(place: Place, staging: Staging) -> Iterator[Folder]:
             exchange(place.state, name, parent.descriptor, own)
             _carry_over(place.folder, dict(found), made)
             sync_folders(parent.descriptor, {""})
-    except OSError as problem:
-        raise Refused(f"{place.path} cannot be switched in one step ({reason(problem)}); leave --whole out") from None
+    except OSError as error:
+        raise Refused(f"{place.path} cannot be switched in one step ({reason(error)}); leave --whole out") from None
     finally:
         _prune(place.state)
 

@@ -31,8 +31,8 @@ class Receiver:
         try:
             with ExitStack() as stack:
                 place.enter(stack)
-        except OSError as problem:
-            raise self._refusal(problem) from None
+        except OSError as error:
+            raise self._refusal(error) from None
 
     def _refusal(self, problem: OSError) -> Refused:
         return Refused(f"{self._place.path} cannot be written: {reason(problem)}")
@@ -51,8 +51,8 @@ class Receiver:
                     self.burst = Burst(self._place, stack)
                     while self._answer(self.burst, head, body):
                         head, body = self._channel.receive()
-            except OSError as problem:
-                raise self._refusal(problem) from None
+            except OSError as error:
+                raise self._refusal(error) from None
             self.burst = None
 
     def _answer(self, burst: Burst, head: Head, body: bytes) -> bool:
@@ -112,8 +112,8 @@ class Burst:
                 want = self._want(path, Entry._make(fields[:5]))
                 if want:
                     wants[path] = want
-            except OSError as problem:
-                left[path] = reason(problem)
+            except OSError as error:
+                left[path] = reason(error)
                 self._complete &= left[path] == CHANGED_THERE
         return {"wants": wants, "left": left}
 
@@ -203,8 +203,8 @@ class Burst:
                     self._take_own(path, entry, digest)
                 elif path not in self._outcome.left:
                     self._assembly_of(path).finish(entry, digest)
-            except OSError as problem:
-                self._fail(path, problem)
+            except OSError as error:
+                self._fail(path, error)
             self._end_assembly()
             self.done_bytes += entry.size * (how in (INLINE, SAME))
 
@@ -249,8 +249,8 @@ class Burst:
                 assembly = self._assembly_of(path)
                 self._make_space(path, assembly.size + size)
                 assembly.add(size, head["runs"], body)
-            except OSError as problem:
-                self._fail(path, problem)
+            except OSError as error:
+                self._fail(path, error)
 
     def _assembly_of(self, path: str) -> Assembly:
         if self._assembly is None or self._assembly.path != path:

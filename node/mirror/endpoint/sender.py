@@ -131,9 +131,9 @@ class Sender:
                 elif entry.kind == FILE:
                     with Original(folder, path, not self._manner.mirror) as original:
                         self._send(path, original, want)
-            except OSError as problem:
-                if problem.errno not in ABSENT:  # else it is gone since the look, as temporary files are
-                    outcome.left[path], complete = reason(problem), False
+            except OSError as error:
+                if error.errno not in ABSENT:  # else it is gone since the look, as temporary files are
+                    outcome.left[path], complete = reason(error), False
             self.done_bytes = before + entry.size
         return complete
 

@@ -40,14 +40,14 @@ def serve(channel: Channel, access: Access) -> None:
         if request["version"] != VERSION:
             raise Refused(f"this end speaks version {VERSION} of mirrors; upgrade spore on both machines")
         (_send if request["do"] == "send" else _receive)(channel, request, access)
-    except (Broken, Refused) as problem:
-        if isinstance(problem, Refused):
-            _tell(access, "warning", "mirror_refused", f"was refused: {problem}")
+    except (Broken, Refused) as error:
+        if isinstance(error, Refused):
+            _tell(access, "warning", "mirror_refused", f"was refused: {error}")
         with suppress(Broken):
-            channel.send({"error": str(problem), "passing": isinstance(problem, Broken)})
-    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as problem:
+            channel.send({"error": str(error), "passing": isinstance(error, Broken)})
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         with suppress(Broken):
-            channel.send({"error": f"a message was not understood ({problem!r})"})
+            channel.send({"error": f"a message was not understood ({error!r})"})
 
 
 def shape_of(tree: Tree, typed: str) -> Head:
@@ -55,8 +55,8 @@ def shape_of(tree: Tree, typed: str) -> Head:
     name = os.path.basename(typed)
     try:
         mode = os.stat(tree.path).st_mode & 0o777
-    except OSError as problem:
-        raise Refused(f"{tree.path} cannot be read: {reason(problem)}") from None
+    except OSError as error:
+        raise Refused(f"{tree.path} cannot be read: {reason(error)}") from None
     return {
         "source": tree.path,
         "name": "" if name in (".", "..", "~") else name,
@@ -105,7 +105,7 @@ def _some(paths: list[str]) -> str:
     return ", ".join(paths[:NAMED_MAX]) + f" and {len(paths) - NAMED_MAX:,} more" * (len(paths) > NAMED_MAX)
 
 
-def _tell(access: Access, level: str, event: str, sentence: str) -> None:
+def _tell(access: Access, level: str, event: str, message: str) -> None:
     if access.who:
         with suppress(OSError):
-            os.write(2, json.dumps([level, event, f"{access.who} {sentence}"]).encode() + b"\n")
+            os.write(2, json.dumps([level, event, f"{access.who} {message}"]).encode() + b"\n")

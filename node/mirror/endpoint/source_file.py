@@ -71,8 +71,8 @@ class Original:
                     with closing(sqlite3.connect(copy)) as database:
                         database.execute("pragma writable_schema=on")  # the schema may need its program's functions
                         database.execute("select count(*) from sqlite_master").fetchall()
-                except sqlite3.Error as problem:
-                    raise OSError(f"it is a database whose copy SQLite cannot read: {problem}") from None
+                except sqlite3.Error as error:
+                    raise OSError(f"it is a database whose copy SQLite cannot read: {error}") from None
                 live, self.descriptor = self.descriptor, os.open(copy, os.O_RDONLY)
                 os.close(live)
                 break

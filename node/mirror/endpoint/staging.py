@@ -177,8 +177,8 @@ def sync_folders(root: int, folders: set[str]) -> None:
 def _sync(descriptor: int) -> None:
     try:
         os.fsync(descriptor)
-    except OSError as problem:
-        if problem.errno != errno.EINVAL:  # some file systems sync no folders
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # some file systems sync no folders
             raise
     finally:
         os.close(descriptor)

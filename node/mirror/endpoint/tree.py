@@ -74,8 +74,8 @@ class Tree:
     def open(self) -> Folder:
         try:
             return Folder(descend(None, self.root), self.only)
-        except OSError as problem:
-            raise Refused(f"{self.root} cannot be read: {reason(problem)}") from None
+        except OSError as error:
+            raise Refused(f"{self.root} cannot be read: {reason(error)}") from None
 
     def look(self, paths: Iterable[str] = ("",)) -> set[str]:
         """Look at these paths and all below them; those that have changed, come or gone. Raises Refused."""
@@ -93,10 +93,10 @@ class Tree:
                     self.left.pop(path, None)
                     if not path or self._note(folder, path, changed):
                         waiting += self._list(folder, path)
-                except OSError as problem:
+                except OSError as error:
                     self._drop(path, changed)
-                    if problem.errno not in ABSENT:
-                        self.left[path] = f"it cannot be read: {reason(problem)}"
+                    if error.errno not in ABSENT:
+                        self.left[path] = f"it cannot be read: {reason(error)}"
                 if len(self.entries) > ENTRIES_MAX:
                     raise Refused(f"{self.path} has more than {ENTRIES_MAX:,} files; exclude some, or take it in parts")
         return changed

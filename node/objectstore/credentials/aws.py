@@ -23,7 +23,7 @@ from node.objectstore.credentials.issuers import FORM, LINK_LOCAL, METADATA_SECO
 from node.objectstore.credentials.renewal import Credential
 from node.objectstore.locations import read_endpoint
 from node.objectstore.signatures import sign_v4
-from node.objectstore.values import BucketError, Unusable
+from node.objectstore.values import BucketError, BucketUnusableError
 
 CONTAINER_HOSTS = ("169.254.170.2", "169.254.170.23", "fd00:ec2::23", "localhost", "127.0.0.1", "::1")
 ROLES_MAX = 8  # of profiles that name each other as their source
@@ -43,7 +43,7 @@ class Settings:
     def region(self) -> str:
         named = self._env.get("AWS_REGION") or self._env.get("AWS_DEFAULT_REGION") or self._profile().get("region")
         if named and not re.fullmatch(r"[\w-]+", named, re.ASCII):
-            raise Unusable(f"{named!r} is no region; one is written like eu-west-1")
+            raise BucketUnusableError(f"{named!r} is no region; one is written like eu-west-1")
         return named or "us-east-1"
 
     def endpoint(self, service: str) -> str:
@@ -65,7 +65,7 @@ class Settings:
     def _of_environment(self) -> Credential | None:
         key, secret = self._env.get("AWS_ACCESS_KEY_ID", ""), self._env.get("AWS_SECRET_ACCESS_KEY", "")
         if bool(key) != bool(secret):
-            raise Unusable("of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY only one is set")
+            raise BucketUnusableError("of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY only one is set")
         return Credential(word(key), secret.strip(), word(self._env.get("AWS_SESSION_TOKEN", ""))) if key else None
 
     # --- profiles ---
@@ -75,7 +75,7 @@ class Settings:
         found = self._section("AWS_CONFIG_FILE", "config", name if name == "default" else f"profile {name}")
         found |= self._section("AWS_SHARED_CREDENTIALS_FILE", "credentials", name)
         if not found and name != "default":
-            raise Unusable(f"there is no profile {name} in ~/.aws/config or ~/.aws/credentials")
+            raise BucketUnusableError(f"there is no profile {name} in ~/.aws/config or ~/.aws/credentials")
         return found
 
     def _section(self, variable: str, file: str, name: str) -> dict[str, str]:
@@ -84,7 +84,9 @@ class Settings:
         try:
             parser.read(path, "utf-8-sig")
         except (configparser.Error, UnicodeError):  # whose words would quote a line, and with it a secret
-            raise Unusable(f"{path} cannot be read: it is not made of [sections] and `name = value`") from None
+            raise BucketUnusableError(
+                f"{path} cannot be read: it is not made of [sections] and `name = value`"
+            ) from None
         return dict(parser[name]) if parser.has_section(name) else {}
 
     def _of_profile(self, name: str, roles_left: int) -> Credential | None:
@@ -108,7 +110,7 @@ class Settings:
         else:
             who = self._of_machine() if "credential_source" in profile else None
         if who is None:
-            raise Unusable(f"the profile {name} names a role, and no credentials with which to take it")
+            raise BucketUnusableError(f"the profile {name} names a role, and no credentials with which to take it")
         external = {"ExternalId": profile["external_id"]} if "external_id" in profile else {}
         return self._of_sts({"Action": "AssumeRole", "RoleArn": profile["role_arn"], **external}, who)
 
@@ -131,7 +133,7 @@ class Settings:
             sign_v4("POST", url.path or "/", "", headers, who, (region, "sts"), time.time(), payload)
         said = dict(re.findall(r"<(\w+)>([^<]+)</\1>", ask(self._env, "POST", url.geturl(), headers, body)))
         if not said.keys() >= set(FIELDS):
-            raise Unusable(f"{url.netloc} gives no credentials for {form['RoleArn']}")
+            raise BucketUnusableError(f"{url.netloc} gives no credentials for {form['RoleArn']}")
         return _credential_of(said)
 
     # --- roles of machines ---
@@ -146,7 +148,7 @@ class Settings:
         ):
             return self._of_container(url)
         if env.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true":
-            raise Unusable(NONE)
+            raise BucketUnusableError(NONE)
         base = (env.get("AWS_EC2_METADATA_SERVICE_ENDPOINT") or LINK_LOCAL).rstrip("/") + "/latest"
         roles = f"{base}/meta-data/iam/security-credentials/"
         try:
@@ -156,12 +158,12 @@ class Settings:
             role = word(ask(env, "GET", roles, headers, seconds=METADATA_SECONDS).partition("\n")[0])
             text = ask(env, "GET", roles + role, headers, seconds=METADATA_SECONDS)
         except BucketError:
-            raise Unusable(f"{NONE}, or give this machine a role") from None
+            raise BucketUnusableError(f"{NONE}, or give this machine a role") from None
         return _credential_of(fields_of(text, "this machine's role", *FIELDS))
 
     def _of_container(self, url: str) -> Credential:
         if urlsplit(url).scheme != "https" and urlsplit(url).hostname not in CONTAINER_HOSTS:
-            raise Unusable("AWS_CONTAINER_CREDENTIALS_FULL_URI is neither HTTPS nor of this machine")
+            raise BucketUnusableError("AWS_CONTAINER_CREDENTIALS_FULL_URI is neither HTTPS nor of this machine")
         path = self._env.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
         token = text_of(path).strip() if path else self._env.get("AWS_CONTAINER_AUTHORIZATION_TOKEN")
         text = ask(self._env, "GET", url, {"authorization": token} if token else {})

@@ -16,7 +16,7 @@ from typing import Any
 from node.objectstore.credentials import issuers
 from node.objectstore.credentials.issuers import LINK_LOCAL, METADATA_SECONDS, Env, bearer, fields_of, text_of, word
 from node.objectstore.credentials.renewal import Credential
-from node.objectstore.values import BucketError, Unusable
+from node.objectstore.values import BucketError, BucketUnusableError
 
 TOKEN_URL = "https://oauth2.googleapis.com/token"  # noqa: S105
 SCOPE = "https://www.googleapis.com/auth/devstorage.read_write"
@@ -40,7 +40,7 @@ def credential(env: Env) -> Credential:
         return _of_machine(env)
     except BucketError:
         if not issuers.installed(env, "gcloud"):
-            raise Unusable(NONE) from None
+            raise BucketUnusableError(NONE) from None
     return _of_gcloud(env)
 
 
@@ -67,7 +67,7 @@ def _assertion(account: Mapping[str, Any], url: str, path: str) -> str:
     try:
         return f"{text}.{_encoded(sign_rs256(account['private_key'].encode(), text.encode()))}"
     except ValueError:
-        raise Unusable(f"{path} has no credentials: its private_key is no RSA key") from None
+        raise BucketUnusableError(f"{path} has no credentials: its private_key is no RSA key") from None
 
 
 def _encoded(content: bytes) -> str:
@@ -76,7 +76,7 @@ def _encoded(content: bytes) -> str:
 
 def _of_machine(env: Env) -> Credential:
     if env.get("NO_GCE_CHECK", "").lower() == "true":
-        raise Unusable(NONE)
+        raise BucketUnusableError(NONE)
     base = f"http://{host}" if (host := env.get("GCE_METADATA_HOST")) else LINK_LOCAL
     url = f"{base}/computeMetadata/v1/instance/service-accounts/default/token"
     text = issuers.ask(env, "GET", url, {"metadata-flavor": "Google"}, seconds=METADATA_SECONDS)

@@ -17,7 +17,7 @@ from urllib.parse import urlencode, urlsplit
 
 from node.objectstore.connections import Connections
 from node.objectstore.credentials.renewal import Credential
-from node.objectstore.values import Unavailable, Unusable
+from node.objectstore.values import BucketUnusableError, Unavailable
 
 LINK_LOCAL = "http://169.254.169.254"  # the metadata service of AWS, GCP and Azure alike
 METADATA_SECONDS = 2.0  # it is on the machine's own host, or nowhere
@@ -44,11 +44,11 @@ def ask(
             http.request(method, (parts.path or "/") + (f"?{parts.query}" if parts.query else ""), body, dict(headers))
             with http.getresponse() as response:
                 status, text = response.status, response.read(ANSWER_BYTES_MAX).decode(errors="replace")
-        except (OSError, HTTPException, ValueError) as problem:
-            raise Unavailable(f"{parts.netloc} gives no credentials: {type(problem).__name__}") from None
+        except (OSError, HTTPException, ValueError) as error:
+            raise Unavailable(f"{parts.netloc} gives no credentials: {type(error).__name__}") from None
     if status != 200:
         said = re.search(r'(?:<Code>|"error" *: *")([\w .-]{1,80})', text)
-        kind = Unavailable if status >= 500 or status == 429 else Unusable
+        kind = Unavailable if status >= 500 or status == 429 else BucketUnusableError
         raise kind(f"{parts.netloc} gives no credentials: {status} {said[1] if said else ''}".strip())
     return text
 
@@ -70,24 +70,24 @@ def fields_of(text: str, origin: str, *needed: str) -> dict[str, Any]:
     except ValueError:
         said = None
     if not isinstance(said, dict):
-        raise Unusable(f"{origin} has no credentials: it is no JSON object")
+        raise BucketUnusableError(f"{origin} has no credentials: it is no JSON object")
     if lacking := [name for name in needed if not isinstance(said.get(name), str)]:
-        raise Unusable(f"{origin} has no credentials: {lacking[0]} is missing")
+        raise BucketUnusableError(f"{origin} has no credentials: {lacking[0]} is missing")
     return said
 
 
 def word(text: str) -> str:
     """What goes into a header, without the line end that came with it from a file."""
     if not re.fullmatch(r"[!-~]*", text := text.strip()):
-        raise Unusable("a key or token has spaces or other characters in it that none has")
+        raise BucketUnusableError("a key or token has spaces or other characters in it that none has")
     return text
 
 
 def text_of(path: str | Path) -> str:
     try:
         return Path(os.path.expanduser(path)).read_text("utf-8-sig", "replace")
-    except OSError as problem:
-        raise Unusable(f"{path} cannot be read: {problem.strerror}") from None
+    except OSError as error:
+        raise BucketUnusableError(f"{path} cannot be read: {error.strerror}") from None
 
 
 def home(env: Env) -> Path:
@@ -103,9 +103,11 @@ def output_of(env: Env, command: list[str]) -> str:
         ended = subprocess.run(
             command, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROGRAM_SECONDS, check=False
         )
-    except (OSError, subprocess.TimeoutExpired) as problem:
-        raise Unusable(f"{command[0]} gives no credentials: {getattr(problem, 'strerror', 'it hangs')}") from None
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise BucketUnusableError(
+            f"{command[0]} gives no credentials: {getattr(error, 'strerror', 'it hangs')}"
+        ) from None
     if ended.returncode:
         lines = ended.stderr.decode(errors="replace").strip().splitlines() or [f"exit code {ended.returncode}"]
-        raise Unusable(f"{command[0]} gives no credentials: {lines[-1][:200]}")
+        raise BucketUnusableError(f"{command[0]} gives no credentials: {lines[-1][:200]}")
     return ended.stdout.decode(errors="replace")

@@ -16,7 +16,7 @@ from node.objectstore.credentials import issuers
 from node.objectstore.credentials.issuers import LINK_LOCAL, METADATA_SECONDS, Env, bearer, fields_of, text_of, word
 from node.objectstore.credentials.renewal import Credential
 from node.objectstore.locations import read_endpoint
-from node.objectstore.values import BucketError, Unusable
+from node.objectstore.values import BucketError, BucketUnusableError
 
 RESOURCE = "https://storage.azure.com/"
 AUTHORITY = "https://login.microsoftonline.com"
@@ -50,7 +50,9 @@ class Settings:
 
     def _named_account(self) -> str:
         if not self._account.isalnum():
-            raise Unusable("no storage account is named: write az://ACCOUNT@CONTAINER, or set AZURE_STORAGE_ACCOUNT")
+            raise BucketUnusableError(
+                "no storage account is named: write az://ACCOUNT@CONTAINER, or set AZURE_STORAGE_ACCOUNT"
+            )
         return self._account
 
     def credential(self) -> Credential:
@@ -59,7 +61,9 @@ class Settings:
             try:
                 base64.b64decode(key, validate=True)
             except (binascii.Error, ValueError):
-                raise Unusable("the key of the storage account is not base64: was it copied whole?") from None
+                raise BucketUnusableError(
+                    "the key of the storage account is not base64: was it copied whole?"
+                ) from None
             return Credential(self._named_account(), key)
         if signature := self._said.get("sharedaccesssignature"):
             return Credential(query=word(signature).lstrip("?"))
@@ -69,7 +73,7 @@ class Settings:
             return self._of_machine()
         except BucketError:
             if not issuers.installed(env, "az"):
-                raise Unusable(NONE) from None
+                raise BucketUnusableError(NONE) from None
         text = issuers.output_of(env, ["az", "account", "get-access-token", "--output", "json", "--resource", RESOURCE])
         token = fields_of(text, "az", "accessToken")["accessToken"]
         return Credential(token=word(token), expires=time.time() + PRINTED_SECONDS)

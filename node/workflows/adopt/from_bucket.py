@@ -15,7 +15,7 @@ from node.backup.objects import version_in
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.objectstore.configured import location_of
 from node.objectstore.opening import open_bucket
-from node.objectstore.values import BucketError, Control, Info, Unavailable, Unusable
+from node.objectstore.values import BucketError, BucketUnusableError, Control, Info, Unavailable
 from node.workflows.adopt.submit import Attempt, Delivery, Poured, Unreadable
 from node.workflows.progress import Position, ProgressLine
 from protocol.values import Record, State
@@ -32,16 +32,16 @@ def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
     line = ProgressLine("adopt", logged_seconds=LOGGED_SECONDS)
     try:
         location, control = location_of(url, directory), Control(patience_seconds=PATIENCE_SECONDS)
-    except ValueError as problem:
-        raise CommandError(str(problem), EXIT_USAGE) from None
+    except ValueError as error:
+        raise CommandError(str(error), EXIT_USAGE) from None
     try:
         with open_bucket(location, control) as bucket, ThreadPoolExecutor(THREADS) as threads:
             try:
                 return _Restoration(BucketCopy(bucket), threads, line).run(delivery)
             finally:
                 control.abort()
-    except BucketError as problem:
-        raise CommandError(str(problem)) from None
+    except BucketError as error:
+        raise CommandError(str(error)) from None
     finally:
         line.clear()
 
@@ -101,10 +101,10 @@ class _Restoration:
 
             try:
                 self._copy.bucket.read(self._newest[record.name][1], counted)
-            except (Unavailable, Unusable):
+            except (Unavailable, BucketUnusableError):
                 raise
-            except BucketError as problem:
-                raise Unreadable(str(problem)) from None
+            except BucketError as error:
+                raise Unreadable(str(error)) from None
 
         return Poured(pour)
 

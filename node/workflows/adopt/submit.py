@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, Union
 
 from node.ipc.client import Client, request_line
 from node.ipc.errors import AgentResponseError
+from protocol.errors import Code, SporeError
 
 if TYPE_CHECKING:
     from protocol.values import Record
@@ -21,8 +22,10 @@ BLOCK_BYTES = 1 << 20
 PAGE_BYTES = 48 << 10  # of the records in one question: a request has 64 KiB at most
 
 
-class Unreadable(Exception):
+class Unreadable(SporeError):
     """The rest of what is poured cannot be had; one sentence."""
+
+    code = Code.IO_ERROR
 
 
 class Poured(NamedTuple):
@@ -99,13 +102,13 @@ class Delivery:
             try:
                 _send(self.client, number, attempt.record, content)
                 return True
-            except Unreadable as problem:  # the agent refuses what it got instead
-                attempt.reasons.append(str(problem))
+            except Unreadable as error:  # the agent refuses what it got instead
+                attempt.reasons.append(str(error))
                 return True
             except ConnectionError:
                 raise self.client.gone() from None
-            except OSError as problem:
-                attempt.reasons.append(f"{problem.filename}: {problem.strerror}" if problem.filename else str(problem))
+            except OSError as error:
+                attempt.reasons.append(f"{error.filename}: {error.strerror}" if error.filename else str(error))
         return False
 
     def _account(self, record: Record, copies: int = 0, why: str = "") -> None:

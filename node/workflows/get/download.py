@@ -47,10 +47,10 @@ def fetch_newest(asked: dict[str, Any], output: str | None, directory: Path) -> 
         try:
             return fetch(asked, output, directory)
         except AgentResponseError as refused:  # this one comes before the first byte
-            if " could not be fetched: " not in refused.sentence or time.monotonic() > until:
+            if " could not be fetched: " not in refused.message or time.monotonic() > until:
                 raise
             if not told:
-                said = f"waiting until its holder is back, or known to be down: {plain(refused.sentence)}"
+                said = f"waiting until its holder is back, or known to be down: {plain(refused.message)}"
                 print(f"spore: {said}", file=sys.stderr)
         told = True
         time.sleep(AGAIN_SECONDS)
@@ -103,8 +103,8 @@ def _write(file: BinaryIO, block: bytes, *, hole: bool = False) -> None:
             file.write(block)
     except BrokenPipeError:
         raise
-    except OSError as problem:
-        raise CommandError(f"the bytes cannot be written ({problem.strerror}); make room, or use -o") from problem
+    except OSError as error:
+        raise CommandError(f"the bytes cannot be written ({error.strerror}); make room, or use -o") from error
 
 
 @contextmanager
@@ -127,10 +127,10 @@ def _beside(target: Path) -> Iterator[BinaryIO]:
 def _created(temporary: Path, target: Path) -> BinaryIO:
     try:
         descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    except OSError as problem:
+    except OSError as error:
         raise CommandError(
-            f"{target} cannot be written ({problem.strerror}); name another place with -o", EXIT_USAGE
-        ) from problem
+            f"{target} cannot be written ({error.strerror}); name another place with -o", EXIT_USAGE
+        ) from error
     return open(descriptor, "wb")
 
 
@@ -140,5 +140,5 @@ def _finish(file: BinaryIO, temporary: Path, target: Path) -> None:
         os.fsync(file.fileno())
         temporary.rename(target)
         fsync_folder(target.parent)
-    except OSError as problem:
-        raise CommandError(f"{target} cannot be written ({problem.strerror}); make room, or use -o") from problem
+    except OSError as error:
+        raise CommandError(f"{target} cannot be written ({error.strerror}); make room, or use -o") from error

@@ -80,8 +80,8 @@ def _beside(target: Path) -> Iterator[Path]:
         sync_tree(FileLayer(), temporary, read_tree(temporary).listing)
         temporary.rename(target)  # over an empty folder, too
         fsync_folder(target.parent)
-    except OSError as problem:
-        why = problem.strerror or problem
-        raise CommandError(f"{target} cannot be written ({why}); make room, or name another place with -o") from problem
+    except OSError as error:
+        why = error.strerror or error
+        raise CommandError(f"{target} cannot be written ({why}); make room, or name another place with -o") from error
     finally:
         shutil.rmtree(temporary, ignore_errors=True)

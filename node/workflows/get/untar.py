@@ -23,9 +23,9 @@ def unpack_archive(archive: BinaryIO, folder: Path) -> int:
             """`TarFile.next` takes a missing or garbled header for the end, which is a block of zeros."""
             try:
                 return super().fromtarfile(source)
-            except tarfile.HeaderError as problem:
-                if type(problem).__name__ != "EOFHeaderError":
-                    raise tarfile.ReadError(str(problem)) from problem
+            except tarfile.HeaderError as error:
+                if type(error).__name__ != "EOFHeaderError":
+                    raise tarfile.ReadError(str(error)) from error
                 raise
 
     files, links = 0, []
@@ -48,10 +48,10 @@ def unpack_archive(archive: BinaryIO, folder: Path) -> int:
                 else:
                     _write_file(members, member, path)
                     files += 1
-    except (tarfile.TarError, EOFError) as problem:
-        raise CommandError(f"this is no whole tar archive ({problem}); nothing was kept", EXIT_USAGE) from problem
-    except FileExistsError as problem:
-        raise CommandError(f"{problem.filename} stands twice in the archive; nothing was kept", EXIT_USAGE) from None
+    except (tarfile.TarError, EOFError) as error:
+        raise CommandError(f"this is no whole tar archive ({error}); nothing was kept", EXIT_USAGE) from error
+    except FileExistsError as error:
+        raise CommandError(f"{error.filename} stands twice in the archive; nothing was kept", EXIT_USAGE) from None
     for path, leads_to in links:  # last, so that no file is written through one
         path.symlink_to(leads_to)
     return files

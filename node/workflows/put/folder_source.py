@@ -48,8 +48,8 @@ class OpenedFolder:
                 count = self._blob.read_into(view, offset)
             except BlobChangedError:
                 raise SourceChanged(self.source) from None
-            except StoreError as problem:
-                raise SourceFailed(f"{self.source} cannot be read: {problem}") from problem
+            except StoreError as error:
+                raise SourceFailed(f"{self.source} cannot be read: {error}") from error
             offset += count
             if offset == self.size and _read(self.source).mark != self._tree.mark:
                 raise SourceChanged(self.source)
@@ -82,12 +82,12 @@ def _unpacked(source: Source) -> Iterator[OpenedFolder]:
     with tempfile.TemporaryDirectory(prefix="spore-put-") as made:
         try:
             unpack_archive(sys.stdin.buffer, Path(made))
-        except OSError as problem:
+        except OSError as error:
             raise SourceFailed(
-                f"{source} cannot be kept in the temporary folder ({problem.strerror}); make room there, or set TMPDIR"
-            ) from problem
-        except CommandError as problem:
-            raise SourceFailed(problem.sentence, problem.exit_code) from problem
+                f"{source} cannot be kept in the temporary folder ({error.strerror}); make room there, or set TMPDIR"
+            ) from error
+        except CommandError as error:
+            raise SourceFailed(error.message, error.exit_code) from error
         with _opened(replace(source, path=Path(made))) as folder:
             yield folder
 
@@ -96,5 +96,5 @@ def _read(source: Source) -> Tree:
     assert source.path is not None, "a folder has one"
     try:
         return with_link_targets(source.path, read_tree(source.path))
-    except OSError as problem:
-        raise SourceFailed(f"{problem.filename} cannot be read ({problem.strerror})", EXIT_USAGE) from problem
+    except OSError as error:
+        raise SourceFailed(f"{error.filename} cannot be read ({error.strerror})", EXIT_USAGE) from error

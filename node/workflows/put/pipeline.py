@@ -117,8 +117,8 @@ class _Run:
             try:
                 with _opened(source) as found:
                     clean = self._send(index, found)
-            except SourceFailed as problem:
-                self._outcomes[index] = problem
+            except SourceFailed as error:
+                self._outcomes[index] = error
                 clean = True
             if not clean:
                 return index + 1
@@ -141,10 +141,10 @@ class _Run:
                 self._client.sock.sendall(block)
                 self._tally.read_bytes += len(block)
                 self._pipeline._look(self._tally)
-        except SourceFailed as problem:
+        except SourceFailed as error:
             with self._changed:
                 self._asked.waiting.pop(index, None)
-            self._outcomes[index] = problem
+            self._outcomes[index] = error
             return False
         return True
 
@@ -183,10 +183,10 @@ class _Run:
         try:
             while True:
                 self._file(self._client.read_line())
-        except (CommandError, OSError, ValueError) as problem:
+        except (CommandError, OSError, ValueError) as error:
             with self._changed:
                 if not self._closing:
-                    self._asked.ended = problem if isinstance(problem, CommandError) else self._client.gone()
+                    self._asked.ended = error if isinstance(error, CommandError) else self._client.gone()
                 self._changed.notify()
 
     def _file(self, line: dict[str, Any]) -> None:

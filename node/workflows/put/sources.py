@@ -136,10 +136,10 @@ def opened(source: Source) -> Iterator[Opened]:
     try:
         # O_NONBLOCK: a named pipe must be refused, not waited for. On regular files it means nothing.
         descriptor = os.open(source.path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-    except OSError as problem:
+    except OSError as error:
         raise SourceFailed(
-            f"{source} cannot be read ({problem.strerror}); check its name and rights", EXIT_USAGE
-        ) from problem
+            f"{source} cannot be read ({error.strerror}); check its name and rights", EXIT_USAGE
+        ) from error
     try:
         found = os.fstat(descriptor)
         if not stat.S_ISREG(found.st_mode):
@@ -164,8 +164,8 @@ def _settled(source: Source, descriptor: int, path: Path, found: os.stat_result)
     with ExitStack() as copies:
         try:
             copy = copies.enter_context(snapshot(path))
-        except (SnapshotError, OSError) as problem:
-            raise SourceFailed(f"{source} is a database in use, and cannot be copied: {problem}") from problem
+        except (SnapshotError, OSError) as error:
+            raise SourceFailed(f"{source} is a database in use, and cannot be copied: {error}") from error
         made = os.fstat(copy)
         yield Opened(source, copy, made.st_size, found.st_mode & 0o777, made, snapshot=True)
 
@@ -206,7 +206,7 @@ def _copy(stream: BinaryIO, kept: BinaryIO, source: Source) -> None:
         while block := stream.read(BLOCK_BYTES):
             kept.write(block)
         kept.flush()
-    except OSError as problem:
+    except OSError as error:
         raise SourceFailed(
-            f"{source} cannot be kept in the temporary folder ({problem.strerror}); make room there, or set TMPDIR"
-        ) from problem
+            f"{source} cannot be kept in the temporary folder ({error.strerror}); make room there, or set TMPDIR"
+        ) from error

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from node.agent.startup import NAME, NOTE_BYTES, Phases, Starting, starting_at
+from node.agent.startup import Phases
 from node.cli.app import spore
 from node.ipc.client import patient
 from node.ipc.errors import AgentStartingError, NoAgent
+from node.ipc.startup import NAME, NOTE_BYTES, Starting, starting_at
 
 
 @pytest.fixture

@@ -21,9 +21,8 @@ from node.api.service import Service
 from node.config import HOSTS_FILE_NAME, load_fleet
 from node.daemon import _logger, unexpected
 from node.demo.local_fleet import LocalFleet
-from node.network.listener import WEB_ALPN
 from node.pki.identity import Identity
-from node.pki.tls import JOIN_ALPN, client_context, unverified_join_context
+from node.pki.tls import JOIN_ALPN, WEB_ALPN, client_context, unverified_join_context
 from node.runtime import context
 from protocol.effects import Report
 from protocol.values import Digest

@@ -11,7 +11,7 @@ import pytest
 from node.api.connection import CONTENT_BYTES_MAX, REQUESTS_MAX
 from node.api.server import AdminServer
 from node.ipc.address import INLINE_BYTES_MAX
-from node.ipc.interface import ApiError
+from node.ipc.errors import ApiError
 from node.ipc.requests import COMMANDS
 from tests.support.api_world import LARGE, Talk, World, put, run, until
 from tests.support.fake_api import FakeApi
@@ -155,8 +155,8 @@ def test_a_blocked_reader_in_a_thread_is_woken_when_the_client_leaves(tmp_path: 
                 try:
                     while True:
                         asyncio.run_coroutine_threadsafe(anext(content), loop).result()  # type: ignore[arg-type]
-                except ApiError as problem:
-                    self.outcome = problem.sentence
+                except ApiError as error:
+                    self.outcome = error.message
                     raise
 
             return await loop.run_in_executor(None, read)

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.ipc.address import LINE_BYTES_MAX
-from node.ipc.requests import COMMANDS, BadRequest, Request, read_request
+from node.ipc.requests import COMMANDS, BadRequestError, Request, read_request
 from tests.support.api_world import World, put, run
 
 STRANGER = 54_321  # a user id that is neither ours nor root's
@@ -84,7 +84,7 @@ def test_a_put_whose_length_is_unknown_ends_the_connection(tmp_path: Path, size:
 
 @given(st.binary(max_size=300))
 def test_no_bytes_make_reading_a_request_fail_otherwise(line: bytes) -> None:
-    with suppress(BadRequest):
+    with suppress(BadRequestError):
         assert isinstance(read_request(line), Request)
 
 
@@ -100,7 +100,7 @@ VALUES = st.recursive(
     st.dictionaries(st.sampled_from(["id", "name", "kind", "size", "mode", "copies", "deadline_seconds"]), VALUES),
 )
 def test_no_arguments_make_reading_a_request_fail_otherwise(command: str, arguments: dict[str, Any]) -> None:
-    with suppress(BadRequest):
+    with suppress(BadRequestError):
         request = read_request(json.dumps({"do": command, **arguments}).encode())
         assert set(request.arguments) == set(COMMANDS[command])
 

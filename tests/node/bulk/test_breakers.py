@@ -268,8 +268,8 @@ def test_the_bottleneck_is_what_most_of_the_time_went_to() -> None:
     meter._spent_seconds.update({DISK: 3.0, NETWORK: 2.0, CPU: 1.0})
     meter.moved(1_000_000)
     assert meter.read().waits_for == DISK
-    assert meter.read().sentence("model/best.pth").startswith("model/best.pth from b: 1000000 bytes in ")
-    assert meter.read().sentence("model/best.pth").endswith("bottleneck: disk")
+    assert meter.read().message("model/best.pth").startswith("model/best.pth from b: 1000000 bytes in ")
+    assert meter.read().message("model/best.pth").endswith("bottleneck: disk")
 
 
 def test_a_sender_tells_a_slow_peer_from_a_slow_link() -> None:

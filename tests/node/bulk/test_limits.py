@@ -8,7 +8,7 @@ import pytest
 
 from node.agent.rate_limits import Limits
 from node.cli.cmd.sync import _node_and_rate
-from node.ipc.interface import ApiError
+from node.ipc.errors import ApiError
 from protocol.fleet import Bandwidth, Fleet, Host, Routing
 from protocol.links.egress import Flow
 
@@ -86,8 +86,8 @@ def test_a_rate_for_a_node_comes_before_the_patterns_of_the_hosts_file() -> None
         ("", "5 bananas", "bananas"),
     ],
 )
-def test_what_cannot_be_a_rate_or_a_node_is_refused_with_a_sentence(node: str, rate: str, sentence: str) -> None:
-    with pytest.raises(ApiError, match=sentence) as refused:
+def test_what_cannot_be_a_rate_or_a_node_is_refused_with_a_sentence(node: str, rate: str, message: str) -> None:
+    with pytest.raises(ApiError, match=message) as refused:
         limits_of().asked(node, rate)
     assert (refused.value.exit_code, "\n" in str(refused.value)) == (2, False)
 

@@ -262,8 +262,8 @@ def test_a_damaged_frame_makes_a_chunk_of_its_length_or_ends_the_stream(at: int,
     frame = struct.pack("<BI", 1, len(packed)) + packed
     try:
         assert len(read(Body(frame[:at] + junk + frame[at + len(junk) :]), OLD, 4150)) == 4150
-    except StreamBrokenError as problem:
-        assert str(problem).startswith(("b announces", "it ends"))  # noqa: PT017
+    except StreamBrokenError as error:
+        assert str(error).startswith(("b announces", "it ends"))  # noqa: PT017
 
 
 @pytest.mark.parametrize(("packed", "length"), [(1, 1000), (1, 1 << 31), (1, 0), (0, 999), (0, 1001), (2, 10)])

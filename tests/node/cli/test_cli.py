@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.app import spore as command
-from node.ipc.interface import ApiError
+from node.ipc.errors import ApiError
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, process, put, spore, until  # noqa: F401 - fixtures
 
 HEAVY = {"aiohttp", "aiosqlite", "asyncio", "cryptography", "msgpack", "numpy", "prometheus_client", "psutil"} | {

@@ -24,5 +24,5 @@ SURVIVAL = {
         ),
     ],
 )
-def test_what_would_be_lost_names_its_kinds_where_there_are_any(facts, sentence):
-    assert loss({"artifacts": 5, "bytes": 5}, SURVIVAL | facts) == sentence
+def test_what_would_be_lost_names_its_kinds_where_there_are_any(facts, message):
+    assert loss({"artifacts": 5, "bytes": 5}, SURVIVAL | facts) == message

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from node.ipc.interface import EXIT_USAGE, ApiError
+from node.ipc.errors import EXIT_USAGE, ApiError
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
 
 DISK = {"used_percent": 68.0, "cap_percent": 70.0, "accepting": True, "max_bytes": 5 << 30, "excess_bytes": 0}

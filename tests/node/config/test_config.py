@@ -222,8 +222,8 @@ def test_mbps_means_megabytes_and_other_rates_say_their_unit(line: str, bytes_pe
 )
 def test_a_bad_setting_is_told_with_what_to_write(line: str, expected: str) -> None:
     found = errors(sync(f"  {line}\n"))
-    assert any(expected in sentence for sentence in found), found
-    assert all(sentence.startswith("f:7: sync_routing.") for sentence in found)
+    assert any(expected in message for message in found), found
+    assert all(message.startswith("f:7: sync_routing.") for message in found)
 
 
 def test_an_unprintable_value_cannot_move_the_terminal() -> None:

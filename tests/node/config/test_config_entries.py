@@ -16,7 +16,7 @@ def kinds(body: str, hosts: str = TWO) -> str:
 def warnings(text: str) -> list[str]:
     found = inspect_fleet(text)
     assert found.fleet is not None, found.report()
-    return [problem.sentence("f") for problem in found.warnings]
+    return [problem.describe("f") for problem in found.warnings]
 
 
 @pytest.mark.parametrize(

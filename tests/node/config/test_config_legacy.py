@@ -54,7 +54,7 @@ def test_what_means_the_same_is_understood_and_the_rest_is_named() -> None:
     assert routing.allowed_external_storage == (
         ExternalStorage("10.0.0.5", "/backup", "0 */6 * * *", Ssh(user="me", key="~/.ssh/id")),
     )
-    said = " ".join(problem.sentence("f") for problem in found.warnings)
+    said = " ".join(problem.describe("f") for problem in found.warnings)
     for name in ("auto_sync.min_games_to_sync", "hosts.cpus", "hosts.old-pod", "p2p_voters", "receive_games"):
         assert name in said
     assert f"it is called {CLUSTER_DEFAULT}" in said

@@ -11,9 +11,9 @@ from click.testing import CliRunner
 from node.cli.cmd.completion import PATH_TEXT
 from node.cli.options import folder_option
 from node.config import parse_fleet
+from node.config.errors import StartupError
 from node.config.local_host import root_of, unexpanded_root
 from node.objectstore.credentials.issuers import text_of
-from node.pki.load_node import StartupError
 from node.preemption.monitor import sources_for
 from protocol.fleet import Host
 from tests.support.folders import write_folder

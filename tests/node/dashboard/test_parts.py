@@ -17,7 +17,8 @@ from node.dashboard import actions, fleet_map, poll_rate
 from node.dashboard.feed import Feed
 from node.dashboard.safety import YES_SECONDS, Check, Evidence, grounds
 from node.dashboard.tokens import TOKENS_MAX, VALID_SECONDS, Tokens
-from node.ipc.interface import ApiError, JsonObject
+from node.ipc.errors import ApiError
+from node.ipc.interface import JsonObject
 from node.render import charts
 from tests.support.api_world import until
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401

@@ -16,7 +16,7 @@ from typing import Any, cast
 import pytest
 
 from node.dbsearch.copies import TIME_IS_UP, Copies, Looked, Question
-from node.dbsearch.queries import NotAsked, _read, answer
+from node.dbsearch.queries import QueryFailedError, _read, answer
 from storage.blobstore.blobs import Blob, FileBlob, InlineBlob
 from storage.blobstore.safe_paths import place_of, stamp_of
 from storage.files import FileLayer
@@ -138,5 +138,5 @@ def test_whatever_a_node_sends_is_understood_or_refused(tmp_path: Path) -> None:
         assert looked.state == "failed" or list(looked) == row
     assert refused > 150
     for answered in (b"", b"[]", b"{}", b"\xff", b"[" * 100_000):
-        with pytest.raises(NotAsked):
+        with pytest.raises(QueryFailedError):
             _read(answered, 1)

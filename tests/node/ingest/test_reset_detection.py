@@ -200,7 +200,7 @@ def test_the_last_version_of_a_database_that_was_begun_anew_stays_under_its_time
         assert story.snapshot(changed(old, "INSERT INTO games(moves) VALUES ('e4')")).apart == ()
     judged = story.snapshot(new)
     assert [(version.digest[-1], label) for version, label in judged.apart] == [(2, "20261211T144200Z")]
-    assert "game/a/x.db~20261211T144200Z" in judged.sentence
+    assert "game/a/x.db~20261211T144200Z" in judged.message
     assert [story.snapshot(new).apart for _ in range(3)] == [(), (), ()]
 
 
@@ -249,8 +249,8 @@ def test_rows_that_are_always_rewritten_make_three_names_and_one_sentence(story:
     rewrite = "UPDATE games SET moves = randomblob(9)"
     judged = [story.snapshot(changed(database, rewrite)) for _ in range(200)]  # for hours
     assert len(story.kept) == APART_MAX
-    assert [bool(one.sentence) for one in judged[:5]] == [False, True, True, True, False]
-    assert sum("no more such names" in one.sentence for one in judged) == 1
+    assert [bool(one.message) for one in judged[:5]] == [False, True, True, True, False]
+    assert sum("no more such names" in one.message for one in judged) == 1
     story.snapshot(database)  # it went on once: whatever comes now is taken seriously again
     story.snapshot(made(tmp_path / "new", rows=5, seed=2))
     assert len(story.kept) == APART_MAX + 1

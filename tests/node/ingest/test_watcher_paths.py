@@ -104,11 +104,11 @@ def test_names_that_cannot_be_artifacts_are_refused_once_each(
     asyncio.run(scenario())
     sentences = sorted(record.message for record in caplog.records)
     assert len(sentences) == len(set(sentences)) == 10, sentences
-    assert sum("control character" in sentence for sentence in sentences) == 2
-    assert sum("not valid UTF-8" in sentence for sentence in sentences) == 2
-    assert sum("1024 bytes" in sentence for sentence in sentences) == 2
-    assert sum("not a regular file" in sentence for sentence in sentences) == 2
-    assert sum("its pattern asks for a file" in sentence for sentence in sentences) == 2
+    assert sum("control character" in message for message in sentences) == 2
+    assert sum("not valid UTF-8" in message for message in sentences) == 2
+    assert sum("1024 bytes" in message for message in sentences) == 2
+    assert sum("not a regular file" in message for message in sentences) == 2
+    assert sum("its pattern asks for a file" in message for message in sentences) == 2
 
 
 def test_an_unreadable_file_is_refused_with_what_to_do(

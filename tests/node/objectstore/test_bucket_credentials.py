@@ -19,7 +19,7 @@ from node.objectstore.credentials.renewal import Credential
 from node.objectstore.locations import read_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.session import Request
-from node.objectstore.values import Unusable
+from node.objectstore.values import BucketUnusableError
 from tests.support.buckets import CLOSED
 from tests.support.gates import KEY, SECRET, Asked, Gate, Reply, error, is_signed
 
@@ -158,7 +158,7 @@ def test_what_is_wrong_with_them_is_named_and_nobody_is_asked(
     issuer: Issuer, home: Path, more: dict[str, str], words: str
 ) -> None:
     given = {name: value.replace("HOME", str(home)) for name, value in more.items()}
-    with pytest.raises(Unusable, match=words):
+    with pytest.raises(BucketUnusableError, match=words):
         aws.Settings(issuer.env | given).credential()
     assert issuer.gate.seen == []
 
@@ -187,7 +187,7 @@ def test_credentials_that_expire_in_the_middle_are_renewed(issuer: Issuer, monke
             assert list(bucket.objects("")) == []
         assert bucket.control.retries == 1  # the end of the second was seen coming
         issuer.gate.token = "one that the issuer does not have"
-        with pytest.raises(Unusable, match="400 ExpiredToken"):
+        with pytest.raises(BucketUnusableError, match="400 ExpiredToken"):
             list(bucket.objects(""))
 
 
@@ -228,7 +228,7 @@ def test_googles_credentials_are_found(issuer: Issuer, tmp_path: Path) -> None:
     path.write_text(json.dumps({"type": "external_account"}))
     assert google.credential(env).token == "printed"
     path.write_text(json.dumps(account | {"private_key": "cut off"}))
-    with pytest.raises(Unusable, match="no RSA key"):
+    with pytest.raises(BucketUnusableError, match="no RSA key"):
         google.credential(env)
 
 
@@ -244,7 +244,7 @@ def test_azures_credentials_are_found(issuer: Issuer, home: Path) -> None:
     assert found(**principal, AZURE_FEDERATED_TOKEN_FILE=str(home / "word")).token == "first"
     assert issuer.forms[-1]["client_assertion"] == "word"
     issuer.gate.down = True
-    with pytest.raises(Unusable, match="no credentials for Azure"):
+    with pytest.raises(BucketUnusableError, match="no credentials for Azure"):
         found()
     program(home, "az", json.dumps({"accessToken": "printed"}))
     assert found().token == "printed"

@@ -16,13 +16,13 @@ from node.objectstore.uploads import PART_BYTES, PartedUpload, upload
 from node.objectstore.values import (
     ANYTHING,
     BucketError,
+    BucketUnusableError,
     Conflict,
     Control,
     Info,
     InMemory,
     Stopped,
     Unavailable,
-    Unusable,
 )
 from tests.support.buckets import STORES, Store
 from tests.support.gates import Asked, Reply, error
@@ -230,7 +230,10 @@ def test_a_store_that_asks_for_patience_gets_it_for_a_while(store: Store, url: s
 
 def test_a_bucket_that_is_not_there_is_named(store: Store) -> None:
     store.gate.reset()
-    with store.open(f"{store.scheme}://nothing") as bucket, pytest.raises(Unusable, match="//nothing cannot be used"):
+    with (
+        store.open(f"{store.scheme}://nothing") as bucket,
+        pytest.raises(BucketUnusableError, match="//nothing cannot be used"),
+    ):
         list(bucket.objects(""))
 
 

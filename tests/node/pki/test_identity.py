@@ -272,8 +272,8 @@ def test_what_the_issuer_returns_is_checked_against_pin_key_and_name(tmp_path: P
         ((issuer.ca_pem, b"<html>502</html>"), "returned something unusable"),
         ((issuer.ca_pem, right, issuer.ca_pin, NOW + 91 * DAY_SECONDS), "compare the clocks"),
     ]
-    for arguments, sentence in cases:
-        with pytest.raises(IdentityError, match=sentence):
+    for arguments, message in cases:
+        with pytest.raises(IdentityError, match=message):
             install(*arguments)
         assert not (tmp_path / "b" / "identity").exists()
     install(issuer.ca_pem, right)
@@ -333,8 +333,8 @@ def test_a_renewal_that_is_not_ours_or_no_later_is_refused_and_the_old_kept(tmp_
         (issuer.issue(csr, "b1", ephemeral=False, now=NOW - 5), "ends before ours"),
         (b"", "unusable"),
     ]
-    for certificate, sentence in cases:
-        with pytest.raises(IdentityError, match=sentence):
+    for certificate, message in cases:
+        with pytest.raises(IdentityError, match=message):
             replace_certificate(joined, certificate, now=later)
     assert Identity.load(tmp_path / "b", now=NOW) == joined
 

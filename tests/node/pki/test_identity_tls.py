@@ -149,11 +149,11 @@ def test_a_node_of_another_cluster_is_foreign_to_both_ends(tmp_path: Path, a: No
 def test_an_expired_certificate_is_refused_by_name_serial_and_dates(a: Node, b: Node) -> None:
     a.now = NOW + 91 * DAY_SECONDS
     meeting = meet(a.contexts.server(ALPN), b.contexts.client(ALPN))
-    reason, sentence = meeting.server_says
+    reason, message = meeting.server_says
     assert reason == "expired"
-    assert "'b'" in sentence
-    assert f"{b.identity.facts.serial:x}" in sentence
-    assert time.strftime("%Y-%m-%d", time.gmtime(b.identity.facts.not_after)) in sentence
+    assert "'b'" in message
+    assert f"{b.identity.facts.serial:x}" in message
+    assert time.strftime("%Y-%m-%d", time.gmtime(b.identity.facts.not_after)) in message
     assert isinstance(meeting.client, OSError)
     assert meeting.client_says[0] == "closed"
 
@@ -169,9 +169,9 @@ def test_a_certificate_from_the_future_is_refused_but_ten_minutes_of_clock_error
     a.now = NOW - 600
     assert meet(a.contexts.server(ALPN), b.contexts.client(ALPN)).server == b"tome"
     a.now = NOW - BACKDATED_SECONDS - 60
-    reason, sentence = meet(a.contexts.server(ALPN), b.contexts.client(ALPN)).server_says
+    reason, message = meet(a.contexts.server(ALPN), b.contexts.client(ALPN)).server_says
     assert reason == "not_yet_valid"
-    assert "compare the clocks" in sentence
+    assert "compare the clocks" in message
 
 
 def test_a_revoked_node_is_refused_from_the_next_handshake_on_and_may_join_anew(
@@ -180,9 +180,9 @@ def test_a_revoked_node_is_refused_from_the_next_handshake_on_and_may_join_anew(
     server = a.contexts.server(ALPN)
     assert meet(server, b.contexts.client(ALPN)).server == b"tome"
     a.revocations["b"] = NOW
-    reason, sentence = meet(server, b.contexts.client(ALPN)).server_says
+    reason, message = meet(server, b.contexts.client(ALPN)).server_says
     assert reason == "revoked"
-    assert "'b'" in sentence
+    assert "'b'" in message
 
     renewed = a.identity.issue(
         b.identity.renewal_csr(), "b", ephemeral=False, now=NOW + 9, joined_at=b.identity.facts.joined_at
@@ -409,7 +409,7 @@ def test_renewal_while_other_threads_connect_disturbs_none_of_them(a: Node, b: N
 def test_every_failure_of_a_handshake_gets_a_reason_and_a_sentence(error: OSError, reason: str) -> None:
     fault = explain_handshake_error(error)
     assert fault.reason == reason
-    assert fault.sentence
+    assert fault.message
     assert str(PeerRejectedError("revoked", "because")) == "because"
 
 

@@ -209,8 +209,8 @@ def test_expired_tokens_are_forgotten_after_a_week_and_the_number_is_bounded(
         ({"addresses": ("nonsense",)}, "write host:port"),
     ],
 )
-def test_unreasonable_terms_make_no_token(book: TokenStore, terms: dict[str, object], sentence: str) -> None:
-    with pytest.raises(TokenError, match=sentence):
+def test_unreasonable_terms_make_no_token(book: TokenStore, terms: dict[str, object], message: str) -> None:
+    with pytest.raises(TokenError, match=message):
         create(book, **terms)  # type: ignore[arg-type]
 
 

@@ -37,9 +37,9 @@ async def join(token: str, directory: Path, node: str = "b", **options: Any) -> 
 async def refused(token: str, directory: Path, node: str = "b", **options: Any) -> str:
     with pytest.raises(JoinError) as problem:
         await join(token, directory, node, **options)
-    sentence = str(problem.value)
-    assert "\n" not in sentence
-    return sentence
+    message = str(problem.value)
+    assert "\n" not in message
+    return message
 
 
 async def post(node: Node, body: bytes) -> tuple[int, dict[str, Any]]:
@@ -85,8 +85,8 @@ def test_the_next_address_of_a_token_is_tried_when_one_is_dead(a: Identity, tmp_
             with socket.create_server(("127.0.0.1", 0)) as unused:
                 free = f"127.0.0.1:{unused.getsockname()[1]}"
             await join(issuer.token(addresses=[free, issuer.address]), tmp_path / "b")
-            sentence = await refused(issuer.token(addresses=[free]), tmp_path / "c")
-            assert f"cannot join: {free} cannot be reached: Connection refused" in sentence
+            message = await refused(issuer.token(addresses=[free]), tmp_path / "c")
+            assert f"cannot join: {free} cannot be reached: Connection refused" in message
 
     run(story)
 

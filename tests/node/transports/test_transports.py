@@ -93,9 +93,7 @@ def test_aria2_shows_the_certificate_of_this_node(two_sources: tuple[Fetcher, Re
         node.revocations["b"] = 1 << 40  # whoever joined before then is out
     fetcher.fetch(record, "a", "c")
     assert fetcher.by(record) == [("aria2", False), ("p2p_http", False)]
-    assert any(
-        reason == "revoked" or "revoked" in sentence for reason, _, sentence in a.heard.refused + c.heard.refused
-    )
+    assert any(reason == "revoked" or "revoked" in message for reason, _, message in a.heard.refused + c.heard.refused)
 
 
 # --- relay ---
@@ -114,7 +112,7 @@ class CarryingNode:
         def bring(digest: bytes) -> Future[Record]:
             return self.futures.setdefault(digest, Future())
 
-        self.desk = node.server.desk = RelayServer(
+        self.relay_server = node.server.relay_server = RelayServer(
             node.name,
             node.thread_catalog.blobstore,
             bring,
@@ -147,7 +145,11 @@ def test_a_node_that_both_reach_carries_an_artifact_and_does_not_keep_it(world: 
     timer.join()
     assert fetcher.has(record, content)
     assert fetcher.by(record) == [("relay", True)]
-    assert (carrying.desk.carried, carrying.desk.carried_bytes, carrying.desk.facts()) == (1, size, [])
+    assert (carrying.relay_server.carried, carrying.relay_server.carried_bytes, carrying.relay_server.facts()) == (
+        1,
+        size,
+        [],
+    )
     assert {"relay", "relayed"} <= {report.event for report in c.heard.reports}
     assert c.thread_catalog.blobstore.open_blob(record.digest) is None  # not a holder
 
@@ -156,10 +158,12 @@ def test_a_carrier_serves_an_errand_only_to_whom_it_was_run_for(world: World) ->
     b, c = world.node("b"), world.node("c")
     carrying = CarryingNode(c)
     record = record_of(CONTENT)
-    assert carrying.desk.ask("b", record.digest) == (200, {"here": False, "bytes_done": 0})
+    assert carrying.relay_server.ask("b", record.digest) == (200, {"here": False, "bytes_done": 0})
     carrying.come(record, CONTENT)
-    assert carrying.desk.ask("b", record.digest) == (200, {"here": True})
-    assert carrying.desk.open_blob("d", record.digest) is carrying.desk.leaves("d", record.digest) is None
+    assert carrying.relay_server.ask("b", record.digest) == (200, {"here": True})
+    assert (
+        carrying.relay_server.open_blob("d", record.digest) is carrying.relay_server.leaves("d", record.digest) is None
+    )
     assert Fetcher(b).fetch(record, "c") == ""
 
 
@@ -167,14 +171,14 @@ def test_errands_are_bounded_and_one_that_nobody_asks_after_is_dropped(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     c = world.node("c")
-    desk = CarryingNode(c, most=2).desk
+    relay_server = CarryingNode(c, most=2).relay_server
     digests = [bytes([number]) * 32 for number in range(3)]
-    assert [desk.ask("b", digest)[0] for digest in digests] == [200, 200, 503]
-    assert "carries 2 artifacts for others and 2 is its most" in str(desk.ask("b", digests[2])[1]["error"])
+    assert [relay_server.ask("b", digest)[0] for digest in digests] == [200, 200, 503]
+    assert "carries 2 artifacts for others and 2 is its most" in str(relay_server.ask("b", digests[2])[1]["error"])
     monkeypatch.setattr("node.transports.relay_server.FORGOTTEN_SECONDS", -1.0)
-    desk.tidy()
-    assert desk.facts() == []
-    assert desk.ask("b", digests[2])[0] == 200
+    relay_server.tidy()
+    assert relay_server.facts() == []
+    assert relay_server.ask("b", digests[2])[0] == 200
 
 
 def test_a_carrier_that_cannot_bring_it_says_why_and_the_next_one_is_asked(world: World) -> None:

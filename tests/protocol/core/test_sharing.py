@@ -62,8 +62,8 @@ def test_a_mark_is_looked_for_longer_than_a_client_caches() -> None:
         spent += LOOK_MS
     alpha.tick(LOOK_MS)
     assert reported(alpha.done(e.MarkSeen("beta", NONCE, False))) == ["mate_contradicted"]
-    (sentence,) = alpha.core.root_peers.contradictions().values()
-    assert "one is a copy" in sentence
+    (message,) = alpha.core.root_peers.contradictions().values()
+    assert "one is a copy" in message
     assert reported(alpha.tick(LOOK_MS) + alpha.done(e.MarkSeen("beta", NONCE, False))) == []  # said once
 
 

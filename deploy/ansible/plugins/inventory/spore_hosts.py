@@ -57,8 +57,8 @@ class InventoryModule(BaseInventoryPlugin):
         super().parse(inventory, loader, path, cache)
         try:
             fleet = load_fleet(path)
-        except (ConfigError, OSError) as problem:
-            raise AnsibleParserError(str(problem)) from problem
+        except (ConfigError, OSError) as error:
+            raise AnsibleParserError(str(error)) from error
         shared = fleet_variables(fleet, Path(path).resolve())
         for group in (
             "spore",

@@ -83,10 +83,10 @@ def run(*command):
         [str(word) for word in command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False
     )
     if done.returncode != 0:
-        sys.exit(sentence(done.stdout.decode()) or f"{command[0]}: exit {done.returncode}\n{done.stdout.decode()}")
+        sys.exit(message(done.stdout.decode()) or f"{command[0]}: exit {done.returncode}\n{done.stdout.decode()}")
 
 
-def sentence(said):
+def message(said):
     """What to do when the bundle was made for hosts of another kind; empty where something else is wrong."""
     lacking = re.search("No matching distribution found for ([^ \n]+)", said)
     if lacking is None:

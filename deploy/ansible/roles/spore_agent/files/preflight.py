@@ -144,8 +144,8 @@ def _root(facts):
         try:
             with open(_mark(facts, facts["node"]), "w") as mark:
                 mark.write(facts["node"])
-        except OSError as problem:
-            found.append(f"{facts['root']} cannot be written: {problem}")
+        except OSError as error:
+            found.append(f"{facts['root']} cannot be written: {error}")
     return found
 
 
@@ -240,9 +240,9 @@ def _dial(pair, seconds):
         try:
             socket.create_connection((where.strip("[]"), int(port)), timeout=seconds).close()
             return ""
-        except OSError as problem:
+        except OSError as error:
             if time.monotonic() + 0.5 > ends:
-                return f"{name} does not answer at {address} ({problem}): open that port, or correct its address"
+                return f"{name} does not answer at {address} ({error}): open that port, or correct its address"
             time.sleep(0.5)
 
 

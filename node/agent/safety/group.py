@@ -12,8 +12,8 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from node.dbsearch.queries import NotAsked, request
-from node.safety.inspection import OVERTIME_SECONDS, Inspection
+from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection
+from node.dbsearch.queries import QueryFailedError, request
 from protocol.fleet import matches_any
 from protocol.values import NodeId
 from protocol.verdict import MemberVerdict
@@ -56,8 +56,8 @@ async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> Membe
             while len(received) <= RESPONSE_BYTES_MAX and (piece := await response.read()):
                 received += piece
         fields = json.loads(received)
-    except NotAsked as problem:
-        return MemberVerdict(why=f"it could not be asked ({problem}); {ASK_EACH}")
+    except QueryFailedError as error:
+        return MemberVerdict(why=f"it could not be asked ({error}); {ASK_EACH}")
     except (ValueError, RecursionError):
         fields = None
     match fields:

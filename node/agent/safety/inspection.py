@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from node.safety.backups import back_up
-from node.safety.files import FileCheck
+from node.agent.safety.backups import back_up
+from node.agent.safety.files import FileCheck
 from protocol.events import Audit
 from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, Verdict, decide
 

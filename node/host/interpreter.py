@@ -1,0 +1,14 @@
+"""Builds the command that starts a module of this installation in a new Python process."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+_PACKAGES = str(Path(__file__).parents[2])
+
+
+def python_running(module: str, *options: str) -> list[str]:
+    """The command that runs `main` of a module of this very release, in whatever folder it is started."""
+    code = f"import sys; sys.path.insert(0, {_PACKAGES!r}); from {module} import main; main()"
+    return [sys.executable, "-P", *options, "-c", code]
