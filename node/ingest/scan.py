@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -100,7 +100,9 @@ class Gone:
     """There is nothing under the path any more."""
 
 
-def read_folder(root: str, folder: str, patterns: KindPatterns, count: Count, units: Units) -> Iterator[Entry]:
+def read_folder(
+    root: str, folder: str, patterns: KindPatterns, count: Count, units: Units
+) -> Generator[Entry, None, None]:
     """The entries of one folder that concern us; others are counted. One that vanishes meanwhile yields no more."""
     try:
         known = count.begin(folder)

@@ -16,7 +16,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -119,6 +119,7 @@ class Watcher:
         self._watches = Watches(self._root, is_own_link)
         self._threads = ThreadPoolExecutor(2, "spore-watcher")  # a slow scan and the looks do not wait for each other
         self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
+        self._listings: set[Generator[Entry, None, None]] = set()  # each holds a directory open
         self._log_marks: dict[str, FileIdentity] = {}
         self._reported_seconds: dict[str, float] = {}  # databases, latest last; older than the settling time fall out
         self._open: dict[str, None] = {}  # files that a program was seen writing, until a look finds otherwise
@@ -142,6 +143,9 @@ class Watcher:
         self._threads.shutdown(wait=False, cancel_futures=True)
         if self._running:
             await asyncio.wait([asyncio.wrap_future(work) for work in list(self._running)], timeout=STOP_SECONDS_MAX)
+        while self._listings:
+            with suppress(ValueError):  # a thread is still blocked in this listing
+                self._listings.pop().close()
         self._watches.close()
         self.unprotected.close()
         for waiter in self._scan_waiters:
@@ -299,6 +303,7 @@ class Watcher:
             folder = waiting.pop()
             self._watches.watch(folder, modifications=self._databases.may_hold(folder) or folder in self._in_use)
             entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.units)
+            self._listings.add(entries)
             while True:
                 batch, unchanged = await self._in_thread(next_batch, entries, self._stats_at)
                 for entry in batch:
@@ -307,6 +312,7 @@ class Watcher:
                 await self._candidates.space()
                 if len(batch) < BATCH_ENTRIES:
                     break
+            self._listings.discard(entries)
         return top not in self.liveness.unread
 
     def _skip(self, unchanged: FileSeen) -> bool:

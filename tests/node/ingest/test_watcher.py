@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import logging
 import mmap
 import os
@@ -326,9 +327,13 @@ def test_stopping_leaves_no_descriptor_task_or_caller_behind(root: Path, agent: 
             assert asyncio.all_tasks() == tasks
             agent.found.clear()
             agent.known.clear()
-        assert watched_descriptors(root) == before
+            assert watched_descriptors(root) == before
 
-    asyncio.run(scenario())
+    gc.disable()  # `stop` must close every descriptor itself
+    try:
+        asyncio.run(scenario())
+    finally:
+        gc.enable()
 
 
 def test_a_file_that_is_linked_in_while_open_is_not_open_for_ever(root: Path, agent: Agent) -> None:
