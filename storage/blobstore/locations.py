@@ -54,7 +54,7 @@ class Places:
         self._by_digest: Multimap[Digest, Place] = Multimap()
         self._taken_away: OrderedDict[str, None] = OrderedDict()  # the latest paths
         self._linked: OrderedDict[str, None] = OrderedDict()  # likewise
-        self.prove: Callable[[Place], Place | None] = _nothing  # whoever reads files says how (recognition.py)
+        self.prove: Callable[[Place], Place | None] = _nothing  # whoever reads files says how (revalidation.py)
         self.release: Callable[[str], None] = _nothing  # removes the hard link of a replica (replica_links.py)
 
     def of(self, digest: Digest) -> tuple[Place, ...]:

@@ -50,7 +50,7 @@ def same_file(place: Place, stamp: Stamp) -> bool:
     """Whether nobody has written to the file of a place: then its bytes are taken to be the same.
 
     The device does not count: its number changes with a reboot, and with the machine that a disk is attached to. Where
-    this says no, the bytes decide (see recognition.py).
+    this says no, the bytes decide (see revalidation.py).
     """
     return place.inode == stamp.inode and place.mtime_ns == stamp.mtime_ns and place.size == stamp.size
 

@@ -73,7 +73,7 @@ class RowWriter:
     async def executemany(self, statement: str, rows: Iterable[Row], new: list[Row] | None = None) -> None:
         """As sqlite3's, many rows to a statement where it is an INSERT, with a turn of the loop after each slice.
 
-        Those under whose keys there was nothing come to `new`. Of all others the triggers tell (see ledger.py).
+        Those under whose keys there was nothing come to `new`. Of all others the triggers tell (see counters.py).
         """
         waiting, all_new = iter(rows), True
         while part := list(islice(waiting, SLICE_ROWS)):

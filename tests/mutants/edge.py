@@ -67,8 +67,8 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
         LOSING,
         "forgets what it accepted when the name it was saved under is deleted",
         "protocol/replication/retention.py",
-        "here and (unreplicated or not (self.backlog.enough(apart, 0, 0) or self._is_aged(apart))):",
-        "apart.digest != record.digest:",
+        "here\n            and (unreplicated or not (self.backlog.enough(apart, 0, 0) or self._is_aged(apart)))",
+        "apart.digest != record.digest",
         "-x tests/protocol/core/test_conflicts.py",
     ),
     Mutant(

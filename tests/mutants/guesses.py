@@ -92,8 +92,8 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
         FILLING,
         "offers an artifact to others than those who got its guess",
         "protocol/transfers/outbound.py",
-        "pool(pending.record.ranked_by,",
-        "pool(pending.record.digest,",
+        "pending.record.ranked_by, candidates,",
+        "pending.record.digest, candidates,",
         TESTS,
     ),
     Mutant(

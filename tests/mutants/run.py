@@ -62,7 +62,7 @@ ALL = (
     *SAFETY_MUTANTS,
 )
 ROOT = Path(__file__).resolve().parents[2]
-COPIED = ("protocol", "storage", "node", "simulations", "tests", "pyproject.toml", "distributed_hosts.yaml")
+COPIED = ("protocol", "storage", "node", "simulations", "client", "tests", "pyproject.toml", "distributed_hosts.yaml")
 SECONDS_MAX = 600  # a breakage that hangs is caught, too
 WORKERS = min(4, os.cpu_count() or 1)
 SEEDS_MAX = 60  # of a scenario: what one seed in eight notices is then missed once in 300 times
@@ -85,7 +85,7 @@ def copy_tree(to: Path) -> None:
     for name in COPIED:
         source = ROOT / name
         if source.is_dir():
-            shutil.copytree(source, to / name, ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(source, to / name)  # with its bytecode, which stays valid because the times are kept
         elif source.exists():
             shutil.copy2(source, to / name)
 

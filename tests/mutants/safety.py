@@ -826,8 +826,8 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         OVERLAPS,
         "requires the domain of an ephemeral store that does not count",
         "protocol/placement/ranking.py",
-        "if not explicit_domains and len(candidates.persistent) < around.copies and",
-        "if False and",
+        "and len(candidates.persistent) < around.copies",
+        "and False",
         "-x tests/protocol/core/test_overlaps.py",
     ),
     Mutant(
