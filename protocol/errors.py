@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 from enum import StrEnum, auto
-from typing import Self
+from typing import Any, Self
 
 
 class Code(StrEnum):
@@ -35,6 +35,7 @@ class Code(StrEnum):
     AGENT_BUSY = auto()
     STARTUP_FAILED = auto()
     INTERNAL_ERROR = auto()
+    UNSPECIFIED = auto()  # the text came from a release or a program that gives no code
 
     # Local storage
     DISK_FULL = auto()
@@ -122,7 +123,7 @@ class Reason(str):
         return type(self), (self.code, str(self))
 
 
-NO_REASON = Reason(Code.INTERNAL_ERROR, "")  # empty and therefore false; nothing reads its code
+NO_REASON = Reason(Code.UNSPECIFIED, "")
 
 
 class SporeError(Exception):
@@ -159,3 +160,15 @@ def code_of(error: BaseException) -> Code:
 def reason_of(error: BaseException) -> Reason:
     """Return an exception's message with its code."""
     return Reason(code_of(error), str(error))
+
+
+def with_codes(value: Any) -> Any:
+    """Return a copy of a JSON value in which every `why` has a `why_code` beside it, empty if `why` is empty."""
+    if isinstance(value, list | tuple):
+        return [with_codes(item) if isinstance(item, dict | list | tuple) else item for item in value]
+    if not isinstance(value, dict):
+        return value
+    coded = {key: with_codes(item) if isinstance(item, dict | list | tuple) else item for key, item in value.items()}
+    if isinstance(why := value.get("why"), str) and "why_code" not in value:
+        coded["why_code"] = why and (why.code if isinstance(why, Reason) else Code.UNSPECIFIED)
+    return coded
