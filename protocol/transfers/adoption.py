@@ -129,7 +129,8 @@ class Adoption:
             return self.backlog.open[record.key].own or self.ctx.holds(record.digest)
         if not self.ctx.knows_record(record):
             return False
-        stores = {h.store for h in self.backlog.copies_of(record.digest) if self.members.is_alive(h.node)}
+        alive = (h for h in self.backlog.copies_of(record.digest) if self.members.is_alive(h.node))
+        stores = {h.store for h in alive if self.members.counts(h.node, h.store)}
         return self.ctx.store in stores or len(stores) >= self.ctx.min_copies(record)
 
     def _is_forgotten(self, record: Record, left_ms: int) -> bool:

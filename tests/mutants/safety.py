@@ -838,4 +838,12 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "",
         "-x tests/protocol/core/test_overlaps.py",
     ),
+    Mutant(
+        RESTORE,
+        "adoption counts a copy on a replaced store",
+        "protocol/transfers/adoption.py",
+        " if self.members.counts(h.node, h.store)}",
+        "}",
+        "-x tests/protocol/core/test_adopting.py",
+    ),
 )

@@ -169,3 +169,11 @@ def test_an_adoption_that_does_not_reach_the_disk_is_refused_and_forgotten() -> 
     assert alpha.core.ctx.adopted == {}
     assert fleet().host("zeta").name == "zeta"
     assert store_of("zeta") != alpha.store
+
+
+def test_a_copy_on_a_replaced_store_does_not_prevent_adoption() -> None:
+    """Found by `safety --seed 102373`."""
+    made = lost()
+    alpha = Bench().has(made, holding("beta", 5), holding("gamma", 5, store=store_of("former"))).boot()
+    out = adopt(alpha.connect("beta", "gamma", "delta"), made)
+    assert [effect.entry.record for effect in only(out, f.Log)] == [made]
