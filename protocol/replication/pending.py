@@ -189,8 +189,17 @@ class ReplicationBacklog:
         for digest in list(islice(self._uncounted, RECOUNTS_PER_TICK)):
             del self._uncounted[digest]
             for pending in self.of(digest):
+                self._update_origin_store(pending)
                 self.settle_if_durable(pending)
             self._answer_waits(digest)
+
+    def _update_origin_store(self, pending: PendingReplication) -> None:
+        """Count the receipts again if the origin's store has changed, because that store is never a receipt."""
+        store = self.origin_store(pending.record)
+        if store != pending.origin_store:
+            pending.origin_store, pending.receipts = store, {}
+            for holding in self.copies_of(pending.record.digest):
+                self._count(pending, holding)
 
     def pool_of(self, record: Record, copies: int = 0, domains: int = 0) -> Pool:
         needed = copies or self.ctx.min_copies(record)

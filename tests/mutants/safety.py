@@ -846,4 +846,12 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "}",
         "-x tests/protocol/core/test_adopting.py",
     ),
+    Mutant(
+        OVERLAPS,
+        "a pending replication keeps the origin's former store",
+        "protocol/replication/pending.py",
+        "if store != debt.origin_store:",
+        "if False:",
+        "-x tests/protocol/core/test_adopting.py",
+    ),
 )

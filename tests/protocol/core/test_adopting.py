@@ -1,5 +1,7 @@
 """Adopting what the fleet lacks of a disk: delivered under its own stamp and origin, whoever bears that name now."""
 
+from dataclasses import replace
+
 import pytest
 
 from protocol import effects as f
@@ -9,7 +11,7 @@ from protocol.replication.conflicts import set_apart
 from protocol.replication.retention import TOMBSTONE_MS
 from protocol.values import Record
 from tests.protocol.core.test_series import swept
-from tests.support.cores import NOW, Bench, fleet, holding, only, private, record, sent, store_of
+from tests.support.cores import NOW, Bench, fleet, holding, member, only, private, record, sent, store_of
 
 NAME = "npz/training/5.npz"  # of whose kind one version is kept
 
@@ -177,3 +179,13 @@ def test_a_copy_on_a_replaced_store_does_not_prevent_adoption() -> None:
     alpha = Bench().has(made, holding("beta", 5), holding("gamma", 5, store=store_of("former"))).boot()
     out = adopt(alpha.connect("beta", "gamma", "delta"), made)
     assert [effect.entry.record for effect in only(out, f.Log)] == [made]
+
+
+def test_receipts_are_recounted_when_the_origin_gets_a_new_store() -> None:
+    """The origin had our store before it was replaced, so our copy was no receipt. Found by `safety --seed 102341`."""
+    alpha, made = Bench().boot().connect("beta").connect("zeta", store=store_of("alpha")), lost()
+    adopt(alpha, made)
+    alpha.receipt("beta", made)
+    assert made.key in alpha.core.backlog.open
+    alpha.told("zeta", replace(member("zeta"), seq=NOW << 17))
+    assert made.key not in alpha.core.backlog.open
