@@ -268,6 +268,7 @@ class NodeCore:
     def _restored(self, record: Record, rows: Rows, kept: bool) -> None:
         self._tell(rows)
         self._enqueue_again(record, kept)
+        self.retention.restored(record)
         self.acceptance.restored(record)
 
     def _on_timer(self, event: e.Timer) -> None:

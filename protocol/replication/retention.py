@@ -71,7 +71,27 @@ class Retention:
     def on_record(self, record: Record) -> None:
         """A record was committed that was not known before."""
         self.siblings.on_record(record)
+        if record.conflict_of:
+            self._replicate_sibling(record)
         self.committed(record)
+
+    def restored(self, record: Record) -> None:
+        """Resume the replication of the sibling of a version that a start found in the WAL."""
+        if sibling := self._named_apart(record):
+            self._replicate_sibling(sibling)
+
+    def _replicate_sibling(self, sibling: Record) -> None:
+        """Make the holders acknowledge a sibling of our own if we wrote a newer version under the first name.
+
+        A holder that has not heard of the sibling takes the newer version for a successor and deletes the bytes.
+        """
+        if sibling.origin != self.ctx.node or not self.ctx.holds(sibling.digest) or self.beyond(sibling):
+            return
+        if any(continues(self.ctx, newer, sibling) for newer in self.ctx.versions(sibling.conflict_of)):
+            unsent = self.backlog.is_unsent(sibling)
+            self.enqueue(sibling, any(place.private for place in self.ctx.places(sibling.digest)))
+            if pending := self.backlog.open.get(sibling.key):
+                pending.was_durable = pending.was_durable or not unsent
 
     def committed(self, record: Record) -> None:
         """A record was committed: its name may now have a version too many. One that stands alone is not remembered: a

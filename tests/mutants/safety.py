@@ -854,4 +854,20 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "if False:",
         "-x tests/protocol/core/test_adopting.py",
     ),
+    Mutant(
+        DELETION,
+        "holders need not acknowledge the sibling of a restarted database",
+        "protocol/replication/retention.py",
+        "            self._replicate_sibling(record)",
+        "            pass",
+        "-x tests/protocol/core/test_conflicts.py",
+    ),
+    Mutant(
+        DELETION,
+        "a start forgets to replicate a sibling",
+        "protocol/core.py",
+        "        self.retention.restored(record)\n",
+        "",
+        "-x tests/protocol/core/test_conflicts.py",
+    ),
 )

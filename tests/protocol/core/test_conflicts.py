@@ -12,7 +12,7 @@ from protocol.fleet import Host, Kind
 from protocol.names import check_name, name_apart, publishable
 from protocol.replication.conflicts import WRITER_MS, set_apart
 from protocol.values import DELETED_BYTES, DELETED_ORIGIN, DELETED_STAMP, NO_DIGEST, Record, State
-from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, record, store_of
+from tests.support.cores import NOW, Bench, digest, fleet, holding, member, only, place, private, record, store_of
 
 KINDS = (Kind("one", versions=1), Kind("three", versions=3), Kind("run", versions=1, handover=True))
 NAME, PATH = "one/x.pth", "x.pth"
@@ -404,3 +404,21 @@ def test_a_delete_means_no_version_of_another_writer_though_the_one_that_it_name
         alpha.tick()
     assert names(alpha, NAME) == [(f"{NAME}~alpha", "alpha")]
     assert [version.name for version in alpha.catalog.sharers(ours.digest)] == [f"{NAME}~alpha"]
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_a_restarted_database_stays_pending_until_its_holders_know_the_sibling(restarted: bool) -> None:
+    """A holder without the sibling deletes the bytes with the first name. Found by `safety --seed 101887`."""
+    alpha = ready()
+    old = alpha.accepted("three/games.db", 5, watched=False)
+    new = alpha.accepted("three/games.db", 6, watched=False, apart=((old, "label"),))
+    (sibling,) = alpha.catalog.versions("three/games.db~label")
+    if restarted:
+        alpha = Bench(of=alpha.fleet, boot=2).has(old, new, sibling, holding("alpha", 5), places=[private(5)])
+        alpha.boot([f.Entry(old, f.PrivateCopy(private(5)))], new.hlc).connect("beta", "gamma")
+    for peer in ("beta", "gamma"):
+        alpha.told(peer, holding(peer, 5))
+    assert sibling.key in alpha.core.backlog.open
+    for peer in ("beta", "gamma"):
+        alpha.has_already(peer, sibling)
+    assert sibling.key not in alpha.core.backlog.open
