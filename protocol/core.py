@@ -519,6 +519,7 @@ class NodeCore:
         self.audits.on_confirmed(peer, message)
         if not message.audit:
             self.eviction.on_confirmed(peer, message)
+            self.rotation.on_confirmed(peer, message)
 
     def _on_goodbye(self, peer: NodeId, message: m.Goodbye) -> None:
         self.members.goodbye(peer)

@@ -21,6 +21,7 @@ from itertools import islice
 
 from protocol.context import Context
 from protocol.gossip.members import Membership
+from protocol.messages import Confirm, Confirmed
 from protocol.names import called
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.conflicts import are_kept
@@ -49,6 +50,7 @@ ON_DISK_MAX = 400  # bytes of `ON_DISK`; the record's other fields need the rest
 FREED_MS = 2_000  # after a holder has retracted its copy, it has unlinked the file within this time
 REPORTED_MS = 6_000  # a holder that accepts nothing measures its disk and tells its peers within this time
 STUCK_MS = 600_000  # a holder that still has a deleted checkpoint by then needs the bytes for another name
+CONFIRM_MS = 15_000  # a holder's confirmation is valid if it arrives within this time; then the holder is asked again
 CHECK_MS = 1_000  # between checks of the pending checkpoints, at least
 PENDING_PER_MS = 5  # a long backlog is checked less often, so that the check takes about 1% of the time
 RESUME_POINTS = 2.0  # a full disk accepts again this far below its cap
@@ -86,12 +88,14 @@ class Rotation:
         self.acceptance = acceptance
         self.offer = offer
         self._rounds: dict[str, Round] = {}  # by series; at most one for each pending checkpoint
+        self._confirming: dict[tuple[NodeId, Digest], int] = {}  # open questions to holders, with their deadlines
         self._due_ms = 0
 
     def tick(self) -> None:
         if self.ctx.now_ms < self._due_ms or not self.members.policies_agree() or not self.acceptance.healthy:
             return
         self._due_ms = self.ctx.now_ms + max(CHECK_MS, len(self.backlog.open) // PENDING_PER_MS)
+        self._confirming = {asked: until for asked, until in self._confirming.items() if until > self.ctx.now_ms}
         waiting = self._waiting()
         self._rounds = {series: each for series, each in self._rounds.items() if series in waiting}
         for series, backlog in waiting.items():
@@ -174,11 +178,27 @@ class Rotation:
 
     def _abandon(self, pending: PendingReplication) -> None:
         """Stop replicating a pending checkpoint that newer ones have overtaken. One remote copy of it is kept."""
-        if self.backlog.counting(pending.receipts):
-            pending.copies = 1
-            self.backlog.settle_if_durable(pending)
+        if receipts := self.backlog.counting(pending.receipts):
+            for node, row in sorted(self.members.alive.items()):
+                asked = (node, pending.record.digest)
+                if row.store in receipts and asked not in self._confirming and self.members.connect(node):
+                    self._confirming[asked] = self.ctx.now_ms + CONFIRM_MS
+                    self.ctx.send(node, Confirm((pending.record.digest,)))
         else:
             self._delete(pending.record, "before it was replicated, to leave the room to newer checkpoints")
+
+    def on_confirmed(self, peer: NodeId, message: Confirmed) -> None:
+        """Settle an overtaken checkpoint with one copy once its holder has checked that copy and promised to keep it.
+
+        Settling deletes our own copy, and a receipt alone may come from a machine that was destroyed since.
+        """
+        for digest in message.held:
+            if self._confirming.get((peer, digest), 0) <= self.ctx.now_ms or self.members.may_end(peer):
+                continue
+            for pending in self.backlog.of(digest):
+                if pending.own and self._is_expendable(pending.record):
+                    pending.copies = 1
+                    self.backlog.settle_if_durable(pending)
 
     def _delete(self, record: Record, purpose: str) -> None:
         """Delete every name of these bytes: a run whose directory was renamed has two."""

@@ -870,4 +870,20 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         "",
         "-x tests/protocol/core/test_conflicts.py",
     ),
+    Mutant(
+        DELETION,
+        "abandons a checkpoint whose only holder denies its copy",
+        "protocol/replication/rotation.py",
+        "for digest in message.held:",
+        "for digest in message.asked:",
+        "-x tests/protocol/core/test_rotation.py",
+    ),
+    Mutant(
+        DELETION,
+        "abandons a checkpoint on account of an audited node",
+        "protocol/replication/rotation.py",
+        " or self.members.may_end(peer):",
+        ":",
+        "-x tests/protocol/core/test_rotation.py",
+    ),
 )

@@ -184,8 +184,8 @@ def test_for_checkpoints_outside_the_root_the_newest_put_says_which_remain(liste
     assert deleted(alpha) == expected
 
 
-@pytest.mark.parametrize("copied", [False, True])
-def test_a_pending_checkpoint_that_newer_ones_have_overtaken_stops_waiting(copied: bool) -> None:
+def overtaken(copied: bool) -> Bench:
+    """Step 7 is pending and rotated out, and two newer steps are durable. If `copied`, beta has step 7."""
     alpha = trainer(on_disk=(1, 2, 3, 4, 5, 6))
     late = save(alpha, 7)
     if copied:
@@ -196,8 +196,29 @@ def test_a_pending_checkpoint_that_newer_ones_have_overtaken_stops_waiting(copie
         made = alpha.accepted(name(step), step, mtime_s=NOW // 1000 + step)
         for peer in PEERS:
             alpha.receipt(peer, made)
+    return alpha
+
+
+@pytest.mark.parametrize("copied", [False, True])
+def test_a_pending_checkpoint_that_newer_ones_have_overtaken_stops_waiting(copied: bool) -> None:
+    alpha = overtaken(copied)
     assert deleted(alpha) == ([] if copied else [7])
+    if copied:
+        alpha.done(e.Received("beta", m.Confirmed((digest(7),), (digest(7),))))
     assert alpha.core.backlog.own_open() == []
+
+
+@pytest.mark.parametrize("answer", ["none", "denied", "audited"])
+def test_an_overtaken_checkpoint_is_kept_unless_its_only_holder_confirms_a_lasting_copy(answer: str) -> None:
+    """Found by `safety --seed 101649`."""
+    alpha = overtaken(copied=True)
+    assert deleted(alpha) == []
+    if answer == "audited":
+        alpha.hears("beta", m.Confirm((), audit=1, ending=("beta",)))
+    if answer != "none":
+        alpha.done(e.Received("beta", m.Confirmed((digest(7),), (digest(7),) * (answer == "audited"))))
+    assert [pending.record.name for pending in alpha.core.backlog.own_open()] == [name(7)]
+    assert alpha.catalog.places(digest(7))
 
 
 @pytest.mark.parametrize("published", [False, True])
