@@ -44,6 +44,8 @@ class Deletions:
         self.tell = tell
         self.promised: dict[Digest, int] = {}  # copies that this node confirmed to a peer, and until when it keeps them
         self.dropping: dict[RecordKey, None] = {}  # versions whose removal from the manifest is being committed
+        # Durable versions whose private copy is kept because audited nodes hold the others; each with the removed file.
+        self.postponed: dict[Record, Place | None] = {}
         self._backed_up_due_ms = 0
         self._freeing: set[str] = set()  # paths that are being unlinked because the disk is full
         self._freeing_due_ms = 0
@@ -274,7 +276,8 @@ class Deletions:
 
     def _removed_files(self, sole_links: Collection[str]) -> list[tuple[Record, Place]]:
         """Return the pending versions that only a hard link keeps on this node, in the order of deletion."""
-        found: list[tuple[Record, Place]] = []
+        idle = (r for r in self.postponed if not (self.backlog.has_pending(r.digest) or self.ctx.coming(r.digest)))
+        found = [(r, place) for r in idle for place in self.ctx.places(r.digest) if place.path in sole_links]
         for pending in sorted(
             self.backlog.own_open(), key=lambda d: (not self.backlog.counting(d.receipts), d.record.hlc)
         ):

@@ -327,14 +327,14 @@ class ReplicationBacklog:
     def enough(self, record: Record, copies: int, domains: int) -> bool:
         return self._is_durable(record, self.receipts(record), copies, domains)
 
-    def stays_durable(self, record: Record) -> bool:
+    def stays_durable(self, record: Record, copies: int = 0) -> bool:
         """Whether a version is durable without the nodes that may end because they were just audited."""
         receipts = {
             store: candidate
             for store, candidate in self.receipts(record).items()
             if not self.members.may_end(candidate.node)
         }
-        return self._is_durable(record, receipts, 0, 0)
+        return self._is_durable(record, receipts, copies, 0)
 
     def _is_durable(
         self, record: Record, receipts: dict[StoreId, PlacementCandidate], copies: int, domains: int

@@ -38,14 +38,14 @@ class Releases:
         private = _spooled(places)
         if places and private == tuple(places) and self._is_removed(record, removed, private):
             self._release(record)
-            self._let_go(private)
+            self._let_go(record, removed, private)
             return
         if self._was_deleted_from_root(record, places):
             self._release(record)
             if len(private) < len(places):
                 self._forget(private)
             elif private and not self._is_replica(record.digest):
-                self._let_go(private)
+                self._let_go(record, removed, private)
             return
         unnamed = not places or self.publications.lacks_name(record, places)
         if not self.ctx.excluded and unnamed and not (private and self._needed_privately(record)):
@@ -67,9 +67,10 @@ class Releases:
         if self._released:
             released, self._released = self._released, []
             self.ctx.emit(Release(tuple(entry for record in released for entry in self.backlog.released_with(record))))
-        if self._protected and self.ctx.now_ms >= self._look_at_ms:
+        if (self._protected or self.deletions.postponed) and self.ctx.now_ms >= self._look_at_ms:
             self._look_at_ms = self.ctx.now_ms + LOOK_MS
             self._forget_unprotected()
+            self._resume_postponed()
 
     def on_spare(self, digest: Digest) -> None:
         """Bytes that are durable were accepted again: no debt will end that would take their private copy along."""
@@ -122,10 +123,27 @@ class Releases:
         """Return whether another node's version has the same bytes, so that our private file may be its copy."""
         return any(record.origin != self.ctx.node for record in self.ctx.catalog.sharers(digest))
 
-    def _let_go(self, held: tuple[Place, ...]) -> None:
+    def _let_go(self, record: Record, removed: Place | None, held: tuple[Place, ...]) -> None:
         """Nobody but us has kept this file since its user removed it."""
-        if not any(map(self._protects, held)):
+        audited = any(
+            self.backlog.members.may_end(candidate.node) for candidate in self.backlog.receipts(record).values()
+        )
+        if audited and not self._stays_durable(record):
+            self.deletions.postponed[record] = removed
+        elif not any(map(self._protects, held)):
             self.publications.forget(held, lambda: self._remove_private(held))
+
+    def _stays_durable(self, record: Record) -> bool:
+        return self.backlog.stays_durable(record, self.publications.policy.series.copies_needed(record))
+
+    def _resume_postponed(self) -> None:
+        """Delete the copies that were kept for audited holders, once their versions are durable without those."""
+        for record, removed in list(self.deletions.postponed.items()):
+            if not (self.ctx.knows_record(record) and self.ctx.places(record.digest)):
+                del self.deletions.postponed[record]
+            elif record.key not in self.backlog.open and self._stays_durable(record):
+                del self.deletions.postponed[record]
+                self.on_settled(record, removed)
 
     def _remove_private(self, places: tuple[Place, ...]) -> None:
         """A copy that has come to be needed meanwhile, or that the manifest knows again, stays."""

@@ -886,4 +886,20 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         ":",
         "-x tests/protocol/core/test_rotation.py",
     ),
+    Mutant(
+        VERDICT,
+        "the origin deletes its copy on account of audited holders",
+        "protocol/transfers/release.py",
+        "if audited and not self._stays_durable(record):",
+        "if False:",
+        "-x tests/protocol/core/test_deleted_files.py",
+    ),
+    Mutant(
+        DELETION,
+        "a copy that is kept for audited holders fills the disk",
+        "protocol/replication/deletion.py",
+        "for r in self.postponed if",
+        "for r in () if",
+        "-x tests/protocol/core/test_full_disk.py",
+    ),
 )

@@ -6,7 +6,9 @@ import pytest
 
 from protocol import effects as f
 from protocol import events as e
+from protocol import messages as m
 from protocol.fleet import Kind
+from protocol.gossip.members import MAY_END_MS
 from protocol.names import rescued_path
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK
 from protocol.transfers.publication import FOUND
@@ -112,3 +114,20 @@ def test_a_put_of_a_file_in_the_root_is_never_published_at_that_path() -> None:
     alpha = ready()
     made = alpha.accepted(NAME, 5, watched=False, meta=(PUT_FROM_ROOT_MARK,))
     assert published_paths(acknowledged(alpha, made)) == [BESIDE]
+
+
+@pytest.mark.parametrize("destroyed", [False, True])
+def test_the_copy_of_a_deleted_file_is_kept_while_its_holders_may_be_destroyed(destroyed: bool) -> None:
+    """The audit of the holders has counted this copy. Found by `safety --seed 101680`."""
+    alpha = ready()
+    made = alpha.accepted(NAME, 5)
+    alpha.done(e.Withdrawn(place(PATH, 5), "deleted", removed=True))
+    alpha.hears("beta", m.Confirm((made.digest,), audit=1, ending=("beta", "gamma")))
+    acknowledged(alpha, made)
+    alpha.tick()
+    assert alpha.catalog.places(made.digest) == (private(5),)
+    for peer in ("beta", "gamma") * destroyed:
+        alpha.loses(peer)
+    alpha.tick(MAY_END_MS)
+    assert alpha.catalog.places(made.digest) == (private(5),) * destroyed
+    assert published_paths(alpha.effects) == []

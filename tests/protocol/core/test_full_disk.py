@@ -11,6 +11,7 @@ import pytest
 from node.agent.effects import EffectExecutor
 from protocol import effects as f
 from protocol import events as e
+from protocol import messages as m
 from protocol.names import held_path
 from protocol.replication.deletion import DISK_FULL, UNLINK_MS
 from protocol.values import Place
@@ -96,3 +97,11 @@ def test_the_driver_unlinks_a_held_file_and_reports_it_as_withdrawn(tmp_path: Pa
     executor: Any = SimpleNamespace(core=core)
     asyncio.run(EffectExecutor._unlink(executor, f.Unlink((held,), why=DISK_FULL)))
     assert (posted, blobstore.held()) == ([e.Withdrawn(held, DISK_FULL)], ())
+
+
+def test_a_link_that_is_kept_for_audited_holders_does_not_fill_the_disk() -> None:
+    alpha = removed(*STEPS)
+    alpha.hears("beta", m.Confirm((), audit=1, ending=("beta", "gamma")))
+    for peer in ("beta", "gamma"):
+        alpha.receipt(peer, alpha.catalog.versions(STEPS[1])[0])
+    assert freed(alpha, 1) == [link(2)]
