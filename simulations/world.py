@@ -154,6 +154,9 @@ class World:
         self.schedule.run_until(self.options.busy_ms)
         self.faults.heal()
         self.settle()
+        if isinstance(self.clients, Clients) and self.options.operations and not self.oracle.records:
+            self.clients.put_once()  # the faults prevented every write, and an empty run proves nothing
+            self.settle()
         self.verdict.judge()
         self.operators.destruction.judge()
         if isinstance(self.clients, Broadcast):

@@ -112,6 +112,10 @@ class Clients:
 
     # --- puts ---
 
+    def put_once(self) -> None:
+        """Put one artifact on a node that is up, outside the scheduled operations."""
+        self._put()
+
     def _put(self) -> None:
         node = self._node()
         if node is not None:

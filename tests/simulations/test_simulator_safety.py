@@ -7,6 +7,7 @@ from typing import get_args
 import pytest
 
 from protocol.events import Event
+from simulations import run
 from simulations.scenarios import build
 from simulations.world import World
 
@@ -57,3 +58,9 @@ def test_a_cloned_disk_with_room_does_not_count_while_its_twin_is_full() -> None
     world.run()
     assert world.around.bites["cloned_disk"] > 0
     assert world.oracle.violations == []
+
+
+@pytest.mark.parametrize("seed", [100294, 100960, 101635])
+def test_a_fleet_that_accepted_nothing_under_faults_accepts_a_put_after_healing(seed: int) -> None:
+    report = run("safety", seed=seed)
+    assert (report.passed, report.coverage) == (True, 1.0)
