@@ -78,8 +78,8 @@ class Trainers:
         if node.gone or self.around.schedule.now_ms > self.clients.options.busy_ms:
             return
         folder = f"{FOLDERS}{run}/step-{step}/"
-        written = [folder + name for name in FILES[: len(saved)]]
-        if self.random.random() < 0.05 or not node.store.files.keys() >= set(written):  # else its machine was set back
+        written = [node.store.files.get(folder + name) for name in FILES[: len(saved)]]
+        if self.random.random() < 0.05 or tuple(file and file.digest for file in written) != saved:  # it was set back
             node.bite("trainer_died")
             again = self.random.choice((step, step, 0))
             self.around.schedule.after(self.random.randint(*STEP_MS), self._save, node, run, again, size, ())

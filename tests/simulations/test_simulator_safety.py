@@ -64,3 +64,7 @@ def test_a_cloned_disk_with_room_does_not_count_while_its_twin_is_full() -> None
 def test_a_fleet_that_accepted_nothing_under_faults_accepts_a_put_after_healing(seed: int) -> None:
     report = run("safety", seed=seed)
     assert (report.passed, report.coverage) == (True, 1.0)
+
+
+def test_a_trainer_does_not_continue_an_older_save_from_a_restored_image() -> None:
+    assert run("safety", seed=103259).passed
