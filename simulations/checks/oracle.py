@@ -294,6 +294,9 @@ class Oracle:
             self.violation(f"{node} accepted {request.name} and answered with other bytes")
         disk, store = self.disks[node], self.stores[node]
         safe = record.key in disk.wal or store.holds(record.digest) or self.copies(record) >= self.needed(record)
+        lost_ms = [at_ms for at_ms, where in self._destroyed.get(record.digest, ()) if where is store]
+        if not safe and store.gone and self.schedule.now_ms in lost_ms:
+            return  # the root vanished in the instant of the answer, which no node can know
         if not safe and record.digest not in store.by_user and not self.superseded(record):  # while somebody waited
             self.violation(f"{node} answered that {request.name} is accepted, and its disk does not have it")
         self._promise(node, record, False)

@@ -68,3 +68,7 @@ def test_a_fleet_that_accepted_nothing_under_faults_accepts_a_put_after_healing(
 
 def test_a_trainer_does_not_continue_an_older_save_from_a_restored_image() -> None:
     assert run("safety", seed=103259).passed
+
+
+def test_a_root_may_vanish_in_the_instant_in_which_a_put_is_answered() -> None:
+    assert run("safety", seed=103322).passed
