@@ -34,7 +34,7 @@ class Verdict:
             return absent
         living = self.living()
         folds = {node.disk.catalog.sketch().fold(): node.name for node in living}
-        if len(folds) > 1 and not (self.may_differ() and len({self._prints(node) for node in living}) == 1):
+        if len(folds) > 1 and not (self.may_differ() and self._agree(living)):
             return [f"{' and '.join(sorted(folds.values()))} do not have the same rows"]
         matters = [matter for node in living for matter in self._open_in(node)]
         return matters or (self._few_copies() + self._undeleted(living[0]) if living else [])
@@ -54,6 +54,11 @@ class Verdict:
         """Whether an origin still offers a version that expired, or was lost with a root, before it was replicated."""
         pending = (entry.record for node in self.living() for entry in node.disk.pending())
         return bool(self._futile_digests()) or any(has_expired(self.oracle, record) for record in pending)
+
+    def _agree(self, living: list[SimNode]) -> bool:
+        """Whether the manifests differ only in left-over rows. A row that every node has is no difference."""
+        common = frozenset.intersection(*(frozenset(node.disk.catalog.tables.prints) for node in living))
+        return len({self._prints(node) | common for node in living}) == 1
 
     def _prints(self, node: SimNode) -> frozenset[int]:
         rows = node.disk.catalog.tables.prints.items()

@@ -72,3 +72,7 @@ def test_a_trainer_does_not_continue_an_older_save_from_a_restored_image() -> No
 
 def test_a_root_may_vanish_in_the_instant_in_which_a_put_is_answered() -> None:
     assert run("safety", seed=103322).passed
+
+
+def test_a_row_that_every_node_has_is_no_difference() -> None:
+    assert run("safety", seed=103309).passed
