@@ -850,7 +850,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         OVERLAPS,
         "a pending replication keeps the origin's former store",
         "protocol/replication/pending.py",
-        "if store != debt.origin_store:",
+        "if store != pending.origin_store:",
         "if False:",
         "-x tests/protocol/core/test_adopting.py",
     ),
