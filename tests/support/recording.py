@@ -40,12 +40,12 @@ from tests.support.crashed_disks import (
     ROOT,
     Attributes,
     Disk,
-    Exposure,
     File,
     Marked,
     Named,
     Operation,
     Resized,
+    Survival,
     SyncedAll,
     SyncedFile,
     SyncedFolder,
@@ -327,11 +327,11 @@ def crash_states(recorded: RecordingFiles, random_seeds: int = 3) -> Iterator[Cr
                 yield CrashState(f"{choice} of what was not synced after {prefix}: {last!r:.200}", tree, tuple(marks))
 
 
-def _survivals(prefix: int, random_seeds: int) -> Iterator[tuple[str, Exposure]]:
-    yield "nothing", Exposure(0)
-    yield "everything", Exposure(1)
+def _survivals(prefix: int, random_seeds: int) -> Iterator[tuple[str, Survival]]:
+    yield "nothing", Survival(0)
+    yield "everything", Survival(1)
     for seed in range(random_seeds):
-        yield f"seed {seed}", Exposure((0.25, 0.5, 0.8)[seed % 3], seed=prefix * 1_000 + seed)
+        yield f"seed {seed}", Survival((0.25, 0.5, 0.8)[seed % 3], seed=prefix * 1_000 + seed)
 
 
 def _fingerprint(tree: Tree) -> int:
