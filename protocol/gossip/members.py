@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from random import Random
 
+from protocol.backoff import backoff
 from protocol.context import Context
 from protocol.effects import Admit, Dial, Hangup, SetTimer
 from protocol.messages import Hello
@@ -47,7 +48,7 @@ class Peer:
     address: str
     dialling_until_ms: int = 0
     next_dial_ms: int = 0
-    backoff_ms: int = DIAL_MS_MIN
+    failed_dials: int = 0
     boot: int = 0
     down_since_ms: int = 0
     parted_ms: int = 0  # when its last session ended
@@ -329,7 +330,7 @@ class Membership:
         state = self.peers.setdefault(peer, Peer(hello.member.address))
         state.boot, state.used_ms, state.greeted = hello.boot, self.ctx.now_ms, (hello.instance, hello.folders)
         state.store = hello.member.store
-        state.backoff_ms, state.next_dial_ms, state.dialling_until_ms = DIAL_MS_MIN, 0, 0
+        state.failed_dials = state.next_dial_ms = state.dialling_until_ms = 0
         self.sessions[peer] = None
         if newer(self._rows.get(peer), hello.member):
             self._take(hello.member)
@@ -352,8 +353,8 @@ class Membership:
     def on_dial_failed(self, peer: NodeId) -> None:
         state = self.peers.get(peer)
         if state is not None:
-            state.backoff_ms = min(state.backoff_ms * 2, DIAL_MS_MAX)
-            state.next_dial_ms = self.ctx.now_ms + state.backoff_ms
+            state.failed_dials += 1
+            state.next_dial_ms = self.ctx.now_ms + backoff(DIAL_MS_MIN, DIAL_MS_MAX, state.failed_dials)
             state.dialling_until_ms = 0
             self._follow(self.swim.on_dial_failed(peer, self.ctx.now_ms))
 

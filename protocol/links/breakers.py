@@ -16,6 +16,7 @@ import enum
 from dataclasses import dataclass
 from random import Random
 
+from protocol.backoff import backoff
 from protocol.values import NodeId
 
 FAILURES_MAX = 3  # in a row; one may be bad luck, and so may two in a burst of parallel transfers
@@ -112,5 +113,5 @@ class Breakers:
 
 def wait_ms(waits: int, chance: Random) -> int:
     """How long a breaker stays open for the `waits`-th time in a row: doubled each time, and up to half of it less."""
-    full = min(WAIT_MS_MAX, WAIT_MS_MIN << min(waits, 16))
+    full = backoff(WAIT_MS_MIN, WAIT_MS_MAX, waits)
     return full - chance.randrange(full // 2)

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from random import Random
 
+from protocol.backoff import backoff
 from protocol.transfers.pieces import PIECE_CHUNKS_MAX, Layout, PieceCounts, PieceOwners, swim_state_of
 from protocol.values import ChunkRange, NodeId
 
@@ -214,7 +215,7 @@ class Swarm:
         if source is not None:
             source.failures += UNREACHED_FAILURES if unreached else 1
             source.barred = source.barred or for_ever
-            source.rests_until_ms = now_ms + min(REST_MS << min(source.failures - 1, 10), REST_MS_MAX)
+            source.rests_until_ms = now_ms + backoff(REST_MS, REST_MS_MAX, source.failures - 1)
             source.have = source.have if source.seed else 0  # it says anew what it has
 
     def cut(self, number: int) -> None:

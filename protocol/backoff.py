@@ -1,0 +1,12 @@
+"""Exponential backoff."""
+
+from typing import TypeVar
+
+Duration = TypeVar("Duration", int, float)
+
+DOUBLINGS_MAX = 32  # reaches every cap in use, and keeps a long run of failures from overflowing a float
+
+
+def backoff(first: Duration, cap: Duration, doublings: int) -> Duration:
+    """Return `first` doubled `doublings` times, at most `cap`. The caller chooses the unit and adds any jitter."""
+    return min(first * (1 << min(doublings, DOUBLINGS_MAX)), cap)
