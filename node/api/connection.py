@@ -19,10 +19,11 @@ from blake3 import blake3
 
 from node.api.content import Content
 from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX
-from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, ApiError
+from node.ipc.errors import ApiError, CommandError
 from node.ipc.folder_names import names_folder, shown
 from node.ipc.interface import AgentApi, JsonObject, PutRequest, WaitRequest
 from node.ipc.requests import BadRequestError, Id, Request, read_request
+from protocol.errors import Code, Reason, code_of, with_codes
 
 REQUESTS_MAX = 1024  # in flight: with receipts 0.3 s away that still is 3,000 puts a second
 CONTENT_BYTES_MAX = 16 << 20  # of small contents in flight: 1,024 puts of 16 KiB; large ones have four blocks each
@@ -98,13 +99,15 @@ class Connection:
             except asyncio.LimitOverrunError:
                 await self._drop_long_line()
                 return b""
-        self._refuse(None, f"a request has at most {LINE_BYTES_MAX} bytes and a line end; none arrived", EXIT_USAGE)
+        self._refuse(
+            None, BadRequestError(f"a request has at most {LINE_BYTES_MAX} bytes and a line end; none arrived")
+        )
         return None
 
     async def _drop_long_line(self) -> None:
         """Refuse a line that overflows the buffer at once, without waiting for its end, and then discard it."""
         self._refuse(
-            None, f"a request has at most {LINE_BYTES_MAX} bytes in its line; send content after it", EXIT_USAGE
+            None, BadRequestError(f"a request has at most {LINE_BYTES_MAX} bytes in its line; send content after it")
         )
         while True:
             try:
@@ -120,12 +123,12 @@ class Connection:
         try:
             request = read_request(line)
             if request.destructive and self._user:
-                content_bytes = request.arguments.get("size", 0)
+                message = f"only the agent's user and root may {request.command}; use sudo"
                 raise BadRequestError(
-                    f"only the agent's user and root may {request.command}; use sudo", request.id, content_bytes
+                    Reason(Code.PERMISSION_DENIED, message), request.id, request.arguments.get("size", 0)
                 )
         except BadRequestError as error:
-            self._refuse(error.request_id, str(error), EXIT_USAGE)
+            self._refuse(error.request_id, error)
             if error.skip_bytes is None:
                 raise ConnectionResetError("where the next line begins is unknown") from None
             await self._skip(error.skip_bytes)
@@ -279,24 +282,25 @@ class Connection:
         if why := self._halted():
             raise ApiError(why)
 
-    def _refuse(self, request_id: Id, message: str, exit_code: int) -> None:
-        self._send({"id": request_id, "error": message, "exit": exit_code})
+    def _refuse(self, request_id: Id, error: CommandError) -> None:
+        self._send(error_line(request_id, error))
 
     def refuse(self, request_id: Id, problem: BaseException) -> bool:
         """Answer with an error, if this is one; whether it was."""
         if isinstance(problem, ApiError):
-            self._refuse(request_id, problem.message, problem.exit_code)
+            self._refuse(request_id, problem)
         elif isinstance(problem, Exception):
             _LOGGER.error("admin: a request failed: %r", problem, exc_info=problem)
             message = f"the agent failed at this ({type(problem).__name__}: {problem}); its log has more"
-            self._refuse(request_id, message, EXIT_NOT_ACHIEVED)
+            self._refuse(request_id, ApiError(message, code=code_of(problem)))
         return isinstance(problem, Exception)
 
     def _send(self, line: JsonObject, block: bytes = b"") -> None:
         """Queue a line. Those of one turn of the event loop leave together: one system call for many puts."""
         encoded = _ENCODE(line)
-        if names_folder(encoded):
-            encoded = _ENCODE(shown(line))
+        if '"why":' in encoded or names_folder(encoded):  # most lines need neither change, and are not copied
+            line = with_codes(line)
+            encoded = _ENCODE(shown(line) if names_folder(encoded) else line)
         self._outgoing.append(encoded.encode() + b"\n")
         if block:
             self._outgoing.append(block)
@@ -337,6 +341,10 @@ class Connection:
         return bool(poll.poll(0))
 
 
+def error_line(request_id: Id, error: CommandError) -> JsonObject:
+    return {"id": request_id, "error": error.message, "code": error.code, "exit": error.exit_code}
+
+
 async def close_writer(writer: asyncio.StreamWriter) -> None:
     """Close a connection once its client has read what was written; at once when the caller is cancelled."""
     writer.close()
@@ -374,7 +382,10 @@ async def _checked(facts: JsonObject, blocks: AsyncIterator[bytes]) -> AsyncIter
     finally:
         await _close(blocks)
     if hasher.hexdigest() != facts["blake3"]:
-        raise ApiError(f"the bytes of {facts['name']} came wrong; nothing was kept, run `spore verify`")
+        raise ApiError(
+            f"the bytes of {facts['name']} came wrong; nothing was kept, run `spore verify`",
+            code=Code.CHECKSUM_MISMATCH,
+        )
 
 
 async def _close(iterator: AsyncIterator[Any]) -> None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from node.ipc.errors import EXIT_USAGE, ApiError
+from protocol.errors import Code
 from protocol.names import INCOMPLETE, called, is_folder, publication_path
 from protocol.values import LINK_MARK, Digest, Record
 
@@ -30,6 +31,7 @@ async def require_readable(agent: Agent, record: Record, user: int, path: str = 
         raise ApiError(
             f"{called(record.name)} is, or has, a private file of another user here; its owner or root may get it",
             EXIT_USAGE,
+            code=Code.PERMISSION_DENIED,
         )
 
 

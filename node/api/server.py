@@ -16,9 +16,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from node.api.connection import READ_BUFFER_BYTES, Connection, close_writer
+from node.api.connection import READ_BUFFER_BYTES, Connection, close_writer, error_line
 from node.ipc.address import address_of, peer_user
-from node.ipc.errors import EXIT_NOT_ACHIEVED
+from node.ipc.errors import ApiError
 from node.ipc.interface import AgentApi
 from protocol.errors import Code, SporeError
 
@@ -121,7 +121,7 @@ class AdminServer:
 
 async def _turn_away(writer: asyncio.StreamWriter) -> None:
     message = f"the agent serves {CONNECTIONS_MAX} clients already; close one of them and try again"
-    line = json.dumps({"id": None, "error": message, "exit": EXIT_NOT_ACHIEVED})
+    line = json.dumps(error_line(None, ApiError(message, code=Code.AGENT_BUSY)))
     with suppress(ConnectionError):
         writer.write(line.encode() + b"\n")
         await writer.drain()

@@ -41,6 +41,7 @@ from node.ipc.interface import JsonObject, PutRequest
 from protocol import effects as f
 from protocol import events as e
 from protocol.chunks import digest_of
+from protocol.errors import Code
 from protocol.fleet import RESERVED_KIND, Kind
 from protocol.gossip.members import Membership
 from protocol.names import InvalidNameError, folder_name, is_folder, is_held, name_of
@@ -205,7 +206,7 @@ class Service(
         kind = self.agent.fleet.kind(request.kind)
         if kind is None:
             kinds = ", ".join(known.name for known in self.agent.fleet.kinds)
-            raise ApiError(f"there is no kind {request.kind!r}; use one of {kinds}", EXIT_USAGE)
+            raise ApiError(f"there is no kind {request.kind!r}; use one of {kinds}", EXIT_USAGE, code=Code.UNKNOWN_KIND)
         if request.origin:
             return kind, request.name
         try:
@@ -271,7 +272,7 @@ class Service(
     async def where(self, name: str) -> JsonObject:
         found = await self.agent.manifest.queries.where(name)
         if found is None:
-            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is")
+            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is", code=Code.NOT_FOUND)
         holders = [
             {
                 "node": holder.holding.node,

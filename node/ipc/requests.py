@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from node.ipc.address import LINE_BYTES_MAX
+from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.clock import HLC_MAX
-from protocol.errors import Code, SporeError
+from protocol.errors import Code, Reason
 
 ID_CHARACTERS_MAX = 100  # an id is echoed in every line of its answer
 COPIES_MAX = 10_000  # no fleet is larger
@@ -148,13 +149,11 @@ class Request:
         return self.command in OWNERS_ONLY or bool(self.arguments.get("rebuild") or self.arguments.get("origin"))
 
 
-class BadRequestError(SporeError):
+class BadRequestError(ApiError):
     """A line that is no request; one sentence. `skip_bytes` of content follow it, None when nobody can know."""
 
-    code = Code.INVALID_REQUEST
-
     def __init__(self, message: str, request_id: Id = None, skip_bytes: int | None = 0) -> None:
-        super().__init__(message)
+        super().__init__(message, EXIT_USAGE)
         self.request_id = request_id
         self.skip_bytes = skip_bytes
 
@@ -176,7 +175,7 @@ def read_request(line: bytes) -> Request:
     try:
         return Request(request_id, *_command(fields))
     except ValueError as error:
-        raise BadRequestError(str(error), request_id, _content_bytes(fields)) from None
+        raise BadRequestError(error.args[0], request_id, _content_bytes(fields)) from None
 
 
 def _usable_id(request_id: Any) -> bool:
@@ -197,10 +196,11 @@ def _command(fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
     command = fields.get("do")
     arguments = COMMANDS.get(command) if isinstance(command, str) else None
     if arguments is None:
-        raise ValueError(f"there is no command {str(command)[:40]!r}; use one of {', '.join(COMMANDS)}")
+        message = f"there is no command {str(command)[:40]!r}; use one of {', '.join(COMMANDS)}"
+        raise ValueError(Reason(Code.UNSUPPORTED_REQUEST, message))
     for name in fields:
         if name not in arguments and name not in ("id", "do"):
-            raise ValueError(f"{command} takes no {name[:40]!r}; leave it out")
+            raise ValueError(Reason(Code.UNSUPPORTED_REQUEST, f"{command} takes no {name[:40]!r}; leave it out"))
     return str(command), {name: _read(command, fields.get(name), name, arguments[name]) for name in arguments}
 
 

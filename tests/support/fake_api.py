@@ -8,6 +8,7 @@ from typing import Any
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest, WaitRequest
 from protocol.chunks import digest_of
+from protocol.errors import Code
 from storage.archive.layout import read_listing
 
 NODE = "node-a"
@@ -53,7 +54,7 @@ class FakeApi:
 
     def _named(self, name: str) -> bytes:
         if name not in self.held:
-            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is")
+            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is", code=Code.NOT_FOUND)
         return self.held[name]
 
     async def sync(self, glob: str | None, to: str, priority: str, timeout_seconds: float) -> AsyncIterator[JsonObject]:
@@ -86,7 +87,9 @@ class FakeApi:
         self.puts.append(request)
         self._enter("put", request)
         if request.kind not in ("model", "game"):
-            raise ApiError(f"there is no kind {request.kind!r}; use one of game, model", EXIT_USAGE)
+            raise ApiError(
+                f"there is no kind {request.kind!r}; use one of game, model", EXIT_USAGE, code=Code.UNKNOWN_KIND
+            )
         if isinstance(content, bytes):
             await self._wait_at_gate(request.name)
             whole = content
@@ -166,7 +169,7 @@ class FakeApi:
     async def contents(self, name: str) -> AsyncIterator[JsonObject]:
         self._enter("contents", name)
         if name not in self.folders:
-            raise ApiError(f"there is no artifact {name}")
+            raise ApiError(f"there is no artifact {name}", code=Code.NOT_FOUND)
         archive = self.held[name]
         for entry in read_listing(len(archive), lambda size, offset: archive[offset : offset + size]).entries:
             yield entry._asdict()

@@ -11,6 +11,7 @@ from node.backup.buckets import Fate
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from protocol.clock import SCANNED_MAX
+from protocol.errors import Code
 from protocol.names import called, folder_name
 from protocol.values import OPEN_MARK, Record
 
@@ -41,7 +42,7 @@ class OutsideAnswers:
         if len(fates) < len(taking):
             raise ApiError(f"{called(record.name)} was deleted before it was in every bucket")
         if missing := [fate for fate in fates if not fate.url]:
-            raise ApiError(f"{called(record.name)} is not in {missing[0].bucket}: {missing[0].why}")
+            raise ApiError(f"{called(record.name)} is not in {missing[0].bucket}: {missing[0].why}", code=Code.TIMEOUT)
         return {"name": record.name, "digest": fates[0].record.digest.hex(), "outside": [fate.url for fate in fates]}
 
     def require_bucket(self) -> None:

@@ -22,6 +22,7 @@ from node.ipc.folder_names import record_name
 from node.ipc.interface import JsonObject
 from protocol import events as e
 from protocol.chunks import CHUNK_BYTES
+from protocol.errors import Code
 from protocol.fleet import RESERVED_KIND
 from protocol.names import called, folder_name, is_folder, is_incomplete
 from protocol.replication.save_times import save_order
@@ -133,7 +134,7 @@ class FolderAnswers(VersionAnswers):
         except InvalidQueryError as refused:
             raise ApiError(str(refused), EXIT_USAGE) from refused
         if not newest:
-            raise ApiError(f"no artifact matches {glob}; `spore ls` shows what there is")
+            raise ApiError(f"no artifact matches {glob}; `spore ls` shows what there is", code=Code.NOT_FOUND)
         return next(filter(self._is_within_reach, newest), newest[0]).name
 
     def _is_within_reach(self, record: Record) -> bool:
@@ -282,7 +283,9 @@ def _file_in(layout: Layout, record: Record, path: str) -> tuple[Entry, int]:
     for index, entry in enumerate(layout.listing.entries):
         if entry.path == path and entry.type == "file":
             return entry, layout.contents[index]
-    raise ApiError(f"{called(record.name)} has no file {path}; `spore ls {called(record.name)}/` lists it")
+    raise ApiError(
+        f"{called(record.name)} has no file {path}; `spore ls {called(record.name)}/` lists it", code=Code.NOT_FOUND
+    )
 
 
 def _rank(record: Record) -> tuple[bool, object, object]:

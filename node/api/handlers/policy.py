@@ -16,6 +16,7 @@ from node.ipc.interface import JsonObject, PutRequest
 from protocol import effects as f
 from protocol import events as e
 from protocol.clock import age_ms
+from protocol.errors import Code
 from protocol.fleet import Kind
 from protocol.maintenance.recommendations import Advice, Newest, members_summary, recommend
 from protocol.names import InvalidNameError, check_name, check_node, kind_in
@@ -254,7 +255,7 @@ class PolicyAnswers:
         """The newest version of a name. Raises ApiError when there is no live one."""
         record = next(iter(self.agent.manifest.versions(name)), None)
         if record is None or record.state is not State.LIVE or self.agent.fleet.kind_of(name) is None:
-            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is")
+            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is", code=Code.NOT_FOUND)
         return record
 
     def deadline_ms(self, seconds: float) -> int:

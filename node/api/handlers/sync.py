@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from protocol import events as e
+from protocol.errors import Code
 from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import WEIGHTS
 from protocol.names import InvalidNameError, check_node
@@ -34,7 +35,7 @@ class SyncAnswers:
         self._check(to, priority)
         total, total_bytes = await self._count(glob)
         if glob and not total:
-            raise ApiError(f"no artifact is named like {glob}; `spore ls` lists them")
+            raise ApiError(f"no artifact is named like {glob}; `spore ls` lists them", code=Code.NOT_FOUND)
         account = _Account(total, total_bytes)
         until = time.monotonic() + timeout_seconds if timeout_seconds else float("inf")
         async for records in self._pages(glob):

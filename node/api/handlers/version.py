@@ -11,6 +11,7 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from protocol import events as e
 from protocol.clock import modified_ns
+from protocol.errors import Code
 from protocol.replication.removals import standing
 from protocol.replication.rotation import LISTED_DIRECTORY, ON_DISK, ON_DISK_MAX
 from protocol.values import MODIFIED, ROTATED_MARK, Record, number_in, stores_of, text_in
@@ -70,7 +71,7 @@ class VersionAnswers(ConflictAnswers):
         own = self.live_versions(name) if self.agent.fleet.kind_of(name) else []
         kept = {(record.hlc, record.origin): record for record in [*own, *apart, *own[:1]]}
         if not kept:
-            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is")
+            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is", code=Code.NOT_FOUND)
         return sorted(kept.values(), key=lambda record: record.order, reverse=True)
 
     def live_versions(self, name: str) -> list[Record]:

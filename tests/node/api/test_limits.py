@@ -35,7 +35,7 @@ def test_a_line_without_an_end_is_refused_but_an_idle_client_is_kept(
         idle, talk = await world.talk(), await world.talk()
         talk.writer.write(b'{"id": 1, "do": "peers"}')
         why = "a request has at most 65536 bytes and a line end; none arrived"
-        assert await talk.answer() == {"id": None, "error": why, "exit": 2}
+        assert await talk.answer() == {"id": None, "error": why, "code": "invalid_request", "exit": 2}
         assert await talk.answer() is None
         await asyncio.sleep(0.1)
         assert "answer" in await idle.ask(id=1, do="peers")
@@ -47,7 +47,12 @@ def test_a_line_without_an_end_is_refused_but_an_idle_client_is_kept(
 def test_no_answer_is_sent_from_a_halted_core(tmp_path: Path, command: str) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
-        assert await talk.ask(id=1, do=command) == {"id": 1, "error": "it has halted", "exit": 1}
+        assert await talk.ask(id=1, do=command) == {
+            "id": 1,
+            "error": "it has halted",
+            "code": "internal_error",
+            "exit": 1,
+        }
 
     run(tmp_path, story, halted=lambda: "it has halted")
 
