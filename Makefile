@@ -1,37 +1,61 @@
-# Set-up happens by itself: every target that needs the virtual environment makes it first.
+# Every target installs what it needs first. Only the system tests install anything outside this directory.
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-STAMP  := $(VENV)/.installed
+RUNTIME  := $(VENV)/.runtime
+DEV      := $(VENV)/.installed
+SYSTEM   := $(VENV)/.system
 TRAINERS := $(VENV)/trainers/.installed
 CONDA_ENV := $(VENV)/conda
 CONDA  ?= $(shell command -v micromamba || command -v mamba || command -v conda)
-# More than a small machine has cores: many tests wait for agents, not for the processor.
+# The warning that is switched off comes from setuptools, for every editable install.
+INSTALL := PYTHONWARNINGS=ignore $(BIN)/pip install --quiet --disable-pip-version-check --no-compile \
+	--constraint requirements-dev.txt --editable
+PYTEST := $(BIN)/pytest -q --dist worksteal
+# More workers than a small machine has cores, because the system tests mostly wait for agents.
 WORKERS ?= 5
-# The tests start hundreds of agents; with this set, each would compile every module anew.
+# The tests start hundreds of agents. With this variable set, each agent would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-conda test lint lint-deploy types bench bench-targets bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors mutants soak nightly bundle fleet-test fleet-test-short clean
+.PHONY: help demo demo-conda test test-fast test-system requirements lint lint-deploy types bench bench-targets \
+	bench-swarm bench-peers bench-budgets bench-buckets bench-mirrors mutants soak nightly bundle fleet-test \
+	fleet-test-short clean
 
-help:            ## what there is
-	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 12
+help:            ## list the targets
+	@grep -E '^[a-z-]+: .*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 18
 
-$(STAMP): pyproject.toml
+# Debian and Ubuntu ship Python without ensurepip. There, the system's pip or uv installs pip into the environment.
+$(BIN)/pip:
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
+		{ echo "spore needs Python 3.11 or later; set PYTHON=python3.11"; exit 2; }
+	@if $(PYTHON) -c 'import ensurepip' 2>/dev/null; then $(PYTHON) -m venv $(VENV); \
+	elif command -v uv >/dev/null; then uv venv --quiet --seed --python $(PYTHON) $(VENV); \
+	else $(PYTHON) -m venv --without-pip $(VENV) && $(PYTHON) -m pip --python $(BIN)/python install --quiet pip || \
+		{ echo "$(PYTHON) cannot create a virtual environment; install python3-venv or uv"; exit 2; }; fi
+
+$(RUNTIME): pyproject.toml requirements-dev.txt | $(BIN)/pip
+	@echo "installing spore and its runtime dependencies into $(VENV)"
+	@$(INSTALL) .
+	@touch $@
+
+$(DEV): pyproject.toml requirements-dev.txt | $(BIN)/pip
+	@echo "installing spore and its development tools into $(VENV)"
+	@$(INSTALL) '.[dev]'
+	@touch $(RUNTIME) $@
+
+$(SYSTEM): tests/setup/system.sh $(DEV)
 	@PYTHON=$(PYTHON) sh tests/setup/system.sh
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "spore needs Python 3.11 or later; set PYTHON=python3.11"; exit 2; }
-	$(PYTHON) -m venv $(VENV)
-	@# The pip of older Pythons takes twice as long to choose among all releases of an index.
-	$(BIN)/pip install --quiet --disable-pip-version-check --upgrade pip
-	@# Building an editable install warns, whoever builds it.
-	@PYTHONWARNINGS=ignore $(BIN)/pip install --quiet --disable-pip-version-check --no-compile --editable '.[dev]'
+	@echo "installing Ansible, moto, Azurite, JAX, Orbax and wandb into $(VENV)"
+	@$(INSTALL) '.[dev,system-test]'
 	@sh tests/setup/azurite.sh $(VENV)
 	@touch $@
 
-$(TRAINERS): tests/setup/trainers.sh | $(STAMP)
-	PYTHON=$(PYTHON) sh $< $(@D)
+$(TRAINERS): tests/setup/trainers.sh | $(SYSTEM)
+	@echo "installing PyTorch, Transformers and Lightning into $(@D)"
+	@PYTHON=$(PYTHON) sh $< $(@D)
 	@touch $@
 
-$(CONDA_ENV)/.installed: pyproject.toml | $(STAMP)
+$(CONDA_ENV)/.installed: pyproject.toml | $(RUNTIME)
 	@test -n "$(CONDA)" || { echo "this needs micromamba, mamba or conda; install one, or set CONDA=/path/to/it"; exit 2; }
 	rm -rf $(CONDA_ENV)
 	$(CONDA) create --quiet --yes --prefix $(CURDIR)/$(CONDA_ENV) --override-channels --channel conda-forge python=3.12 pip
@@ -42,67 +66,76 @@ demo-conda: $(CONDA_ENV)/.installed ## the demo on conda-forge's Python, which l
 	$(CONDA_ENV)/bin/python tests/tools/optional_features.py
 	$(CONDA_ENV)/bin/spore demo
 
-demo: $(STAMP)   ## six real agents, killed and restarted; every promise checked from outside
+demo: $(RUNTIME) ## start six real agents, kill and restart them, and check that no data is lost
 	$(BIN)/spore demo
 
-test: $(STAMP) $(TRAINERS) tests/__pycache__ ## all tests
-	$(BIN)/pytest -n $(WORKERS) --dist worksteal -q
+test: $(DEV)     ## the tests that need neither root nor system packages
+	$(PYTEST) -n auto --maxprocesses 8 --tier quick
 
-# What all workers import at once is compiled by one process before.
-tests/__pycache__: | $(STAMP)
-	@$(BIN)/pytest --collect-only -q >/dev/null || true
+test-fast: $(DEV) ## the part of `make test` that covers protocol/ and storage/
+	$(PYTEST) -n auto --maxprocesses 8 --tier quick tests/protocol tests/storage
 
-lint: $(STAMP)   ## style
+test-system: $(SYSTEM) $(TRAINERS) ## all other tests (root); installs Debian packages, PyTorch and test servers
+	$(PYTEST) -n $(WORKERS) --tier system
+
+requirements: | $(BIN)/pip ## pin the newest versions of all dependencies in requirements-dev.txt
+	rm -rf build/pins && $(PYTHON) -m venv build/pins
+	build/pins/bin/pip install --quiet --upgrade pip setuptools
+	build/pins/bin/pip install --quiet --no-compile --editable '.[dev,system-test]'
+	{ echo '# Generated by `make requirements`.'; build/pins/bin/pip freeze --all --exclude-editable --exclude pip; } \
+		> requirements-dev.txt
+
+lint: $(DEV)   ## check style with ruff
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
-types: $(STAMP)  ## mypy --strict
+types: $(DEV)  ## mypy --strict
 	$(BIN)/mypy
 
-lint-deploy: $(STAMP) ## the playbooks: ansible-lint's strictest profile
+lint-deploy: $(SYSTEM) ## check the playbooks with ansible-lint's strictest profile
 	cd deploy/ansible && PATH="$(CURDIR)/$(BIN):$$PATH" ansible-lint --offline --profile production
 
-bundle: $(STAMP) ## what hosts without internet are installed from: dist/spore-bundle.tar.gz
+bundle: $(RUNTIME) ## build dist/spore-bundle.tar.gz, which installs spore on machines without internet access
 	@$(BIN)/python deploy/bundle.py $(BUNDLE)
 
-fleet-test: $(STAMP) ## the roll-out, on hosts of its own with systemd and sshd (root)
+fleet-test: $(SYSTEM) ## test the Ansible rollout on containers with systemd and sshd (root)
 	$(BIN)/python -m tests.fleet full
 
-fleet-test-short: $(STAMP) ## what CI runs of it: three hosts, installed, upgraded under load, a bad release
+fleet-test-short: $(SYSTEM) ## the CI form of fleet-test: install three nodes, upgrade them under load, roll back a bad release
 	$(BIN)/python -m tests.fleet short
 
-bench: $(STAMP)  ## figures: pytest-benchmark, then whole agents
+bench: $(SYSTEM)  ## run the microbenchmarks, then benchmarks of whole agents
 	$(BIN)/pytest -q -p no:xdist tests/benchmarks/bench_*.py --benchmark-only --benchmark-columns=min,median,max,rounds
 	$(BIN)/python tests/benchmarks/bench_agents.py
 	$(BIN)/python tests/benchmarks/bench_agreement.py
 
-bench-targets: $(STAMP) ## the figures by which speed is judged, as one table (root); TARGETS="join large" for some rows
+bench-targets: $(SYSTEM) ## print the main performance figures as one table (root); TARGETS="join large" selects rows
 	$(BIN)/python -m tests.benchmarks.bench_targets $(TARGETS)
 
-bench-swarm: $(STAMP) ## one to many over 200 Mbit/s each, in network namespaces (root); SWARM="push many" for a part
+bench-swarm: $(SYSTEM) ## broadcast over 200 Mbit/s links in network namespaces (root); SWARM="push many" selects parts
 	$(BIN)/python tests/benchmarks/bench_swarm.py $(SWARM)
 
-bench-budgets: $(STAMP) ## three priorities on one uplink of 200 Mbit/s, then a critical one (root: network namespaces)
+bench-budgets: $(SYSTEM) ## three priorities on one 200 Mbit/s uplink, then a critical transfer (root)
 	$(BIN)/python tests/benchmarks/bench_budgets.py
 
-bench-peers: $(STAMP) ## our data path beside rsync, nginx + curl, aria2 and Syncthing; PEERS="large --rounds 1" and FOLDERS="few" for less
+bench-peers: $(SYSTEM) ## compare with rsync, nginx + curl, aria2 and Syncthing; PEERS="large --rounds 1" FOLDERS="few" is shorter
 	$(BIN)/python tests/benchmarks/bench_peers.py $(PEERS)
 	$(BIN)/python tests/benchmarks/bench_folders.py $(FOLDERS)
 
-bench-buckets: $(STAMP) ## spore transfer beside rclone and s5cmd, then four nodes (root); needs minio; BUCKETS="large small" for a part
+bench-buckets: $(SYSTEM) ## compare `spore transfer` with rclone and s5cmd (root, minio); BUCKETS="large small" selects parts
 	$(BIN)/python -m tests.benchmarks.bench_buckets $(BUCKETS)
 
-bench-mirrors: $(STAMP) ## mirrors beside rsync and lsyncd; MIRRORS="first", "saves" or "saves --files 100000" for a part
+bench-mirrors: $(SYSTEM) ## compare mirrors with rsync and lsyncd; MIRRORS="first" or "saves --files 100000" selects parts
 	$(BIN)/python -m tests.benchmarks.bench_mirrors $(MIRRORS)
 
-mutants: $(STAMP) ## break the code on purpose; every breakage must be caught
+mutants: $(SYSTEM) ## break the code on purpose and check that a test catches each mutant
 	$(BIN)/python tests/mutants/run.py
 
-soak: $(STAMP)   ## the long forms: 200 kills, 50 database versions, many seeds
+soak: $(SYSTEM)   ## the long tests: 200 kills, 50 database versions, many seeds, the black-box test
 	$(BIN)/pytest -n $(WORKERS) -q -m soak
 
-nightly: $(STAMP) ## thousands of seeds; fleets of 1,000 and 10,000 nodes; the figures of agreement
+nightly: $(DEV) ## simulate thousands of seeds and clusters of 1,000 and 10,000 nodes
 	from=$$($(BIN)/python tests/tools/compiled.py) && $(BIN)/python "$$from/tests/nightly.py"
 
-clean:           ## remove what the other targets made
+clean:           ## remove everything that the other targets created here
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .benchmarks

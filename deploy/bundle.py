@@ -71,7 +71,7 @@ def _our_wheel(source: Path, folder: Path) -> Path:
     copy = folder / "source"
     for package in PACKAGES:
         shutil.copytree(source / package, copy / package, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("spore_command.py", "pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(source / name, copy)
     _pip("wheel", "--no-deps", "--wheel-dir", str(folder), str(copy))
     (wheel,) = folder.glob("spore_agent-*.whl")

@@ -1,6 +1,8 @@
-"""What every test stands on: the signals a person's shell would give its programs, and which tests are asked for."""
+"""Settings for all tests, and the split into the tiers of `make test`, `make test-system` and `make soak`."""
 
+import os
 import signal
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -8,30 +10,76 @@ from hypothesis import HealthCheck, settings
 
 from node.demo.local_fleet import LocalFleet
 from tests.support import forkserver, released
+from tests.support.paths import ROOT
 
-# A runner started in the background of a script ignores SIGINT, and so would every program that a test interrupts.
+# A runner that a script starts in the background ignores SIGINT, and so would every program that a test interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 LocalFleet.popen = forkserver.popen
 LONGEST = "test_a_thousand_nodes_agree"
 
-# How long an example takes says how busy the machine is, and nothing of the code.
-settings.register_profile("whatever the load", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("whatever the load")
+# Files in which every test is a system test. The quick tier does not import them, because their libraries may be
+# absent.
+SYSTEM_FILES = (
+    "chaos/*",
+    "compat/*",
+    "deploy/*",
+    "e2e/*",
+    "client/test_client_packaging.py",
+    "client/test_client_trainers.py",
+    "node/backup/*",
+    "node/cli/test_cli_completion.py",
+    "node/dashboard/test_browser.py",
+    "node/mirror/test_mirror_sending.py",
+    "node/objectstore/*",
+    "node/transfer/*",
+    "node/transports/*",
+)
+SYSTEM_MARKERS = ("system", "root", "processes")
+
+# The time that an example takes depends on the machine's load, so it must not fail a test.
+settings.register_profile("no deadlines", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("no deadlines")
 
 
 @pytest.fixture(scope="session")
-def released_code(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The packages of the released version, to be run beside those of today."""
+def released_code(tmp_path_factory):
+    """A directory with the packages of the first release."""
     return released.unpacked(tmp_path_factory.mktemp("released"))
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """The long forms run where they are asked for by `-m`. Elsewhere they are left out, for a skip would say that
-    something is missing here. Of the others the longest comes first: begun at the end, it would run alone."""
+def pytest_addoption(parser):
+    parser.addoption("--tier", choices=("quick", "system"), help="run only the tests of `make test` or of the rest")
+
+
+def in_system_file(path: Path) -> bool:
+    return any(fnmatchcase(str(path), f"{ROOT}/tests/{pattern}") for pattern in SYSTEM_FILES)
+
+
+def tier_of(item) -> str:
+    return "system" if in_system_file(item.path) or any(map(item.get_closest_marker, SYSTEM_MARKERS)) else "quick"
+
+
+def pytest_ignore_collect(collection_path, config):
+    return True if config.option.tier == "quick" and in_system_file(collection_path) else None
+
+
+def pytest_collection_modifyitems(config, items):
+    """Deselect other tiers, and soak tests unless `-m` names them. The longest test runs first, beside the others."""
     if "soak" in config.option.markexpr:
         return
-    long = {item for item in items if item.get_closest_marker("soak")}
-    config.hook.pytest_deselected(items=[*long])
-    items[:] = sorted((item for item in items if item not in long), key=lambda item: item.name != LONGEST)
+    others = {
+        item for item in items if item.get_closest_marker("soak") or config.option.tier not in (None, tier_of(item))
+    }
+    config.hook.pytest_deselected(items=[*others])
+    items[:] = sorted((item for item in items if item not in others), key=lambda item: item.name != LONGEST)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Turn a skip into a failure in the quick tier and in CI, where every test must run."""
+    report = yield
+    if report.skipped and (item.config.option.tier == "quick" or os.environ.get("CI")):
+        report.outcome, report.longrepr = "failed", f"this test must not be skipped here: {report.longrepr[-1]}"
+    return report

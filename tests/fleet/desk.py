@@ -23,7 +23,7 @@ LOGS = PROJECT / "build" / "fleet"  # what each line said, of the newest run
 LINE_SECONDS = 900.0  # a play takes two minutes here; a machine that is shared with much else takes its time
 PARTS = (
     *("protocol", "storage", "node", "simulations", "client", "deploy"),
-    *("pyproject.toml", "README.md", "LICENSE", "Makefile"),
+    *("spore_command.py", "pyproject.toml", "requirements-dev.txt", "README.md", "LICENSE", "Makefile"),
 )
 
 
@@ -55,7 +55,8 @@ class Desk:
                 shutil.copytree(PROJECT / part, self.checkout / part, ignore=shutil.ignore_patterns("__pycache__"))
             else:
                 shutil.copy(PROJECT / part, self.checkout)
-        os.utime(self.checkout / "pyproject.toml", (0, 0))  # make finds the virtual environment up to date
+        for name in ("pyproject.toml", "requirements-dev.txt"):
+            os.utime(self.checkout / name, (0, 0))  # so that make finds the virtual environment up to date
         (self.checkout / ".venv").symlink_to(sys.prefix)
         self.key.parent.mkdir(parents=True, mode=0o700)
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "fleet-test", "-f", str(self.key))

@@ -64,8 +64,25 @@ def test_what_is_installed_is_this_source() -> None:
 
 def test_the_command_is_installed_and_can_be_called() -> None:
     (command,) = entry_points(group="console_scripts", name="spore")
-    assert command.value == PROJECT["project"]["scripts"]["spore"] == "node.cli:main"
+    assert command.value == PROJECT["project"]["scripts"]["spore"] == "spore_command:main"
     assert callable(command.load())
+
+
+@pytest.mark.parametrize("shadow", ["node.py", "protocol.py", "storage/__init__.py", "simulations/__init__.py"])
+def test_a_module_on_pythonpath_does_not_hide_the_agents_packages(tmp_path, shadow):
+    (tmp_path / shadow).parent.mkdir(exist_ok=True)
+    (tmp_path / shadow).write_text("raise SystemExit('the module of the user was imported')")
+    spore, options = Path(sys.executable).with_name("spore"), {"cwd": tmp_path, "capture_output": True, "text": True}
+    for words in ("init data --node a --address 127.0.0.1:1", "simulate --nodes 2 --faults none --operations 1"):
+        done = subprocess.run([spore, *words.split()], env={**os.environ, "PYTHONPATH": "."}, check=False, **options)
+        assert done.returncode == 0, done.stderr
+
+
+def test_every_requirement_is_pinned_without_an_index():
+    lines = [line for line in (ROOT / "requirements-dev.txt").read_text().splitlines() if not line.startswith("#")]
+    assert [line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+", line)] == []
+    extras = [requirement for group in PROJECT["project"]["optional-dependencies"].values() for requirement in group]
+    assert declared([*PROJECT["project"]["dependencies"], *extras]) - declared(lines) == set()
 
 
 def test_the_newest_entry_of_the_changelog_is_this_version() -> None:

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Installs with apt what the tests need beyond PyPI, when we are root on Debian or Ubuntu. Elsewhere nothing happens: tests
-# that miss a tool skip with a reason.
+# Installs the Debian or Ubuntu packages that the system tests need, and lists them first. Without root or apt, it only
+# lists the missing packages; the tests that need them are then skipped.
 set -eu
 missing=""
 need() { command -v "$1" >/dev/null 2>&1 || missing="$missing $2"; }
@@ -22,11 +22,11 @@ need bsdtar libarchive-tools
 need zsh zsh
 need fish fish
 need systemd-analyze systemd
-# The page's tests. Ubuntu has Chromium only as a snap, which apt cannot be relied on to bring: there any Chrome will do.
+# For the dashboard's tests. Ubuntu has Chromium only as a snap, which apt may fail to install; any Chrome works there.
 if ! command -v google-chrome >/dev/null 2>&1 && grep -qs '^ID=debian' /etc/os-release; then
     need chromium chromium
 fi
-# The fleet test makes hosts of its own, which only root can.
+# The rollout test creates containers, which needs root.
 if [ "$(id -u)" = 0 ]; then
     need mmdebstrap mmdebstrap
     need ip iproute2
@@ -37,15 +37,15 @@ rules=""
 command -v promtool >/dev/null 2>&1 || rules=" promtool"
 [ -n "$missing$rules" ] || exit 0
 
-# Of the package prometheus only the program that checks rules: the whole one would start a server.
+# Extracts only promtool, because installing the prometheus package would start a server.
 fetch_promtool() {
     folder=$(mktemp -d)
     (cd "$folder" && apt-get download -qq prometheus && dpkg-deb --fsys-tarfile prometheus_*.deb | tar -x ./usr/bin/promtool &&
-        install usr/bin/promtool /usr/local/bin/) >/dev/null 2>&1 || echo "promtool cannot be had, its test will skip"
+        install usr/bin/promtool /usr/local/bin/) >/dev/null 2>&1 || echo "promtool could not be downloaded; its test will be skipped"
     rm -r "$folder"
 }
 if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
-    echo "installing$missing$rules"
+    echo "installing system packages with apt:$missing$rules"
     export DEBIAN_FRONTEND=noninteractive
     apt-get update -qq >/dev/null
     # shellcheck disable=SC2086
