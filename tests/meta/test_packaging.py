@@ -73,7 +73,7 @@ def test_a_module_on_pythonpath_does_not_hide_the_agents_packages(tmp_path, shad
     (tmp_path / shadow).parent.mkdir(exist_ok=True)
     (tmp_path / shadow).write_text("raise SystemExit('the module of the user was imported')")
     spore, options = Path(sys.executable).with_name("spore"), {"cwd": tmp_path, "capture_output": True, "text": True}
-    for words in ("init data --node a --address 127.0.0.1:1", "simulate --nodes 2 --faults none --operations 1"):
+    for words in ("init data --node a --address 127.0.0.1:1", "simulate --nodes 3 --faults none --operations 1"):
         done = subprocess.run([spore, *words.split()], env={**os.environ, "PYTHONPATH": "."}, check=False, **options)
         assert done.returncode == 0, done.stderr
 
