@@ -104,7 +104,8 @@ def _follows(oracle: Oracle, newer: Record, record: Record) -> bool:
     """Whether this is a later, complete checkpoint of the same node or NFS group."""
     if newer.state is not State.LIVE or newer.size * WHOLE_SHARE < record.size:
         return False
-    if oracle.stores[newer.origin].store != oracle.stores[record.origin].store:
+    same_store = oracle.written_on(newer).store == oracle.written_on(record).store  # one may be replaced since
+    if not same_store and oracle.stores[newer.origin].store != oracle.stores[record.origin].store:
         return False
     if newer.hlc < SCANNED_MAX and _rank(newer)[2] <= _rank(record)[2]:  # it may be a fresh copy of an old checkpoint
         return False

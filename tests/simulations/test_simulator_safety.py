@@ -76,3 +76,7 @@ def test_a_root_may_vanish_in_the_instant_in_which_a_put_is_answered() -> None:
 
 def test_a_row_that_every_node_has_is_no_difference() -> None:
     assert run("safety", seed=103309).passed
+
+
+def test_a_checkpoint_stays_expired_when_its_writer_is_replaced() -> None:
+    assert run("safety", seed=103396).passed
