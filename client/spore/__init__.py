@@ -12,6 +12,8 @@ used. `headers` and `local_socket` are the agent's own files: links in the repos
 
 from importlib import import_module
 
+__version__ = "0.2.0"
+
 TYPE_CHECKING = False  # type checkers take this name for true; `typing` takes longer to import than all of this
 
 if TYPE_CHECKING:

@@ -57,9 +57,9 @@ def start(
         if process is None and not is_starting(folder):
             process = _launch(_command(command), folder, token, node)
         elif process is not None and process.returncode is not None and not (is_starting(folder) or _answers(folder)):
-            raise SporeError(f"the agent does not start: {_last_line(folder / LOG_NAME)}")
+            raise SporeError(f"the agent does not start: {_last_line(folder / LOG_NAME)}", code="startup_failed")
         if time.monotonic() > limit.until:
-            raise TimedOut(f"the agent at {folder} is still starting; `spore status` says how far it is")
+            raise TimedOut(f"the agent at {folder} is still starting; `spore status` shows its progress")
         pause(TICK_SECONDS)
     return Agent(folder, process is not None and process.returncode is None)
 
@@ -131,7 +131,8 @@ def _launch(command: list[str], folder: Path, token: str | None, node: str | Non
         joining = [*command, "join", "-", str(folder), *(["--node", node] if node else [])]
         done = subprocess.run(joining, input=token, env=env, capture_output=True, text=True, check=False)
         if done.returncode:
-            raise SporeError(f"this machine cannot join: {done.stderr.strip().removeprefix('spore: ')}")
+            why = done.stderr.strip().removeprefix("spore: ")
+            raise SporeError(f"this machine cannot join: {why}", code="startup_failed")
     with open(folder / LOG_NAME, "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as log:
         # A session of its own: to interrupt a notebook's cell signals its whole group.
         running = [*command, "agent", str(folder)]

@@ -105,7 +105,8 @@ def _patiently(folder: Path, limit: Limit | None, again: bool) -> Connection:
             coming = again or is_starting(folder)
             seconds = RESTART_SECONDS if coming else BETWEEN_SECONDS if os.path.exists(folder / "identity") else 0
             if time.monotonic() >= min(began + seconds, limit.until if limit else math.inf):
-                raise NoAgent(f"the agent ended during this call; {error}" if again else str(error)) from None
+                message = f"the agent stopped during this call; {error}" if again else str(error)
+                raise NoAgent(message, code=error.code) from None
         pause(TICK_SECONDS)
 
 
@@ -221,7 +222,7 @@ class Connection:
 def checked(line: JsonObject) -> JsonObject:
     """A line of the agent's. Raises what it stands for if it is an error."""
     if "error" in line:
-        raise error_of(line["error"], line["exit"])
+        raise error_of(line)
     return line
 
 
@@ -244,11 +245,13 @@ def _unreachable(folder: Path, problem: OSError) -> SporeError:
             f"(`sudo usermod -aG {_group_of(folder)} $USER`) and log in again"
         )
     if isinstance(problem, BlockingIOError):
-        return Interrupted(f"the agent at {folder} takes no more connections; see `spore status`, and its log")
+        return Interrupted(f"the agent at {folder} accepts no more connections; see its log", code="agent_busy")
     if not isinstance(problem, (FileNotFoundError, NotADirectoryError, ConnectionRefusedError)):
-        return SporeError(f"the agent at {folder} cannot be reached ({problem.strerror or problem})")
+        return SporeError(f"the agent at {folder} cannot be reached ({problem.strerror or problem})", code="io_error")
     if is_starting(folder):
-        return NoAgent(f"the agent at {folder} is still starting; `spore status` says how far it is")
+        return NoAgent(
+            f"the agent at {folder} is still starting; `spore status` shows its progress", code="agent_starting"
+        )
     if os.path.exists(folder / "identity"):
         return NoAgent(f"no agent runs at {folder}; start it with spore.start() or `spore agent {folder}`")
     return NoAgent(

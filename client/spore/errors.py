@@ -1,68 +1,87 @@
-"""What can go wrong. Each message is one sentence that says what to do."""
+"""The client's exceptions. Each has a message for people and a stable `code` for programs."""
 
 from __future__ import annotations
 
 import re
+from typing import Any
 
-EXIT_USAGE = 2  # of an error of the agent's: the request was wrong
+from spore.responses import EXIT_USAGE, UNSPECIFIED, error_code
 
 
 class SporeError(Exception):
-    """Something was not done. All other errors are kinds of this one."""
+    """The base class of the client's errors. `code` names the cause, often more precisely than the class does."""
+
+    code: str = UNSPECIFIED
+
+    def __init__(self, *args: object, code: str = "") -> None:
+        super().__init__(*args)
+        self.code = code or self.code
 
 
 class NoAgent(SporeError):
-    """No agent answers at the node's folder."""
+    """No agent listens on the socket in the node's data directory."""
+
+    code = "no_agent"
 
 
 class NotAllowed(SporeError):
-    """This user may not use the agent's socket, or not for this."""
+    """This user may not use the agent's socket, or may not make this request."""
+
+    code = "permission_denied"
 
 
 class OldAgent(SporeError):
-    """The agent is of a release that cannot do this."""
+    """The agent's release does not support this request."""
+
+    code = "unsupported_request"
 
 
 class Refused(SporeError, ValueError):
-    """What was asked for cannot be done as it stands: no such kind or node, a name that is not usable."""
+    """The request is invalid, for example because of an unknown kind or node, or an unusable name."""
+
+    code = "invalid_request"
 
 
 class NotFound(SporeError, LookupError):
-    """There is no such artifact."""
+    """The artifact does not exist."""
+
+    code = "not_found"
 
 
 class OutOfReach(SporeError):
-    """The artifact is known, and no node that has it brought its bytes."""
+    """The artifact exists, but no reachable node delivered it."""
+
+    code = "unavailable"
 
 
 class TimedOut(SporeError, TimeoutError):
-    """It was not done in time. What was accepted stays accepted, and the agent goes on sending it."""
+    """The call timed out. The agent keeps what it has accepted and continues to replicate it."""
+
+    code = "timeout"
 
 
 class Interrupted(SporeError):
-    """The agent ended in the middle of a call, and the call could not be repeated."""
+    """The agent stopped or was overloaded during a call, and the retries failed too."""
+
+    code = "agent_stopping"
 
 
 class Damaged(SporeError):
-    """Bytes are not what they should be, or changed while they were read. Nothing of them was kept."""
+    """The data failed verification, or changed while it was read. None of it was stored."""
+
+    code = "checksum_mismatch"
 
 
-# Agents say what kind of error it is in words alone. These are the words of all that were released.
-_KINDS: tuple[tuple[str, type[SporeError]], ...] = (
-    (r"there is no command |\w+ takes no '", OldAgent),
-    (r"only the agent's user and root may |.* a private file of another user", NotAllowed),
-    (r"there is no artifact |no artifact (matches|is named like) |no version of |.* has no file ", NotFound),
-    (r".* receipts.*; it stays accepted here$|.* is not in \w+://", TimedOut),
-    (r".* could not be fetched: |no reachable node holds ", OutOfReach),
-    (r"this agent is stopping |the agent serves \d+ clients already", Interrupted),
-    (r"the bytes of .* came wrong", Damaged),
-)
+_TYPES: dict[str, type[SporeError]] = {
+    **{kind.code: kind for kind in (OldAgent, NotAllowed, NotFound, TimedOut, OutOfReach, Interrupted, Damaged)},
+    "agent_busy": Interrupted,
+}
 
 
-def error_of(message: str, exit_code: int) -> SporeError:
-    """The error that an answer of the agent stands for."""
-    usual = Refused if exit_code == EXIT_USAGE else SporeError
-    kind = next((kind for words, kind in _KINDS if re.match(words, message)), usual)
+def error_of(line: dict[str, Any]) -> SporeError:
+    """Return the exception for an error response of the agent."""
+    message, code = line["error"], error_code(line)
+    kind = _TYPES.get(code, Refused if line["exit"] == EXIT_USAGE else SporeError)
     if kind is OldAgent:
         return OldAgent(f"the agent is too old for this ({message.partition(';')[0]}); upgrade it")
-    return kind(re.sub(r"give --rows (\S+)$", r'give rows="\1"', message))
+    return kind(re.sub(r"give --rows (\S+)$", r'give rows="\1"', message), code=code)

@@ -10,6 +10,7 @@ from glob import escape
 from spore.connection import Connection, Limit, Location, call
 from spore.errors import OldAgent, Refused
 from spore.looking import dated, listed
+from spore.responses import why_code
 from spore.values import Configuration, Database, Found, JsonObject, made
 
 USUAL = r"(?<![a-z0-9])[a-z]+\d*_\d+p(?![a-z0-9])"  # a board and a number of players: hex8_2p, hexagonal_4p
@@ -69,10 +70,12 @@ def _standing(agent: Connection, name: str, rows: str | None, limit: Limit) -> C
     )
 
 
-def _games(agent: Connection, glob: str, rows: str | None, limit: Limit) -> tuple[int | None, str]:
+def _games(agent: Connection, glob: str, rows: str | None, limit: Limit) -> tuple[int | None, str, str]:
     try:
         counted: list[JsonObject] = list(agent.rows("counts", glob=glob, rows=rows, timeout_seconds=limit.left()))
     except (OldAgent, Refused) as error:
-        return None, str(error)
-    short = (f"{row['name']}: {row['why']}" for row in counted if row["why"] and not row["skipped"])
-    return sum(row["rows"] or 0 for row in counted), next(short, "")
+        return None, str(error), error.code
+    uncounted = (
+        (f"{row['name']}: {row['why']}", why_code(row)) for row in counted if row["why"] and not row["skipped"]
+    )
+    return (sum(row["rows"] or 0 for row in counted), *next(uncounted, ("", "")))

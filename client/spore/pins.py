@@ -13,10 +13,11 @@ from dataclasses import replace
 from glob import escape
 
 from spore.connection import TICK_SECONDS, Connection, Limit, Location, abandoned, call, pause
-from spore.errors import NotFound, Refused, SporeError
+from spore.errors import NotFound, Refused, SporeError, TimedOut
+from spore.responses import error_code, why_code
 from spore.values import JsonObject, NotMoved
 
-NOT_HERE = "its bytes are not here"  # so begins the reason, in all releases
+NOT_HERE = "file_missing"  # the `why_code` of a sync for an artifact that this node does not hold
 # How far a fetch is, only the two nodes know. One that takes longer than both of these together is not waited for.
 PATIENCE_SECONDS = 120.0
 SLOWEST_BYTES_PER_SECOND = 1e6
@@ -36,29 +37,29 @@ class Pins:
         peers = {peer["node"]: peer for peer in agent.ask("peers")}
         pending = []
         for each in far:
-            why = self._begin(agent, each, peers)
-            if why:
-                yield replace(each, why=why)
+            if failed := self._begin(agent, each, peers):
+                yield failed
             else:
                 pending.append(each)
         yield from self._watch(agent, pending, waits)
 
-    def _begin(self, agent: Connection, each: NotMoved, peers: dict[str, JsonObject]) -> str:
+    def _begin(self, agent: Connection, each: NotMoved, peers: dict[str, JsonObject]) -> NotMoved | None:
         """Why it cannot come, if that is known."""
         try:
             pinned = agent.ask("plan", name=each.name).get("pinned")
             if pinned is None:  # an older agent: a pin of the user's would be taken for ours
-                return each.why
+                return each
             if not any(holder["state"] == "alive" for holder in agent.ask("where", name=each.name)["holders"]):
-                return "no node that is up holds it"
+                return replace(each, why="no node that is up holds it", why_code="unavailable")
             if not peers[each.to]["accepting"]:
-                return f"{each.to} takes no copies: it is excluded, drained, or its disk is at its cap"
+                why = f"{each.to} accepts no replicas: it is excluded or drained, or its disk is at its cap"
+                return replace(each, why=why, why_code="peer_not_accepting")
             if each.to not in pinned:
                 self._pins.add((each.name, each.to))
                 agent.ask("pin", name=each.name, node=each.to)
         except (Refused, NotFound) as error:
-            return str(error)
-        return ""
+            return replace(each, why=str(error), why_code=error.code)
+        return None
 
     def _watch(self, agent: Connection, pending: list[NotMoved], waits: Callable[[str], None]) -> Iterator[NotMoved]:
         arrived_at = time.monotonic()
@@ -67,12 +68,13 @@ class Pins:
             asked = [{"glob": escape(each.name), "to": each.to, "timeout_seconds": TICK_SECONDS} for each in pending]
             for index, line in agent.several("sync", asked):
                 row = line.get("answer", {})
-                why = row["left"][0]["why"] if row.get("left") else line.get("error", "")
-                if why.startswith((NOT_HERE, "not done in time")):
+                left = (row.get("left") or [{"why": ""}])[0]
+                why, code = (line["error"], error_code(line)) if "error" in line else (left["why"], why_code(left))
+                if code in (NOT_HERE, TimedOut.code):
                     still.append(pending[index])
                 elif why or row.get("result"):
                     arrived_at = time.monotonic()
-                    yield replace(pending[index], why=why)
+                    yield replace(pending[index], why=why, why_code=code)
             pending, now = still, time.monotonic()
             patience = PATIENCE_SECONDS + sum(each.size for each in pending) / SLOWEST_BYTES_PER_SECOND
             if now > min(self._limit.until, arrived_at + patience):
@@ -81,7 +83,8 @@ class Pins:
                 waits(f"{pending[0].name}: {pending[0].to} fetches it from a holder")
                 pause(max(TICK_SECONDS, REST * (now - began)))
         for each in pending:
-            yield replace(each, why=f"not done in time: {each.to} has not fetched it; `spore status` there says why")
+            why = f"not done in time: {each.to} has not fetched it; `spore status` there says why"
+            yield replace(each, why=why, why_code=TimedOut.code)
 
     def close(self) -> None:
         """Also when the task was cancelled."""

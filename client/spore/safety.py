@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from spore.connection import Connection, Limit, Location, ask, call
 from spore.errors import NotFound, OldAgent, SporeError
 from spore.getting import name_of
+from spore.responses import why_code
 from spore.values import Artifact, JsonObject, Progress, Risk, Safety, Saved, Told, Unprotected, made
 
 EVERYTHING = "*"
@@ -57,7 +58,7 @@ def telling(agent: Connection, name: str, progress: Told | None) -> Iterator[Non
         with suppress(SporeError), closing(Connection(agent.folder)) as other:  # the call itself hears what is wrong
             facts = _pushes(other, name)
         if progress and facts:
-            progress(Progress("waiting", facts["name"], facts["bytes_done"], facts["bytes_total"], facts["why"]))
+            progress(made(Progress, facts, doing="waiting"))
 
     before = agent.idle
     agent.idle = tell if progress else before
@@ -104,8 +105,13 @@ def safe(
     lost = tuple(made(Risk, row) for row in rows.values())
     left = tuple(made(Unprotected, group) for group in facts["unprotected"])
     reasons = [f"{each.name}: {each.why}" for each in lost[:1]] + [f"{each.example}: {each.why}" for each in left[:1]]
-    why = "" if facts["safe"] else "; ".join(reasons) or facts.get("why", NOT_LOOKED)
-    return Safety(facts["safe"], why, lost, left, tuple(facts.get("directories", ())), facts.get("ephemeral_only", 0))
+    if facts["safe"]:
+        why = code = ""
+    elif reasons:
+        why, code = "; ".join(reasons), lost[0].why_code if lost else left[0].why_code
+    else:
+        why, code = facts.get("why", NOT_LOOKED), why_code(facts) or "timeout"
+    return made(Safety, facts, why=why, why_code=code, lost=lost, unprotected=left)
 
 
 def _listed(patterns: str | Sequence[str]) -> list[str]:
@@ -133,6 +139,7 @@ def _verdict_of_older_agent(
             raise
         agent.ask("flush", deadline_seconds=limit.left())
         facts = {"lost": agent.ask("risk"), "unprotected": [], "complete": False, "why": CANNOT_LOOK}
+        facts["why_code"] = OldAgent.code
     left = [group for group in facts["unprotected"] if not _is_ignored(group, ignore)]
     missing = outside and facts["outside"]["missing"]
     is_safe = not (facts["lost"] or left or missing) and (facts["complete"] or EVERYTHING in ignore)

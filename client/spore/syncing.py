@@ -11,6 +11,7 @@ from spore.connection import Connection, Limit, Location, call, checked
 from spore.errors import NotFound, Refused
 from spore.looking import listed
 from spore.pins import NOT_HERE, Pins
+from spore.responses import why_code
 from spore.values import JsonObject, NotMoved, Progress, Synced, Told, made
 
 SUMS = ("moved", "moved_bytes", "there", "there_bytes", "left_count")
@@ -96,21 +97,21 @@ class _Sync:
                 before, seen[index] = seen.get(index, (0, 0)), (row["bytes"], row["bytes_total"])
                 done += row["bytes"] - before[0]
                 self._total_bytes += row["bytes_total"] - before[1]
-                self._tell(asked[index], done, row["why"])
+                self._tell(asked[index], done, row["why"], why_code(row))
         return results
 
     def _complete(self, request: JsonObject, result: JsonObject) -> None:
         """What lies elsewhere. A result names a thousand at most, so it is asked for again while those arrive."""
 
         def waits(why: str) -> None:
-            self._tell(request, self._sums["moved_bytes"] + self._sums["there_bytes"], why)
+            self._tell(request, self._sums["moved_bytes"] + self._sums["there_bytes"], why, why and "in_progress")
 
         while True:
             left = [made(NotMoved, each, to=request["to"]) for each in result["left"]]
-            far = [each for each in left if each.why.startswith(NOT_HERE)]
+            far = [each for each in left if each.why_code == NOT_HERE]
             failed = list(self._arrivals(far, waits)) if far else []
             if result["left_count"] == len(left) or len(failed) == len(far) or time.monotonic() > self._limit.until:
-                self._left += [*(each for each in left if not each.why.startswith(NOT_HERE)), *failed]
+                self._left += [*(each for each in left if each.why_code != NOT_HERE), *failed]
                 return
             expected = result["left_count"] - len(far) + len(failed)
             *_, result = self._agent.rows("sync", **request, timeout_seconds=self._limit.left())
@@ -126,6 +127,6 @@ class _Sync:
                     self._sums[name] += more
                 waits("")
 
-    def _tell(self, request: JsonObject, done: int, why: str) -> None:
+    def _tell(self, request: JsonObject, done: int, why: str, code: str) -> None:
         if self._progress:
-            self._progress(Progress("syncing", request["glob"] or "*", done, self._total_bytes, why))
+            self._progress(Progress("syncing", request["glob"] or "*", done, self._total_bytes, why, code))

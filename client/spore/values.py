@@ -7,6 +7,8 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, TypeVar
 
+from spore.responses import why_code
+
 JsonObject = dict[str, Any]
 Value = TypeVar("Value")
 
@@ -15,6 +17,7 @@ def made(kind: type[Value], facts: JsonObject, /, **given: Any) -> Value:
     """A value of an answer. What a newer agent says beyond its fields is passed over; what an older one does not say
     has its default."""
     names = (each.name for each in fields(kind))  # type: ignore[arg-type]  # all values here are dataclasses
+    facts = {**facts, "why_code": why_code(facts)}
     said = {name: facts[name] for name in names if name in facts}
     return kind(**{**{name: tuple(it) if isinstance(it, list) else it for name, it in said.items()}, **given})
 
@@ -28,6 +31,7 @@ class Progress:
     bytes_done: int
     bytes_total: int
     why: str = ""  # what it waits for
+    why_code: str = ""
 
 
 Told = Callable[[Progress], object]
@@ -108,6 +112,7 @@ class Risk:
     copies: int = 0
     needed: int = 0
     lost: bool = False  # of the whole cluster: no node that is up has it
+    why_code: str = ""
 
 
 @dataclass(frozen=True)
@@ -119,6 +124,7 @@ class Unprotected:
     bytes: int
     example: str
     why: str
+    why_code: str = ""
 
 
 @dataclass(frozen=True)
@@ -131,6 +137,7 @@ class Safety:
     unprotected: tuple[Unprotected, ...]
     directories: tuple[str, ...] = ()  # that were checked
     ephemeral_only: int = 0  # artifacts whose confirmed copies are all on ephemeral nodes
+    why_code: str = ""
 
     def __bool__(self) -> bool:
         return self.safe
@@ -164,6 +171,7 @@ class Target:
     role: str
     holds: bool
     why: str
+    why_code: str = ""
 
 
 @dataclass(frozen=True)
@@ -176,6 +184,7 @@ class Recommendation:
     target: str
     reason: str
     by_itself: bool
+    why_code: str = ""
 
 
 @dataclass(frozen=True)
@@ -186,6 +195,7 @@ class NotMoved:
     size: int
     why: str
     to: str
+    why_code: str = ""
 
 
 @dataclass(frozen=True)
@@ -217,6 +227,7 @@ class Configuration:
     age_hours: float | None
     games: int | None
     games_why: str
+    games_why_code: str = ""
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
-"""The client's end of the local socket: standard library alone, blocking, one JSON object per line.
+"""A blocking client for the agent's local socket, which carries one JSON object per line.
 
-`docs/local-socket.md` describes what is said here.
+Every command imports this module, so it imports nothing slow.
 """
 
 from __future__ import annotations
@@ -11,22 +11,26 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
 from node.ipc.address import SOCKET_NAME, address_of
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, AgentStartingError, CommandError, NoAgent
+from node.ipc.responses import error_code
+from protocol.errors import Code, code_of
 
-READ_BUFFER_BYTES = 256 << 10  # thousands of short answers, or a quarter of a block, in one system call
-LOOK_SECONDS = 0.5  # between looks whether an agent that starts answers
+READ_BUFFER_BYTES = 256 << 10  # thousands of short responses, or a quarter of a block, per system call
+POLL_SECONDS = 0.5  # between attempts to connect to an agent that is starting
 
 
 class Client:
-    """One connection to the agent of a node's folder."""
+    """One connection to the agent of a data directory.
+
+    Raises NoAgent if no agent listens, and CommandError if this user may not use the socket. With `seconds`, an
+    operation that blocks for longer raises TimeoutError. Requests raise AgentResponseError if the agent responds with
+    an error, and CommandError if it closes the connection.
+    """
 
     def __init__(self, directory: Path, seconds: float | None = None) -> None:
-        """Connect. Raises NoAgent, or CommandError when the socket is not ours to use. With `seconds`, whatever waits
-        longer for the agent raises TimeoutError."""
         self.directory = directory
         self.sock = _connect(directory, seconds)
         self._incoming = self.sock.makefile("rb", buffering=READ_BUFFER_BYTES)
@@ -38,36 +42,34 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, _kind: type[BaseException] | None, _problem: BaseException | None, _trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def ask(self, command: str, **arguments: Any) -> Any:
-        """The one answer to a request. Raises AgentResponseError, CommandError."""
+        """Send a request and return its single response."""
         self.send(command, arguments)
         return self.receive()["answer"]
 
     def rows(self, command: str, **arguments: Any) -> Iterator[Any]:
-        """The answers to a request that has many. Raises AgentResponseError, CommandError."""
+        """Send a request and yield its streamed responses."""
         self.send(command, arguments)
         while (line := self.receive()).get("more"):
             yield line["answer"]
 
     def send(self, command: str, arguments: dict[str, Any]) -> None:
-        # An agent that closed may have said why before: `receive` finds out.
+        # The agent may have sent an error before it closed the connection. `receive` raises that error.
         with suppress(BrokenPipeError, ConnectionResetError):
             self.sock.sendall(request_line(0, command, arguments))
 
     def receive(self) -> dict[str, Any]:
-        """The next line, if it is no error."""
+        """Return the next line, or raise it if it is an error."""
         line = self.read_line()
         if "error" in line:
-            raise AgentResponseError(line["error"], line["exit"])
+            raise response_error(line)
         return line
 
     def read_line(self) -> dict[str, Any]:
-        """The next line, whatever it says. Raises CommandError at the end of the connection."""
+        """Return the next line, even if it is an error."""
         try:
             line = self._incoming.readline()
         except ConnectionResetError:
@@ -87,12 +89,18 @@ class Client:
         return CommandError(
             f"the agent at {self.directory} stopped before it had answered; see its log, and start it again with "
             f"`spore agent {self.directory}`",
-            EXIT_NOT_ACHIEVED,
+            code=Code.AGENT_STOPPING,
         )
 
 
+def response_error(line: dict[str, Any]) -> AgentResponseError:
+    """Return the exception for an error response. A code that only a newer agent knows becomes `UNSPECIFIED`."""
+    code = Code.__members__.get(error_code(line).upper(), Code.UNSPECIFIED)
+    return AgentResponseError(line["error"], line.get("exit", EXIT_NOT_ACHIEVED), code=code)
+
+
 def patient(directory: Path, seconds: float) -> Client:
-    """Connect, and wait for so long while an agent starts there."""
+    """Connect, waiting up to `seconds` for an agent that is starting."""
     until = time.monotonic() + seconds
     while True:
         try:
@@ -100,7 +108,7 @@ def patient(directory: Path, seconds: float) -> Client:
         except AgentStartingError:
             if time.monotonic() >= until:
                 raise
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
 def request_line(request_id: int, command: str, arguments: dict[str, Any]) -> bytes:
@@ -113,38 +121,29 @@ def _connect(directory: Path, seconds: float | None) -> socket.socket:
     try:
         with address_of(directory / SOCKET_NAME) as address:
             sock.connect(address)
-    except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
-        sock.close()
-        raise _nobody(directory, quickly=seconds is not None) from None
-    except BlockingIOError:  # so many wait to be accepted that the kernel takes no more
-        sock.close()
-        raise TimeoutError from None
     except OSError as error:
         sock.close()
+        if isinstance(error, FileNotFoundError | NotADirectoryError | ConnectionRefusedError):
+            raise _no_agent(directory) from None
+        if isinstance(error, BlockingIOError):  # the listen backlog is full
+            raise TimeoutError from None
         raise CommandError(
             f"the agent at {directory} cannot be reached ({error.strerror}): run this as the agent's user or as a "
             "member of its group",
             EXIT_USAGE,
+            code=code_of(error),
         ) from error
     return sock
 
 
-def _nobody(directory: Path, quickly: bool) -> NoAgent:
+def _no_agent(directory: Path) -> NoAgent:
     from node.ipc.startup import starting_at
 
     if doing := starting_at(directory):
         return AgentStartingError(f"the agent at {directory} is starting and does not answer yet: it is {doing}")
     if (directory / "identity").is_dir():
-        if not quickly and (why := _shut_out(directory)):
-            return NoAgent(f"no agent runs at {directory}, and none can start: {why}")
         return NoAgent(f"no agent runs at {directory}; start it with `spore agent {directory}`")
     return NoAgent(
         f"no agent runs at {directory}, and no node lives there; name the node's folder with --dir or $SPORE_DIR, or "
         "make one with `spore init` or `spore join`"
     )
-
-
-def _shut_out(directory: Path) -> str:
-    from node.pki.load_node import shut_out  # the agent's own libraries, only where there is no answer
-
-    return shut_out(directory)

@@ -119,7 +119,7 @@ def test_an_agent_that_hangs_or_stays_away_ends_the_call(fleet: LocalFleet, monk
     monkeypatch.undo()
     monkeypatch.setattr(connection, "RESTART_SECONDS", 0.3)
     at = fleet.nodes["c"].folder
-    with pytest.raises(spore.NoAgent, match="ended during this call"):
+    with pytest.raises(spore.NoAgent, match="stopped during this call"):
         spore.put(bytes(8 << 20), kind="npz", name="cut", progress=lambda _: fleet.kill("c"), directory=at)
     started(fleet, "c")
 

@@ -95,6 +95,10 @@ def test_it_has_the_version_of_the_agent_and_no_dependencies() -> None:
     assert (PROJECT["version"], PROJECT["dependencies"]) == (agent["version"], [])
 
 
+def test_version_attribute_matches_the_distribution() -> None:
+    assert spore.__version__ == PROJECT["version"]
+
+
 def test_its_page_names_all_that_it_offers_and_no_page_names_anything_else() -> None:
     page = (ROOT / "docs/python.md").read_text()
     assert [name for name in spore.__all__ if not re.search(rf"`(spore\.)?{name}\b", page)] == []

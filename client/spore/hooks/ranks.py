@@ -63,7 +63,7 @@ class Ranks:
             outcome = work(), None
         except Exception as error:
             known = isinstance(error, (SporeError, OSError))  # others may not get through pickle
-            outcome = None, error if known else SporeError(f"rank {self.rank} failed: {error!r}")
+            outcome = None, error if known else SporeError(f"rank {self.rank} failed: {error!r}", code="internal_error")
         outcomes: list[Any] = [None] * self.count
         self._dist.all_gather_object(outcomes, outcome, group=self._group)
         for _, failure in outcomes:

@@ -79,7 +79,7 @@ class Run:
             try:
                 written.result()
             except BaseException as error:  # a `CheckpointException` is no `Exception`
-                raise api.SporeError(f"{whole} was not saved: {error}") from error
+                raise api.SporeError(f"{whole} was not saved: {error}", code="checkpoint_incomplete") from error
 
         def work() -> api.Saved | None:
             ranks.each(is_written)

@@ -47,7 +47,7 @@ class SporeClient:
         try:
             terms: dict[str, Any] = {"priority": "critical", "timeout": self._timeout, "directory": self._directory}
             for left in api.sync(saved.name, to=self._nodes, **terms).left:
-                raise api.SporeError(f"{left.name} has not come to {left.to}: {left.why}")
+                raise api.SporeError(f"{left.name} has not come to {left.to}: {left.why}", code=left.why_code)
             return self._client.update_weights({**update_info, "patch_path": str(self._root / below)})
         finally:
             with suppress(api.SporeError):  # only the agent's user may; else the kind's `expire_after` does it

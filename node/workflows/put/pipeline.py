@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from node.ipc.address import INLINE_BYTES_MAX
-from node.ipc.client import Client, request_line
-from node.ipc.errors import AgentResponseError, CommandError
+from node.ipc.client import Client, request_line, response_error
+from node.ipc.errors import CommandError
 from node.workflows.put.sources import Opened, Source, SourceFailed, opened
 
 if TYPE_CHECKING:
@@ -193,12 +193,10 @@ class _Run:
         index = line.get("id")
         with self._changed:
             if index is None:
-                raise AgentResponseError(line.get("error", "the agent answered nonsense"), line.get("exit", 1))
+                raise response_error({"error": "the agent sent a response without an id"} | line)
             if self._asked.waiting.pop(index, None) is None:
                 return
-            self._outcomes[index] = (
-                AgentResponseError(line["error"], line["exit"]) if "error" in line else line["answer"]
-            )
+            self._outcomes[index] = response_error(line) if "error" in line else line["answer"]
             self._tally.answered += 1
             self._changed.notify()
 
