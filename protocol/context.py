@@ -228,7 +228,7 @@ class Context:
             del self._logging[seq]
 
     def _shrug(self, error: str) -> None:
-        self.report("error", "commit_failed", f"a batch of rows was not committed and is not remembered: {error}")
+        self.report("error", "commit_failed", f"a batch of rows could not be committed and was discarded: {error}")
 
     def _show(self, batch: Batch) -> None:
         for record in batch.rows.records:

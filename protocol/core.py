@@ -428,7 +428,7 @@ class NodeCore:
             self.acceptance.healthy = self.inbound.recording = True
             self.policy.boot()
             self.outbound.on_disk_recovered()
-            self.ctx.report("info", "disk_recovered", "the disk takes writes again")
+            self.ctx.report("info", "disk_recovered", "the disk accepts writes again")
 
     def _on_durable_failed(self, event: e.DurableFailed) -> None:
         """Nothing of the group was told. Accept nothing more until a probe reaches the disk."""
@@ -436,7 +436,7 @@ class NodeCore:
         self._healing = False
         self._heal_due_ms = self.ctx.now_ms + HEAL_MS
         self.ctx.report(
-            "error", "disk_failed", f"the disk does not take writes: {event.error}; nothing is accepted until it does"
+            "error", "disk_failed", f"cannot write to the disk: {event.error}; nothing is accepted until it recovers"
         )
         self.ctx.failed(event.first, event.upto, event.error)
 

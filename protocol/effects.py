@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from protocol.errors import NO_REASON, Reason
 from protocol.fleet import Priority
 from protocol.messages import Farewell, Message, Prints, TableRows, TableWanted
 from protocol.values import NO_DIGEST, Batch, ChunkRange, Digest, NodeId, OfferItem, Place, Record
@@ -312,7 +313,7 @@ class Answer:
     """The result of a request (a put, a wait, a remove, a get). `error` is one sentence, empty when it went well."""
 
     request: int
-    error: str = ""
+    error: Reason = NO_REASON
     record: Record | None = None
     copies: int = 0
     durable: bool = False

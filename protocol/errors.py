@@ -162,6 +162,11 @@ def reason_of(error: BaseException) -> Reason:
     return Reason(code_of(error), str(error))
 
 
+def code_in(text: str, default: Code = Code.UNSPECIFIED) -> Code:
+    """Return the code of a text that may be a `Reason`, or `default` for plain text, such as a peer's."""
+    return text.code if isinstance(text, Reason) else default
+
+
 def with_codes(value: Any) -> Any:
     """Return a copy of a JSON value in which every `why` has a `why_code` beside it, empty if `why` is empty."""
     if isinstance(value, list | tuple):
@@ -170,5 +175,5 @@ def with_codes(value: Any) -> Any:
         return value
     coded = {key: with_codes(item) if isinstance(item, dict | list | tuple) else item for key, item in value.items()}
     if isinstance(why := value.get("why"), str) and "why_code" not in value:
-        coded["why_code"] = why and (why.code if isinstance(why, Reason) else Code.UNSPECIFIED)
+        coded["why_code"] = why and code_in(why)
     return coded

@@ -28,10 +28,12 @@ What they say of who is alive stands in `claims.py`. Encoding and bounds are in 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from protocol.errors import Code, Reason, code_in
 from protocol.sketch.cells import Cells
 from protocol.swim import claims
 from protocol.values import (
@@ -313,3 +315,19 @@ BUSY = "busy"  # a refusal that passes soon: the receiver has its hands full
 FETCHING = "fetching"  # no refusal: the receiver gets it piece by piece, and its receipt follows
 WRONG_BYTES = "wrong bytes"  # stands in the reason of a receipt whose receiver got what is not the digest's
 LEAVING = "leaving"  # the receiver is about to stop
+# Every release refuses an offer that does not fit on its disk with one of these phrases.
+NO_SPACE = re.compile(r"used and its cap is|less than min_free_bytes|holds its limit of")
+
+# The wire format carries no error codes, so a peer's refusal is classified by the words that every release uses.
+_REFUSAL_CODES = (
+    (re.compile(f"^(?:{BUSY}|{HAVE})$"), Code.QUEUED),
+    (re.compile(f"^{LEAVING}$"), Code.PEER_LEAVING),
+    (re.compile(WRONG_BYTES), Code.CHECKSUM_MISMATCH),
+    (re.compile(f"{NO_SPACE.pattern}|is at its cap|does not take writes"), Code.PEER_NOT_ACCEPTING),
+)
+
+
+def refusal_reason(text: str, default: Code) -> Reason:
+    """Return a peer's refusal, or the error of a push, with a code. A `Reason` keeps its own."""
+    code = next((code for words, code in _REFUSAL_CODES if words.search(text)), default)
+    return Reason(code_in(text, code), text)

@@ -131,7 +131,7 @@ def _path_problem(path: str) -> str:
         return "it is absolute; give a path below the root"
     # Nearly every name is printable, which one call tells: this runs for each of thousands of puts a second.
     if not path.isprintable() and any(unicodedata.category(character) == "Cc" for character in path):
-        return "it holds a control character; rename the file"
+        return "it contains a control character; rename the file"
     parts = path.split("/")
     for part in parts:
         if part in NOT_PARTS:
@@ -240,6 +240,6 @@ def _publication_problem(name: str, origin: str, per_node: bool) -> str:
     if not path:
         return "it has no path"
     if path.lower().endswith(SQLITE_SIDECARS):  # lower: some file systems do not tell the cases apart
-        return "SQLite would play it into a database of that name; rename it so that it ends in something else"
+        return "SQLite would replay it into the database of that name; give the file a different ending"
     first = path.partition("/")[0]
     return f"{first}/ is spore's own folder" if first in (OWN_FOLDER, PEERS_FOLDER) else ""

@@ -11,20 +11,23 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.placement.ranking import PlacementCandidate
 from protocol.values import NodeId, Record, RecordKey
 
 EVERYTHING = "*"  # the ignore pattern that also waives an incomplete scan
-STORE_UNCHECKED = "its files were not checked in time; make sure that its disk responds, then ask again"
-FILES_UNCHECKED = "the root was not looked at completely: ask again in a while, or use --ignore '*'"
-COPIES_UNCHECKED = "the copies were not all checked in time; ask again with a longer deadline"
+STORE_UNCHECKED = Reason(
+    Code.STORE_UNAVAILABLE, "its files were not checked in time; make sure that its disk responds, then ask again"
+)
+FILES_UNCHECKED = Reason(Code.IN_PROGRESS, "the root was not scanned completely: ask again later, or use --ignore '*'")
+COPIES_UNCHECKED = Reason(Code.TIMEOUT, "the copies were not all checked in time; ask again with a longer deadline")
 
 
 class Shortfall(NamedTuple):
     """A version on this node whose copies elsewhere could not be confirmed."""
 
     record: Record
-    why: str
+    why: Reason
     needs_bucket: bool = False  # a bucket is the only persistent storage that could hold it
 
 
@@ -51,7 +54,7 @@ class FileReport:
     """The result of matching the files on disk to recorded versions."""
 
     complete: bool = False  # every directory was read
-    pending: Mapping[str, str] = field(default_factory=dict)  # by path or name: why its latest state is not recorded
+    pending: Mapping[str, Reason] = field(default_factory=dict)  # by path or name: why its latest state is not recorded
     unprotected: Sequence[FileGroup] = ()
 
 
@@ -59,7 +62,7 @@ class MemberVerdict(NamedTuple):
     """What another node of the group has decided about itself."""
 
     safe: bool = False
-    why: str = "it did not answer in time"
+    why: Reason = Reason(Code.TIMEOUT, "it did not answer in time")
     ephemeral_only: int = 0
 
 
@@ -69,10 +72,12 @@ class Evidence:
 
     copies: CopyReport = CopyReport()
     files: FileReport = field(default_factory=FileReport)
-    store_trouble: str = STORE_UNCHECKED  # "" once this node's own store has answered a probe
+    store_trouble: Reason = STORE_UNCHECKED  # "" once this node's own store has answered a probe
     backed_up: Collection[RecordKey] = frozenset()  # the shortfalls that a bucket has confirmed
-    backup_troubles: Mapping[RecordKey, str] = field(default_factory=dict)  # why a bucket has not
-    required_backups: Mapping[str, str] = field(default_factory=dict)  # by name: missing in a bucket that must have it
+    backup_troubles: Mapping[RecordKey, Reason] = field(default_factory=dict)  # why a bucket has not
+    required_backups: Mapping[str, Reason] = field(
+        default_factory=dict
+    )  # by name: missing in a bucket that must have it
     group: Mapping[NodeId, MemberVerdict] = field(default_factory=dict)  # the nodes that end together with this one
     ignore: Sequence[str] = ()  # patterns of unprotected files that may be lost
 
@@ -83,7 +88,7 @@ class Obstacle(NamedTuple):
 
     name: str
     size: int
-    why: str
+    why: Reason
     general: bool = False
 
 
@@ -95,7 +100,7 @@ class Verdict:
     obstacles: tuple[Obstacle, ...]
     unprotected: tuple[FileGroup, ...]
     ephemeral_only: int
-    why: str  # the first reason for a no
+    why: Reason  # the first reason for a no
 
 
 def decide(evidence: Evidence) -> Verdict:
@@ -106,18 +111,24 @@ def decide(evidence: Evidence) -> Verdict:
     for record, why, _ in copies.shortfalls:
         if record.key not in evidence.backed_up:
             trouble = evidence.backup_troubles.get(record.key)
-            obstacles.append(Obstacle(record.name, record.size, f"{why}; {trouble}" if trouble else why))
+            both = Reason(code_in(trouble), f"{why}; {trouble}") if trouble else why
+            obstacles.append(Obstacle(record.name, record.size, both))
     if not copies.complete and not evidence.store_trouble:
         obstacles.append(Obstacle("", 0, COPIES_UNCHECKED, general=True))
     obstacles += [Obstacle(node, 0, said.why, general=True) for node, said in evidence.group.items() if not said.safe]
     unprotected = tuple(group for group in files.unprotected if not is_ignored(group, evidence.ignore))
-    reasons = [f"{each.name}: {each.why}" if each.name else each.why for each in obstacles[:1]]
-    reasons += [f"{name}: {why}" for name, why in evidence.required_backups.items()][:1]
-    reasons += [f"{group.example} is not protected; `spore risk` says why" for group in unprotected[:1]]
+    reasons = [_about(each.name, each.why) for each in obstacles[:1]]
+    reasons += [_about(name, why) for name, why in evidence.required_backups.items()][:1]
+    for group in unprotected[:1]:
+        reasons.append(Reason(Code.NO_MATCHING_KIND, f"{group.example} is not protected; `spore risk` says why"))
     if not files.complete and EVERYTHING not in evidence.ignore:
         reasons.append(FILES_UNCHECKED)
     ephemeral_only = copies.ephemeral_only + sum(said.ephemeral_only for said in evidence.group.values())
-    return Verdict(not reasons, tuple(obstacles), unprotected, ephemeral_only, reasons[0] if reasons else "")
+    return Verdict(not reasons, tuple(obstacles), unprotected, ephemeral_only, reasons[0] if reasons else NO_REASON)
+
+
+def _about(name: str, why: Reason) -> Reason:
+    return Reason(code_in(why), f"{name}: {why}") if name else why
 
 
 def is_ignored(group: FileGroup, patterns: Sequence[str]) -> bool:

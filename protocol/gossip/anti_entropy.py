@@ -222,7 +222,9 @@ class AntiEntropy:
                 poison += tries == POISON_TRIES
         if poison:
             self.ctx.report(
-                "warning", "row_not_taken", f"{poison} rows still differ at {peer}: does it go by our file?"
+                "warning",
+                "row_not_taken",
+                f"{poison} rows still differ at {peer}: check that it has the same hosts file",
             )
         return tuple(fresh)
 

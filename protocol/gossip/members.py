@@ -442,7 +442,7 @@ class Membership:
         kept = dict.fromkeys(self.swim.kept())
         for node in [node for node in self.sessions if node not in kept]:
             if self.ctx.now_ms - self.peers[node].used_ms >= UNUSED_MS:
-                self.ctx.emit(Hangup(node, "no ring needs this session, and nobody uses it"))
+                self.ctx.emit(Hangup(node, "the session is idle and no ring needs it"))
 
     def wake(self) -> None:
         self._follow(self.swim.wake(self.ctx.now_ms))

@@ -60,10 +60,10 @@ class RemovedNodes:
         if removed == (node in self.members.removed):
             return False
         if removed:
-            self.ctx.report("warning", "removed", f"{node} was removed by {record.origin}: it is gone for good")
+            self.ctx.report("warning", "removed", f"{node} was permanently removed by {record.origin}")
             self.members.remove(node)
         else:
-            self.ctx.report("info", "readmitted", f"{node} has joined anew")
+            self.ctx.report("info", "readmitted", f"{node} has rejoined")
             self.members.readmit(node)
         return True
 

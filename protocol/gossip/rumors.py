@@ -81,7 +81,9 @@ class Rumors:
 
     def _record_is_news(self, record: Record) -> bool:
         if record.state is State.DELETED and not self._may_delete(record):
-            self.ctx.report("warning", "delete_refused", f"{record.origin} can vanish and may not remove {record.name}")
+            self.ctx.report(
+                "warning", "delete_refused", f"{record.origin} is ephemeral and may not remove {record.name}"
+            )
             return False
         versions = self.ctx.versions(record.name)
         return not self.ctx.knows_among(record, versions) and not self.beyond(record, versions)

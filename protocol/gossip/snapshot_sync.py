@@ -79,7 +79,7 @@ class Tables:
         if self._next is None:
             return False
         self.peer, self._asked_ms = peer, None
-        part = "for what is new" if self._next.since else "whole"
+        part = "for recent rows" if self._next.since else "in full"
         self.ctx.report("info", "catching_up", f"{peer} has {theirs} rows, this node {ours}: reading its tables {part}")
         self._ask()
         return True

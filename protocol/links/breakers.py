@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from random import Random
 
 from protocol.backoff import backoff
+from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.values import NodeId
 
 FAILURES_MAX = 3  # in a row; one may be bad luck, and so may two in a burst of parallel transfers
@@ -44,7 +45,7 @@ class Breaker:
     waits: int = 0  # how often it was opened since its last success
     until_ms: int = 0  # open: when the next try may begin; half open: when that try counts as lost
     trying: bool = False
-    why: str = ""  # the last failure
+    why: Reason = NO_REASON  # the last failure
 
     def phase(self, now_ms: int) -> Phase:
         if self.failures < FAILURES_MAX:
@@ -83,7 +84,9 @@ class Breakers:
         if failures >= FAILURES_MAX:
             until_ms = now_ms + wait_ms(waits, chance)
             waits += 1
-        self._known[peer, transport] = Breaker(failures, waits, until_ms, why=why)
+        self._known[peer, transport] = Breaker(
+            failures, waits, until_ms, why=Reason(code_in(why, Code.TRANSFER_FAILED), why)
+        )
         self._bound()
 
     def on_sign_of_life(self, peer: NodeId, now_ms: int) -> None:
@@ -99,7 +102,7 @@ class Breakers:
         """When a breaker that does not admit anybody will."""
         return self._known.get((peer, transport), Breaker()).until_ms
 
-    def why(self, peer: NodeId, transport: str) -> str:
+    def why(self, peer: NodeId, transport: str) -> Reason:
         return self._known.get((peer, transport), Breaker()).why
 
     def all(self) -> list[tuple[Key, Breaker]]:

@@ -103,7 +103,7 @@ class Eviction:
             self.ctx.report(
                 "warning",
                 "disk_emergency",
-                f"{excess_bytes} bytes must go from this disk; copies that enough others confirm go",
+                f"{excess_bytes} bytes must be freed on this disk; evicting replicas that enough other nodes confirm",
             )
         return begins
 
@@ -272,7 +272,9 @@ class Eviction:
             return
 
         def report() -> None:
-            self.ctx.report("info", "copy_given_up", f"{record.name}: enough other nodes hold it, and confirmed it")
+            self.ctx.report(
+                "info", "copy_given_up", f"evicted {record.name}: enough other nodes confirmed their copies"
+            )
 
         if self.deletions.evict(record.digest, asking.confirmed, report):
             self._freed_bytes += record.size

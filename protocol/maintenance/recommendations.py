@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from protocol.errors import Code, Reason, code_in
 from protocol.placement.explanation import NodeView, Plan
 from protocol.placement.prices import cost, money
 from protocol.replication.repair import Danger
@@ -36,7 +37,7 @@ class Advice:
     name: str
     source: NodeId
     target: NodeId
-    why: str
+    why: Reason
     by_itself: bool = False
     cost: float | None = None  # of the egress of a move; None where no price is known
     cheaper: NodeId = ""  # a holder that would send it for less
@@ -69,7 +70,9 @@ def _hosts_files(candidates: Iterable[NodeView], own_hash: str) -> list[Advice]:
     differing = [
         each.member.node for each in candidates if each.alive and each.member.policy_hash not in ("", own_hash)
     ]
-    why = "it goes by another hosts file; until it reloads ours, no node gives up copies or older versions"
+    why = Reason(
+        Code.CONFLICT, "it has a different hosts file; no node deletes replicas or old versions until they match"
+    )
     return [Advice("agree", "", "", node, why) for node in differing]
 
 
@@ -77,8 +80,9 @@ def _repairs(endangered: Iterable[tuple[Danger, Record]]) -> list[Advice]:
     found = []
     for danger, record in endangered:
         left = "one copy is left" if danger.copies == 1 else f"{danger.copies} copies are left"
-        lasting = "" if danger.lasting else ", none on a host that lasts"
-        found.append(Advice("copy", record.name, "", "", f"{left}{lasting}; it waits for its repair", by_itself=True))
+        lasting = "" if danger.lasting else ", none on a persistent node"
+        why = Reason(Code.UNDER_REPLICATED, f"{left}{lasting}; it is queued for repair")
+        found.append(Advice("copy", record.name, "", "", why, by_itself=True))
     return found
 
 
@@ -88,7 +92,7 @@ def _newest(each: Newest, price: Callable[[NodeId, NodeId], float | None]) -> li
     if not each.plan.enough:
         able = sum(holder.counts for holder in each.plan.holders)
         why = f"only {able} of the {each.plan.copies} stores it needs can hold it: add a host or free disks"
-        found.append(Advice("grow", each.record.name, "", "", why))
+        found.append(Advice("grow", each.record.name, "", "", Reason(Code.NOT_ENOUGH_NODES, why)))
     holding = [holder.node for holder in each.plan.holders if holder.holds]
     source = holding[0] if holding else each.record.origin
     for holder in each.plan.holders:
@@ -106,19 +110,20 @@ def priced(move: Advice, size_bytes: int, prices: Mapping[NodeId, float | None])
         return move
     least, node = min((cost(size_bytes, price) or 0.0, node) for node, price in prices.items() if price is not None)
     why = f"{move.why}; it costs {money(amount)}"
-    if least >= amount:
-        return replace(move, why=why, cost=amount)
-    return replace(move, why=f"{why}, from {node} {money(least)}", cost=amount, cheaper=node, cheaper_cost=least)
+    if least < amount:
+        move, why = replace(move, cheaper=node, cheaper_cost=least), f"{why}, from {node} {money(least)}"
+    return replace(move, why=Reason(code_in(move.why), why), cost=amount)
 
 
 def upload(
     record: Record, url: str, uploader: NodeId, prices: Mapping[NodeId, float | None], due: bool
 ) -> list[Advice]:
     """Of a version that is `due` at a bucket; and of any other, where a holder that cannot reach it would pay less."""
-    move = priced(Advice("upload", record.name, uploader, url, "it is not there yet", True), record.size, prices)
+    why = Reason(Code.BACKUP_PENDING, "it is not there yet")
+    move = priced(Advice("upload", record.name, uploader, url, why, True), record.size, prices)
     if not move.cheaper:
         return [move] * due
-    why = f"let {move.cheaper} reach this bucket: it holds such versions, too"
+    why = Reason(Code.NOT_SELECTED, f"let {move.cheaper} reach this bucket: it also holds these versions")
     return [priced(replace(move, why=why, by_itself=False), record.size, prices)]
 
 
@@ -127,8 +132,8 @@ def _domains(candidates: Iterable[NodeView]) -> list[Advice]:
     if len({member.store for member in lasting}) < 2 or len({member.domain for member in lasting}) != 1:
         return []
     domain = lasting[0].domain or "without name"
-    why = f"all stores that last lie in the domain {domain}: one failure takes every copy; add a host elsewhere"
-    return [Advice("spread", "", "", "", why)]
+    why = f"all persistent stores are in the domain {domain}: one failure can destroy every copy; add a host elsewhere"
+    return [Advice("spread", "", "", "", Reason(Code.NOT_ENOUGH_DOMAINS, why))]
 
 
 def _disks(candidates: Iterable[NodeView], caps: dict[NodeId, float]) -> list[Advice]:
@@ -139,21 +144,18 @@ def _disks(candidates: Iterable[NodeView], caps: dict[NodeId, float]) -> list[Ad
             continue
         used = 100.0 * member.used_bytes / member.capacity_bytes
         if not member.accepting:
-            why = f"its disk is {used:.0f}% used and takes nothing for others (cap {cap:g}%)"
-            found.append(Advice("free", "", "", member.node, why))
+            why = f"its disk is {used:.0f}% used and accepts no replicas (cap {cap:g}%)"
+            found.append(Advice("free", "", "", member.node, Reason(Code.PEER_NOT_ACCEPTING, why)))
         elif used > cap - NEARLY_FULL_POINTS:
-            found.append(
-                Advice("free", "", "", member.node, f"its disk is {used:.0f}% used, close to its cap of {cap:g}%")
-            )
+            why = f"its disk is {used:.0f}% used, close to its cap of {cap:g}%"
+            found.append(Advice("free", "", "", member.node, Reason(Code.DISK_FULL, why)))
     return found
 
 
 def _away(candidates: Iterable[NodeView]) -> list[Advice]:
-    why = (
-        "it is down and did not say goodbye; what it held is copied again, but what it had at risk is on its disk alone"
-    )
+    why = "it went down unexpectedly; its replicas are being repaired, but its at-risk artifacts exist only on its disk"
     return [
-        Advice("start", "", "", each.member.node, why)
+        Advice("start", "", "", each.member.node, Reason(Code.PEER_UNREACHABLE, why))
         for each in candidates
         if not each.alive and not each.left and not each.member.ephemeral and each.member.at_risk_count
     ]

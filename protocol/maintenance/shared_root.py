@@ -17,6 +17,7 @@ from random import Random
 
 from protocol.context import Context
 from protocol.effects import ClaimFiles, Index, LookForMark, Mark
+from protocol.errors import Code, Reason
 from protocol.events import Indexed, MarkSeen
 from protocol.gossip.members import Membership
 from protocol.messages import RootPeerHello
@@ -51,7 +52,7 @@ class SharedRootPeers:
         self.nonce = random.getrandbits(NONCE_BITS).to_bytes(NONCE_BITS // 8, "big")
         self.root_peers: dict[NodeId, RootPeer] = {}
         self._told: dict[NodeId, None] = {}  # who has heard our nonce over the session that stands
-        self._contradictions: dict[NodeId, str] = {}
+        self._contradictions: dict[NodeId, Reason] = {}
 
     def boot(self) -> None:
         self.ctx.emit(Mark(self.nonce))
@@ -100,7 +101,7 @@ class SharedRootPeers:
             root_peer.missed = True
             self._contradict(
                 event.peer,
-                f"the root of {event.peer} has the UUID of ours and is another folder, one is a copy: stop an agent, "
+                f"the root of {event.peer} is a different directory with our UUID, so one is a copy: stop one agent, "
                 "remove .spore/store from its root, and start it again",
             )
 
@@ -122,16 +123,16 @@ class SharedRootPeers:
             else:
                 self._contradict(
                     node,
-                    f"the hosts file says that {node} shares our root, and it has another: each is a store of its own; "
-                    "correct nfs_sharing_groups, or what is mounted",
+                    f"the hosts file says that {node} shares our root, but it has a different one, so each counts "
+                    "separately; correct nfs_sharing_groups or the mount",
                 )
 
     def _contradict(self, node: NodeId, message: str) -> None:
         if self._contradictions.get(node) != message:
-            self._contradictions[node] = message
+            self._contradictions[node] = Reason(Code.SHARED_ROOT, message)
             self.ctx.report("error", "mate_contradicted", message)
 
-    def contradictions(self) -> dict[NodeId, str]:
+    def contradictions(self) -> dict[NodeId, Reason]:
         """Where file and reality differ, by node."""
         return dict(self._contradictions)
 

@@ -95,7 +95,7 @@ class SnapshotApplier:
         if event.error:
             self._others.clear()
             self.tables.refused(peer)
-            self.ctx.report("error", "commit_failed", f"the rows of {peer} are asked for again later: {event.error}")
+            self.ctx.report("error", "commit_failed", f"the rows of {peer} will be requested again: {event.error}")
             return
         self.tables.taken()
         self.rumors.anti_entropy.fed()

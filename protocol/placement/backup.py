@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import NamedTuple
 
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import RESERVED_KIND, ExternalStorage
 from protocol.names import called
 from protocol.placement.ranking import weight
@@ -51,7 +52,7 @@ class Attempt:
     files: int = 0  # that were sent and verified
     size_bytes: int = 0
     left: int = 0  # that could not be sent: no node has them now, or they changed
-    why: str = ""
+    why: Reason = NO_REASON
     sending: tuple[str, ...] = ()  # the marks of large versions that are on their way
 
     @property
@@ -87,7 +88,17 @@ def attempt_of(record: Record) -> Attempt | None:
         return None
     occurrence, at, files, size_bytes, left = (int(number or 0) for number in numbers)
     why, sending = str(meta.get("why", "")), tuple(str(meta.get("sending", "")).split())
-    return Attempt(node, occurrence, str(meta.get("state")), at, files, size_bytes, left, why, sending)
+    return Attempt(
+        node,
+        occurrence,
+        str(meta.get("state")),
+        at,
+        files,
+        size_bytes,
+        left,
+        Reason(Code.TRANSFER_FAILED, why),
+        sending,
+    )
 
 
 def runner(

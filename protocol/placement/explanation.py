@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import Fleet, Kind, Priority
 from protocol.placement.ranking import PlacementCandidate, Pool, eligible, pool, targets, wanted_by_role
 from protocol.values import STORE_BYTES, Digest, Member, NodeId, StoreId
@@ -44,7 +45,7 @@ class Holder:
     role: str
     counts: bool
     holds: bool
-    why: str
+    why: Reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +53,7 @@ class Refused:
     """One node that should not hold, and why not."""
 
     node: NodeId
-    why: str
+    why: Reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,15 +125,15 @@ def _own(known: dict[NodeId, NodeView], origin: NodeId, store: StoreId) -> list[
     own = known.get(origin)
     if own is None or own.member.excluded or not own.receives:
         return []
-    return [_holder(own, store, False, "it wrote it; receipts are counted elsewhere")]
+    return [_holder(own, store, False, Reason(Code.SELECTED, "it is the origin; its copy does not count as a replica"))]
 
 
 def _targets(known: dict[NodeId, NodeView], first: Sequence[PlacementCandidate], kind: Kind) -> list[Holder]:
     found = []
     for candidate in first:
         role = f", and the kind wants every {candidate.role} node" if wanted_by_role(kind, candidate.role) else ""
-        lasting = "it can vanish, and there are too few that last" if candidate.ephemeral else "it lasts"
-        why = f"one of the copies that make it durable: {lasting}{role}"
+        lasting = "it is ephemeral, but persistent nodes are too few" if candidate.ephemeral else "it is persistent"
+        why = Reason(Code.SELECTED, f"one of the copies that make it durable: {lasting}{role}")
         found.append(_holder(known[candidate.node], candidate.store, True, why))
     return sorted(found, key=lambda holder: PRIORITIES.index(known[holder.node].priority))
 
@@ -153,15 +154,16 @@ def _further(
         if wanted_by_role(kind, candidate.role):
             found.append(_holder(view, candidate.store, False, _by_strategy(kind, candidate.role)))
         elif view.pinned:
-            found.append(_holder(view, candidate.store, False, "it is pinned there"))
+            found.append(_holder(view, candidate.store, False, Reason(Code.PINNED, "it is pinned there")))
     return sorted(found, key=lambda holder: (PRIORITIES.index(known[holder.node].priority), holder.node))
 
 
-def _by_strategy(kind: Kind, role: str) -> str:
-    return f"the kind wants every {role} node" if kind.roles else "the kind is broadcast to every node"
+def _by_strategy(kind: Kind, role: str) -> Reason:
+    why = f"the kind wants every {role} node" if kind.roles else "the kind is broadcast to every node"
+    return Reason(Code.SELECTED, why)
 
 
-def _holder(view: NodeView, store: StoreId, counts: bool, why: str) -> Holder:
+def _holder(view: NodeView, store: StoreId, counts: bool, why: Reason) -> Holder:
     member = view.member
     return Holder(member.node, store, member.domain, member.role, counts, view.holds, why)
 
@@ -173,38 +175,37 @@ def _why_not(
     first: Sequence[PlacementCandidate],
     chosen: Sequence[Holder],
     kind: Kind,
-) -> str:
+) -> Reason:
     view = known[node]
-    absolute = _cannot(view, kind)
-    if absolute:
-        return absolute
+    if ineligible := _cannot(view, kind):
+        return ineligible
     root_peers = [holder.node for holder in chosen if holder.store == view.member.store]
     if root_peers:
-        return f"it shares the store of {root_peers[0]}, which holds for both"
+        return Reason(Code.SHARED_ROOT, f"it shares the store of {root_peers[0]}, which holds the copy for both")
     stores = [candidate.store for candidate in around.candidates]
     if view.member.store not in stores:
-        return f"it can vanish, and {around.copies} or more stores that last can hold it"
-    return _outranked(view.member, stores.index(view.member.store), around, first, kind)
+        return Reason(Code.NOT_SELECTED, f"it is ephemeral, and {around.copies} or more persistent stores are eligible")
+    return Reason(Code.NOT_SELECTED, _outranked(view.member, stores.index(view.member.store), around, first, kind))
 
 
-def _cannot(view: NodeView, kind: Kind) -> str:
+def _cannot(view: NodeView, kind: Kind) -> Reason:
     """Why a node may not hold at all, "" where it may."""
     if view.member.excluded:
-        return "it is excluded from sync"
+        return Reason(Code.EXCLUDED, "it is excluded from sync")
     if not view.receives:
-        return f"it does not receive the kind {kind.name}"
+        return Reason(Code.EXCLUDED, f"it does not receive the kind {kind.name}")
     if view.left:
-        return "it said goodbye"
+        return Reason(Code.PEER_LEAVING, "it said goodbye")
     if not view.alive:
-        return "it is down"
-    return "" if view.member.accepting else "its disk is at its cap, or failed"
+        return Reason(Code.PEER_UNREACHABLE, "it is down")
+    return NO_REASON if view.member.accepting else Reason(Code.PEER_NOT_ACCEPTING, "its disk is at its cap, or failed")
 
 
 def _outranked(member: Member, before: int, around: Pool, first: Sequence[PlacementCandidate], kind: Kind) -> str:
     """It could hold, and others come first."""
     if kind.strategy == "pull":
-        return "beyond the copies that make it durable the kind is held on request only: `spore get`, or `spore pin`"
+        return "further copies of this kind are made on request only: use `spore get` or `spore pin`"
     roles = f"its role {member.role} is not among {', '.join(kind.roles)}; " if kind.roles else ""
     if before < len(first) and member.domain in {candidate.domain for candidate in first}:
-        return f"{roles}its domain {member.domain} has a copy already, and copies lie in {around.domains} domains"
+        return f"{roles}its domain {member.domain} has a copy already, and copies must span {around.domains} domains"
     return f"{roles}{before} stores come before it, and {around.copies} make it durable"

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from protocol.clock import COUNTER_BITS, HLC_MAX, age_ms, scanned, stamp_ms
 from protocol.context import Context
 from protocol.effects import Answer, Entry, Inline, Referenced, Release
+from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
 from protocol.events import Await, Declare, Put, Remove, Withdrawn
 from protocol.fleet import RESERVED_KIND
 from protocol.names import (
@@ -84,9 +85,8 @@ class Acceptance:
         versions = self.ctx.versions(put.name)
         current = versions[0] if versions else None
         if current is not None and current.hlc >= HLC_MAX:
-            self._refuse(
-                put.request, f"{put.name}: no version can rank above the one of {current.origin}; use a new name"
-            )
+            why = f"{put.name}: no version can rank above the one of {current.origin}; use a new name"
+            self._refuse(put.request, Reason(Code.CONFLICT, why))
         elif current is not None and current.digest == put.digest and self._kept_already(put, current):
             self._hold_again(put, current)
         elif same := self._published_before(put, versions) or self._unchanged(put, versions):
@@ -96,30 +96,36 @@ class Acceptance:
         else:
             self._put_version(put, self.ctx.clock.stamp(self.ctx.now_ms, above=current.hlc if current else 0), versions)
 
-    def _refusal(self, put: Put) -> str:
+    def _refusal(self, put: Put) -> Reason:
         kind = self.ctx.kind(put.name)
         try:
             check_name(put.name)
             if kind is not None:
                 check_publishable(put.name, self.ctx.node, kind.namespace == "node")
         except InvalidNameError as refused:
-            return str(refused)
+            return reason_of(refused)
         if put.name.startswith(RESERVED_KIND + "/") or kind is None:
             kinds = ", ".join(kind.name for kind in self.ctx.fleet.kinds)
-            return f"{put.name}: there is no such kind; use one of {kinds}, or add it to the hosts file"
+            why = f"{put.name}: there is no such kind; use one of {kinds}, or add it to the hosts file"
+            return Reason(Code.UNKNOWN_KIND, why)
         if refusal := self.refuses():
             return refusal
         if not self.space and put.place is None:
-            return "the disk of this node is below min_free_bytes; free some room or put it on another node"
-        return ""
+            why = "the disk of this node is below min_free_bytes; free some space or put it on another node"
+            return Reason(Code.DISK_FULL, why)
+        return NO_REASON
 
-    def refuses(self) -> str:
+    def refuses(self) -> Reason:
         """Why nothing at all is accepted now, or nothing."""
         if self.stopping:
-            return "this agent is stopping and accepts nothing more; put it on another node"
+            return Reason(
+                Code.AGENT_STOPPING, "this agent is stopping and accepts nothing more; put it on another node"
+            )
         if not self.healthy:
-            return "the disk of this node does not take writes; see `spore status` and free or repair it"
-        return ""
+            return Reason(
+                Code.IO_ERROR, "this node cannot write to its disk; see `spore status`, and free or repair it"
+            )
+        return NO_REASON
 
     def _kept_already(self, put: Put, current: Record) -> bool:
         """Whether accepting the same bytes again needs no entry of our own: they are safe here, or durable elsewhere.
@@ -200,9 +206,10 @@ class Acceptance:
 
     def _leave_alone(self, put: Put) -> None:
         """Remember the file, so that it is not looked at again, and say what its user can do."""
-        why = (
-            f"{put.name} was deleted after this file was last changed: it stays where it is, and nobody gets it; "
-            "to have it back, `spore put` it"
+        why = Reason(
+            Code.DELETED,
+            f"{put.name} was deleted after this file was last changed, so the file is kept but not replicated; "
+            "to restore the name, `spore put` the file",
         )
         places = (put.place.left_alone(),) if put.place else ()
         self.ctx.commit(Batch(places=places), lambda: self._refuse(put.request, why), lambda error: None)
@@ -220,7 +227,7 @@ class Acceptance:
         self.ctx.commit(
             Batch(rows, places),
             lambda: self._accepted(put, record, rows, replaced),
-            lambda error: self._refuse(put.request, f"{put.name} was not accepted: {error}"),
+            lambda error: self._refuse(put.request, write_failure(f"{put.name} was not accepted", error)),
             Entry(record, put.source),
         )
 
@@ -252,7 +259,7 @@ class Acceptance:
         self.ctx.commit(
             Batch(rows, places),
             lambda: self._held_again(put, record, rows, replaced, copied),
-            lambda error: self._refuse(put.request, f"{put.name} was not accepted: {error}"),
+            lambda error: self._refuse(put.request, write_failure(f"{put.name} was not accepted", error)),
         )
 
     def _holdings(self, put: Put) -> tuple[Holding, ...]:
@@ -295,14 +302,14 @@ class Acceptance:
         else:
             pending = self.backlog.open.get(record.key)
             receipts = self.backlog.counting(pending.receipts) if pending else self.backlog.receipts(record)
-            self.ctx.emit(Answer(put.request, "", record, copies=len(receipts)))
+            self.ctx.emit(Answer(put.request, NO_REASON, record, copies=len(receipts)))
 
     def cancel(self, request: int) -> None:
         """Whoever asked is gone: there is nobody to wait, whether the put is durable by now or not."""
         self._will_wait.discard(request)
         self.backlog.cancel(request)
 
-    def _refuse(self, request: int, why: str) -> None:
+    def _refuse(self, request: int, why: Reason) -> None:
         self._will_wait.discard(request)
         if request:
             self.ctx.emit(Answer(request, why))
@@ -312,7 +319,7 @@ class Acceptance:
     def await_copies(self, event: Await) -> None:
         record = self.own_pending(event.name) or self.ctx.current(event.name)
         if record is None or record.state is not State.LIVE:
-            self._refuse(event.request, f"there is no artifact {event.name}; `spore ls` shows what there is")
+            self._refuse(event.request, _not_found(event.name))
             return
         self.backlog.wait(Wait(event.request, record, event.copies, event.domains, event.deadline_ms))
 
@@ -330,23 +337,22 @@ class Acceptance:
         """An explicit delete: the only way in which a deletion ever spreads."""
         current = self.ctx.current(event.name)
         if current is None or current.state is not State.LIVE:
-            self._refuse(event.request, f"there is no artifact {event.name}; `spore ls` shows what there is")
+            self._refuse(event.request, _not_found(event.name))
             return
         if event.before_ms and age_ms(current.hlc, event.before_ms) < 0:
-            self._refuse(event.request, f"{event.name} has a newer version by now; it stays")
+            self._refuse(event.request, Reason(Code.CONFLICT, f"{event.name} has a newer version by now and is kept"))
             return
         if event.before_ms and self.series.outlives_expiry(current):
             why = "is the newest checkpoint of its series; to delete it, run `spore rm` without --expire"
-            self._refuse(event.request, f"{called(event.name)} {why}")
+            self._refuse(event.request, Reason(Code.CONFLICT, f"{called(event.name)} {why}"))
             return
         if not self._may_delete(current):
-            self._refuse(
-                event.request,
-                f"{event.name} may be removed by a persistent host or by {current.origin}; run this command there",
-            )
+            why = f"{event.name} may be removed by a persistent host or by {current.origin}; run this command there"
+            self._refuse(event.request, Reason(Code.PERMISSION_DENIED, why))
             return
         if current.hlc >= HLC_MAX:
-            self._refuse(event.request, f"{event.name}: nothing can rank above the version of {current.origin}")
+            why = f"{event.name}: nothing can rank above the version of {current.origin}"
+            self._refuse(event.request, Reason(Code.CONFLICT, why))
             return
         if event.version:
             self._remove_version(event)
@@ -373,7 +379,7 @@ class Acceptance:
         others = [version for version in there if version.digest != event.version]
         if not others or len(others) == len(there):
             why = "has no such version any more" if others else "has no other version; `spore rm` alone deletes it"
-            self._refuse(event.request, f"{event.name} {why}")
+            self._refuse(event.request, Reason(Code.NOT_FOUND if others else Code.CONFLICT, f"{event.name} {why}"))
             return
         # No origin gives such stamps to this name, unless it accepts thousands of versions in this millisecond.
         above = self.ctx.clock.stamp(self.ctx.now_ms, above=versions[0].hlc) | AGAIN
@@ -425,9 +431,9 @@ class Acceptance:
                     record, True
                 )  # whoever has the bytes is asked: an older release gives them their path then
             if request:
-                self.ctx.emit(Answer(request, "", record, durable=True))
+                self.ctx.emit(Answer(request, NO_REASON, record, durable=True))
 
-        self.ctx.commit(Batch(rows), done, lambda error: self._refuse(request, f"not done: {error}"))
+        self.ctx.commit(Batch(rows), done, lambda error: self._refuse(request, write_failure("not done", error)))
 
     # --- losses ---
 
@@ -482,6 +488,15 @@ class Acceptance:
                     self.ctx.report("error", "lost", said)
                 self.backlog.drop(pending.record.key)
                 self.ctx.emit(Release(self.backlog.released_with(pending.record)))
+
+
+def write_failure(what: str, error: str) -> Reason:
+    """Return the reason for a request that failed because its commit did."""
+    return Reason(code_in(error, Code.IO_ERROR), f"{what}: {error}")
+
+
+def _not_found(name: str) -> Reason:
+    return Reason(Code.NOT_FOUND, f"there is no artifact {name}; `spore ls` shows what there is")
 
 
 def _lies_here(put: Put) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.values import NodeId
 
 
@@ -13,7 +14,7 @@ class Bound:
     """The least time that one to many can take, and what makes it so, in words."""
 
     seconds: float
-    why: str
+    why: Reason
 
 
 def bound(
@@ -27,14 +28,20 @@ def bound(
 
     `uplinks` of the source and of the receivers that can be dialled, None for no limit; `downlinks` as far as stated.
     """
-    stated = uplinks.get(source)
-    alone = Bound(size / stated, f"the uplink of {source}, {stated / 1e6:g} MB/s") if stated else Bound(0.0, "")
+    alone = Bound(0.0, NO_REASON)
+    if stated := uplinks.get(source):
+        alone = _limited(size / stated, f"the uplink of {source}, {stated / 1e6:g} MB/s")
     for node, rate in sorted((downlinks or {}).items()):
-        alone = max(alone, Bound(size / rate, f"the downlink of {node}, {rate / 1e6:g} MB/s"), key=lambda b: b.seconds)
+        downlink = _limited(size / rate, f"the downlink of {node}, {rate / 1e6:g} MB/s")
+        alone = max(alone, downlink, key=lambda known: known.seconds)
     rates = list(uplinks.values())
     if None in rates or not receivers:
         return alone
     total = sum(rate for rate in rates if rate)
     slowest = min(uplinks, key=lambda node: (uplinks[node] or 0, node))
     why = f"all uplinks together, {total / 1e6:g} MB/s, of which {slowest} has the least"
-    return max(alone, Bound(receivers * size / total, why), key=lambda known: known.seconds)
+    return max(alone, _limited(receivers * size / total, why), key=lambda known: known.seconds)
+
+
+def _limited(seconds: float, why: str) -> Bound:
+    return Bound(seconds, Reason(Code.RATE_LIMITED, why))

@@ -39,8 +39,8 @@ def set_apart(record: Record, label: str) -> Record:
 
 def apart_sentence(sibling: Record) -> str:
     """Where a version is from now on, and how it goes."""
-    stays = f"what {sibling.origin} wrote stays as {sibling.name}, until `spore rm '{sibling.name}'`"
-    return f"{sibling.conflict_of} goes on with another version; {stays}"
+    stays = f"the version by {sibling.origin} is kept as {sibling.name}, until `spore rm '{sibling.name}'`"
+    return f"{sibling.conflict_of} now has another version; {stays}"
 
 
 def are_kept(ctx: Context, name: str) -> bool:

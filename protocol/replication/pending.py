@@ -15,6 +15,7 @@ from itertools import islice
 
 from protocol.context import Context
 from protocol.effects import Answer
+from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.gossip.members import Membership
 from protocol.multimap import Multimap
 from protocol.placement.ranking import PlacementCandidate, PlacementCandidates, Pool, durable, pool, unranked
@@ -23,7 +24,8 @@ from protocol.replication.conflicts import logged_as
 from protocol.values import Digest, Holding, NodeId, Place, Record, RecordKey, StoreId
 
 RECOUNTS_PER_TICK = 1_000  # debts and waits counted anew at once: 30 ms of work
-NOT_RECORDED = "the disk does not take its record"
+NOT_RECORDED = Reason(Code.MANIFEST_ERROR, "its record could not be written to the manifest")
+QUEUED = Reason(Code.QUEUED, "waiting for its turn")
 WAITS_MAX = 100_000  # waiting requests; each is a client's open connection or one put of a pipelined call
 
 
@@ -40,11 +42,16 @@ class PendingReplication:
     knowing: tuple[StoreId, ...] | None = None  # who answered an offer of this record; None: all that is stated counts
     receipts: dict[StoreId, PlacementCandidate] = field(default_factory=dict)
     asked: tuple[NodeId, ...] = ()  # queued for, or offered to (a burst leaves ten thousand debts: they are small)
-    refused: dict[NodeId, tuple[int, str]] = field(default_factory=dict)  # until when, and why
+    refused: dict[NodeId, tuple[int, Reason]] = field(default_factory=dict)  # until when, and why
     since_ms: int = 0
     removed: Place | None = None  # a file with these bytes that its user took away meanwhile
     withheld: bool = False  # the log promises it, and the disk has not taken its record yet: nobody is told of it
     was_durable: bool = False  # a sibling of a version that was durable under its first name: no log entry protects it
+
+    def last_refusal(self) -> Reason:
+        """Return the refusal of the last node in name order. There must be one."""
+        node, (_, why) = max(self.refused.items())
+        return Reason(code_in(why), f"{node}: {why}")
 
     def ask(self, node: NodeId) -> None:
         if node not in self.asked:
@@ -354,9 +361,9 @@ class ReplicationBacklog:
     def wait(self, wait: Wait) -> None:
         """Answer now, or when enough receipts are committed, or with an error at the deadline (see `tick`)."""
         if self.enough(wait.record, wait.copies, wait.domains):
-            self._answer(wait, "")
+            self._answer(wait, NO_REASON)
         elif len(self._wait_digest) >= WAITS_MAX:
-            self._answer(wait, f"{WAITS_MAX} requests wait already; ask again later")
+            self._answer(wait, Reason(Code.AGENT_BUSY, f"{WAITS_MAX} requests wait already; ask again later"))
         else:
             self._waits.setdefault(wait.record.digest, {})[wait.request] = wait
             self._wait_digest[wait.request] = wait.record.digest
@@ -380,7 +387,7 @@ class ReplicationBacklog:
     def waiting(self) -> int:
         return len(self._wait_digest)
 
-    def why(self, pending: PendingReplication, around: Pool) -> str:
+    def why(self, pending: PendingReplication, around: Pool) -> Reason:
         """Why an artifact is at risk: who has no room is told from who cannot be reached. `around`: the stores that may
         hold it now."""
         if pending.withheld:
@@ -388,32 +395,32 @@ class ReplicationBacklog:
         if not around.enough:
             closed = sorted(node for node, row in self.members.alive.items() if not (row.accepting or row.excluded))
             if not closed:
-                return f"only {len(around.candidates)} eligible stores of the {around.copies} needed are reachable"
-            return (
-                f"{', '.join(closed)} can be reached and take nothing for others: what is left of their disks is "
-                "reserved (see `spore recommend`), or they are drained; "
-                f"{len(around.candidates)} of the {around.copies} stores needed have room"
+                why = f"only {len(around.candidates)} eligible stores of the {around.copies} needed are reachable"
+                return Reason(Code.NOT_ENOUGH_NODES, why)
+            return Reason(
+                Code.PEER_NOT_ACCEPTING,
+                f"{', '.join(closed)}: online but not accepting replicas (disk limit reached, or draining; see "
+                f"`spore recommend`); {len(around.candidates)} of the {around.copies} stores needed have space",
             )
         if pending.asked:
-            return f"being sent to {', '.join(sorted(pending.asked))}"
-        if pending.refused:
-            node, (_, reason) = sorted(pending.refused.items())[-1]
-            return f"{node}: {reason}"
-        return "waiting for its turn"
+            return Reason(Code.IN_PROGRESS, f"being sent to {', '.join(sorted(pending.asked))}")
+        return pending.last_refusal() if pending.refused else QUEUED
 
-    def _too_late(self, wait: Wait) -> str:
+    def _too_late(self, wait: Wait) -> Reason:
         pending = self.open.get(wait.record.key)
         around = self.pool_of(wait.record, wait.copies, wait.domains)
         have = len(self.receipts(wait.record))
         why = f" ({self.why(pending, around)})" if pending else ""
-        return f"{wait.record.name} has {have} of {around.copies} receipts{why}; it stays accepted here"
+        # Released clients match this wording.
+        text = f"{wait.record.name} has {have} of {around.copies} receipts{why}; it stays accepted here"
+        return Reason(Code.TIMEOUT, text)
 
     def _answer_waits(self, digest: Digest) -> None:
         for wait in list(self._waits.get(digest, {}).values()):
             if self.enough(wait.record, wait.copies, wait.domains):
                 self.cancel(wait.request)
-                self._answer(wait, "")
+                self._answer(wait, NO_REASON)
 
-    def _answer(self, wait: Wait, error: str) -> None:
+    def _answer(self, wait: Wait, error: Reason) -> None:
         have = len(self.receipts(wait.record))
         self.ctx.emit(Answer(wait.request, error, wait.record, copies=have, durable=not error))

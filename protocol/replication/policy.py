@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from protocol.clock import SCANNED_MAX
 from protocol.context import Context
 from protocol.effects import Publication
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import RESERVED_KIND, Kind
 from protocol.gossip.members import Membership
 from protocol.names import PEERS_FOLDER, beside_path, is_hidden, publication_path, publishable
@@ -53,21 +54,22 @@ class Policy:
         """Whether this node may become a holder of a kind: said by the hosts file, or by how it joined."""
         return not self.ctx.excluded and self.ctx.fleet.receives(self.ctx.node, kind)
 
-    def refusal(self, record: Record) -> str:
+    def refusal(self, record: Record) -> Reason:
         """Why this node may not take these bytes, whatever its disk says; "" when it may."""
         kind, node = self.ctx.kind(record.name), self.ctx.node
         if self.ctx.excluded:
-            return f"{node} is excluded from sync"
+            return Reason(Code.EXCLUDED, f"{node} is excluded from sync")
         if kind is None or record.kind == RESERVED_KIND:
-            return f"kind {record.kind} is not in the hosts file of {node}"
+            return Reason(Code.UNKNOWN_KIND, f"kind {record.kind} is not in the hosts file of {node}")
         if not self.receives(record.kind):
-            return f"{node} does not receive the kind {record.kind}"
+            return Reason(Code.EXCLUDED, f"{node} does not receive the kind {record.kind}")
         if record.state is not State.LIVE or self.ctx.deleted(record):
-            return "it was deleted"
+            return Reason(Code.DELETED, "it was deleted")
         if not publishable(record.name, record.origin, kind.namespace == "node"):
-            return f"the name {record.name} does not belong to {record.origin}"
-        expired = self.series.expired(record) and self.members.policies_agree() and not self.ctx.holds(record.digest)
-        return f"it is older than expire_after of the kind {record.kind} on {node}" if expired else ""
+            return Reason(Code.INVALID_NAME, f"the name {record.name} does not belong to {record.origin}")
+        if self.series.expired(record) and self.members.policies_agree() and not self.ctx.holds(record.digest):
+            return Reason(Code.DELETED, f"it is older than expire_after of the kind {record.kind} on {node}")
+        return NO_REASON
 
     def wants(self, record: Record) -> bool:
         """Whether policy, as far as it can be told without a look-up, places this record here for good: by the role of

@@ -14,14 +14,13 @@ applies such a tombstone only from a persistent node, and otherwise keeps its co
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
 from protocol.context import Context
 from protocol.gossip.members import Membership
-from protocol.messages import Confirm, Confirmed
+from protocol.messages import NO_SPACE, Confirm, Confirmed
 from protocol.names import called
 from protocol.replication.acceptance import Acceptance
 from protocol.replication.conflicts import are_kept
@@ -54,8 +53,6 @@ CONFIRM_MS = 15_000  # a holder's confirmation is valid if it arrives within thi
 CHECK_MS = 1_000  # between checks of the pending checkpoints, at least
 PENDING_PER_MS = 5  # a long backlog is checked less often, so that the check takes about 1% of the time
 RESUME_POINTS = 2.0  # a full disk accepts again this far below its cap
-# Every release refuses an offer that does not fit with one of these phrases; the wire format has no code for it.
-_NO_SPACE = re.compile(r"used and its cap is|less than min_free_bytes|holds its limit of")
 
 
 @dataclass(slots=True)
@@ -132,7 +129,7 @@ class Rotation:
         """Whether a node lacks room. A node that is draining or has failed also accepts nothing, but is not full."""
         row, routing = self.members.alive[node], self.ctx.fleet.routing_for(node)
         if row.accepting:
-            return bool(_NO_SPACE.search(pending.refused.get(node, (0, ""))[1]))
+            return bool(NO_SPACE.search(pending.refused.get(node, (0, ""))[1]))
         if not row.capacity_bytes:
             return False
         if 100 * row.used_bytes >= (routing.disk_cap_percent - RESUME_POINTS) * row.capacity_bytes:

@@ -17,11 +17,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from protocol.catalog import Holders
+from protocol.errors import Code, Reason
 from protocol.events import Audit
 from protocol.fleet import RESERVED_KIND, ExternalStorage, matches_any
 from protocol.messages import BUSY, HAVE, Confirmed
 from protocol.placement.backup import path_in
 from protocol.placement.ranking import PlacementCandidate, candidate_of, weight
+from protocol.replication.pending import NOT_RECORDED
 from protocol.replication.policy import Policy
 from protocol.replication.retention import Retention
 from protocol.shutdown.bulk_checks import BulkChecks
@@ -36,7 +38,7 @@ RETRY_MS = 2_000  # a node that denied or refused a copy is tried again after th
 FRESH_MS = 2_000  # when the audit ends, every node that it counts on must have answered this recently
 EXPLAINED_MAX = 1_000  # shortfalls with a reason of their own; a reason costs a ranking of all stores
 ENDING_MAX = 1_000  # nodes named in a question: the limit of the wire format
-UNEXPLAINED = "too few copies were confirmed; `spore risk --cluster` has details"
+UNEXPLAINED = Reason(Code.UNCONFIRMED, "too few copies were confirmed; `spore risk --cluster` has details")
 
 
 class Failure(NamedTuple):
@@ -306,7 +308,8 @@ class AuditRun:
         del self._items[record.digest]
         lasting = survives(candidates, needs_persistent=True)
         if not lasting and self._needs_bucket(record):
-            self._for_bucket.append(Shortfall(record, "only ephemeral nodes hold it", needs_bucket=True))
+            why = Reason(Code.EPHEMERAL_ONLY, "only ephemeral nodes hold it")
+            self._for_bucket.append(Shortfall(record, why, needs_bucket=True))
         else:
             self._proven[record.digest] = lasting
         return True
@@ -414,22 +417,21 @@ class AuditRun:
             for record in unreplicated or [item.record]:
                 yield Shortfall(record, why, self._needs_bucket(record))
 
-    def _why(self, item: Item) -> str:
+    def _why(self, item: Item) -> Reason:
         record = item.record
         if self._is_replicating(item):
             pending = next((pending for pending in self.backlog.of(record.digest) if pending.own), None)
-            return (
-                self.backlog.why(pending, self.backlog.pool_of(pending.record))
-                if pending
-                else "the disk has not recorded it"
-            )
+            return self.backlog.why(pending, self.backlog.pool_of(pending.record)) if pending else NOT_RECORDED
         details = [f"{node}: {failure.why}" for node, failure in sorted((item.failures or {}).items())]
         details += [f"{node} has not answered" for node in item.asked]
         details += [f"being sent to {item.sending_to}"] * bool(item.sending_to)
         said = f" ({'; '.join(details[:3])})" if details else ""
         if not item.confirmed:
-            return f"no other node confirms a copy{said}; start one of its holders, or add a node with free space"
+            why = f"no other node confirms a copy{said}; start one of its holders, or add a node with free space"
+            return Reason(Code.UNCONFIRMED, why)
         if survives(item.confirmed.values(), self._needs_persistent(record)):
-            return f"{len(item.confirmed)} of {item.wanted} copies are confirmed{said}; ask again"
+            why = f"{len(item.confirmed)} of {item.wanted} copies are confirmed{said}; ask again"
+            return Reason(Code.UNCONFIRMED, why)
         nodes = ", ".join(self._persistent_nodes(record.kind)[:3])
-        return f"only ephemeral nodes confirm a copy{said}; start a persistent node ({nodes}) or free space on it"
+        why = f"only ephemeral nodes confirm a copy{said}; start a persistent node ({nodes}) or free space on it"
+        return Reason(Code.EPHEMERAL_ONLY, why)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from protocol.effects import Answer, CheckHeld, SetTimer
+from protocol.errors import Code, Reason
 from protocol.events import Audit, HeldChecked
 from protocol.messages import Confirm, Confirmed
 from protocol.replication.policy import Policy
@@ -40,7 +41,8 @@ class Audits:
 
     def start(self, event: Audit) -> None:
         if len(self._running) >= AUDITS_MAX and event.request not in self._running:
-            self.ctx.emit(Answer(event.request, f"{AUDITS_MAX} checks are running already; ask again later"))
+            why = Reason(Code.AGENT_BUSY, f"{AUDITS_MAX} checks are running already; ask again later")
+            self.ctx.emit(Answer(event.request, why))
             return
         self._count += 1
         number = self.ctx.now_ms + self._count  # differs from the numbers of an earlier process

@@ -20,6 +20,7 @@ from collections.abc import Callable
 
 from protocol.context import Context
 from protocol.effects import Answer, Scan
+from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Drain, Scanned
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
@@ -67,7 +68,7 @@ class NodeDrain:
     def start(self, event: Drain) -> None:
         """Begin, or end it again and take copies as before (`undo`)."""
         if self.drain is not None and self.drain.request:
-            self._answer("another drain took its place")
+            self._answer(Reason(Code.CANCELLED, "another drain replaced this one"))
         self._short.clear()
         self.safe = False
         if event.undo:
@@ -117,18 +118,19 @@ class NodeDrain:
         elif not self._short:
             self._go_on()
 
-    def why(self) -> str:
+    def why(self) -> Reason:
         """What stands in the way, in one sentence; nothing where this node may be stopped, or is not drained."""
         if self.drain is None or self.safe:
-            return ""
+            return NO_REASON
         count = len(self._short)
         if not count:
-            return "the records of this node are still being read; give it more time"
+            return Reason(Code.IN_PROGRESS, "the records of this node are still being read; give it more time")
         first = next(iter(self._short.values()))
         around = self.backlog.pool_of(first, self._copies())
         pending = self.backlog.open.get(first.key)
         why = self.backlog.why(pending, around) if pending else "too few copies elsewhere"
-        return f"{count} artifacts or more depend on this node, such as {first.name} ({why})"
+        text = f"{count} artifacts or more depend on this node, such as {first.name} ({why})"
+        return Reason(code_in(why, Code.UNDER_REPLICATED), text)
 
     def _end(self) -> None:
         """Take copies as before."""
@@ -141,18 +143,21 @@ class NodeDrain:
                     self.backlog.on_holding(holding)
         self.hold_nothing_more(False, True)
 
-    def _impossible(self) -> str:
+    def _impossible(self) -> Reason:
         """Why no waiting helps, and what does; nothing while all copies could be made, if every node came back."""
         too_few = [
             (most, needed, r.name) for r in self._short.values() for most, needed in [self._most(r)] if most < needed
         ]
         if not too_few:
-            return ""
+            return NO_REASON
         most, needed, name = min(too_few)
-        short = f"`spore drain --copies {most}`" if most else "stop the agent, which first sends what only it has"
-        return (
+        short = (
+            f"`spore drain --copies {most}`" if most else "stop the agent, which first sends its unreplicated artifacts"
+        )
+        return Reason(
+            Code.NOT_ENOUGH_NODES,
             f"{name} needs {needed} copies beside this node's and its origin's, and there are nodes for {most}. "
-            f"For a short stop: {short}. To take this node away for good, let another one join first"
+            f"For a short stop: {short}. To remove this node permanently, let another one join first",
         )
 
     def _most(self, record: Record) -> tuple[int, int]:
@@ -178,7 +183,7 @@ class NodeDrain:
         else:
             self.safe = True
             self.ctx.report("info", "drained", "nothing depends on this node any more: it may be stopped")
-            self._answer("")
+            self._answer(NO_REASON)
 
     def _is_news(self, record: Record) -> bool:
         """Whether it was accepted here just before this pass, or since: it is pushed as ever, and asks for no other."""
@@ -221,7 +226,7 @@ class NodeDrain:
     def _copies(self) -> int:
         return self.drain.copies if self.drain is not None else 0
 
-    def _answer(self, error: str) -> None:
+    def _answer(self, error: Reason) -> None:
         if self.drain is not None and self.drain.request:
             request, self.drain = self.drain.request, Drain(0, self.drain.copies, 0)
             self.ctx.emit(Answer(request, error, copies=len(self._short), durable=not error))

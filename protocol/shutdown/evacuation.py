@@ -19,6 +19,7 @@ from heapq import heapify, heappop, heappush
 
 from protocol.context import Context
 from protocol.effects import SetTimer
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import PRIORITIES
 from protocol.gossip.members import Membership
 from protocol.messages import Farewell, Receipt, RowsMessage, Saved, Unsafe
@@ -144,7 +145,7 @@ class Evacuation:
             if offer.taken and soon:
                 self._keep(peer, transfer, offer, gone)
                 continue
-            self.outbound.abandon(peer, transfer, "")  # the peer may have it again at once
+            self.outbound.abandon(peer, transfer, NO_REASON)  # the peer may have it again at once
             if offer.taken and len(offer.records) == 1:
                 self._remember(offer.records[0].key, peer, gone)
 
@@ -220,17 +221,17 @@ class Evacuation:
             if others and transfer in late:
                 self._abandon(transfer, flight, late[transfer], shun=True)
             elif self._hopeless(flight):
-                self._abandon(transfer, flight, "it cannot end in time", shun=False)
+                self._abandon(transfer, flight, Reason(Code.TIMEOUT, "it cannot end in time"), shun=False)
 
     def _answers(self, node: NodeId) -> bool:
         """Whether this peer has shown that it does."""
         return node in self._saved or any(flight.taken_ms for flight in self.flights.to(node))
 
-    def _is_late(self, flight: Flight) -> str:
+    def _is_late(self, flight: Flight) -> Reason:
         if self.flights.waits_too_long(flight, self.ctx.now_ms, self._take_ms):
-            return "it did not answer in time"
+            return Reason(Code.TIMEOUT, "it did not answer in time")
         creeps = flight.taken_ms and not flight.arrived_ms and self._creeps(flight)
-        return "it takes too slowly" if creeps else ""
+        return Reason(Code.TIMEOUT, "it receives too slowly") if creeps else NO_REASON
 
     def _creeps(self, flight: Flight) -> bool:
         """It takes far longer than expected, or several times as much was begun after it and is done already: where the
@@ -246,7 +247,7 @@ class Evacuation:
             return False
         return self._duration_ms(flight.left_bytes) > self._left_ms()
 
-    def _abandon(self, transfer: int, flight: Flight, why: str, *, shun: bool) -> None:
+    def _abandon(self, transfer: int, flight: Flight, why: Reason, *, shun: bool) -> None:
         if shun:
             self._shunned[flight.peer] = self.ctx.now_ms + SHUN_TIMES * self._take_ms
         if len(flight.keys) == 1 and flight.taken_ms:
@@ -490,21 +491,21 @@ class Evacuation:
             named,
         )  # fmt: skip
 
-    def _why(self, pending: PendingReplication) -> str:
+    def _why(self, pending: PendingReplication) -> Reason:
         if pending.withheld:
             return NOT_RECORDED
         if not self.members.sessions:
-            return "no peer could be reached"
+            return Reason(Code.PEER_UNREACHABLE, "no peer could be reached")
         if len(pending.receipts) >= self.ctx.min_copies(pending.record):
-            return "its copies lie in too few domains"
+            return Reason(Code.NOT_ENOUGH_DOMAINS, "its copies are in too few domains")
         if pending.asked:
-            return f"it was on its way to {', '.join(sorted(pending.asked))} when the time was over"
+            return Reason(Code.TIMEOUT, f"it was on its way to {', '.join(sorted(pending.asked))} at the deadline")
         if pending.record.key in self._unconfirmed:
-            return f"{self._unconfirmed[pending.record.key]} was sent it and has not confirmed that it has it"
+            peer = self._unconfirmed[pending.record.key]
+            return Reason(Code.UNCONFIRMED, f"it was sent to {peer}, which has not confirmed it")
         if any(key == pending.record.key for _, key in self._late[:UNSAFE_MAX]):
             rate = self.outbound.uplink_rate() or 0
-            return f"it did not fit into the time left at {rate} bytes per second"
+            return Reason(Code.TIMEOUT, f"it did not fit into the time left at {rate} bytes per second")
         if pending.refused:
-            node, (_, reason) = sorted(pending.refused.items())[-1]
-            return f"{node}: {reason}"
-        return "the time was over before its turn came"
+            return pending.last_refusal()
+        return Reason(Code.TIMEOUT, "it was still queued at the deadline")

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from protocol.context import Context
 from protocol.effects import Answer, Exit, SetTimer
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Flush, Notice
 from protocol.gossip.members import Membership
 from protocol.messages import Farewell, Goodbye, Unsafe
@@ -97,8 +98,8 @@ class Shutdown:
             return
         del self._flushes[flush.event.request]
         count = sum(self._is_unreplicated(digest) for digest in flush.unreplicated)
-        left = f"{count} artifacts are still at risk; `spore risk` says why" if count else ""
-        self.ctx.emit(Answer(flush.event.request, left, copies=count, durable=not count))
+        left = Reason(Code.UNDER_REPLICATED, f"{count} artifacts are still at risk; `spore risk` says why")
+        self.ctx.emit(Answer(flush.event.request, left if count else NO_REASON, copies=count, durable=not count))
 
     def _is_unreplicated(self, digest: Digest) -> bool:
         return self.ctx.logging(digest) or self.backlog.has_pending(digest)
@@ -138,8 +139,8 @@ class Shutdown:
         """It is gone with what it had not yet sent: said at once, by what it last said of itself."""
         member = self.members.row(node)
         if member is not None and member.at_risk_count:
-            pending = f"{member.at_risk_count} artifacts ({member.at_risk_bytes} bytes) at risk as it last said"
-            what = f"{node} is gone with {pending}; `spore risk --cluster` lists what nobody else has"
+            pending = f"{member.at_risk_count} artifacts ({member.at_risk_bytes} bytes) at risk, by its last report"
+            what = f"{node} is gone with {pending}; `spore risk --cluster` lists those without another copy"
             self.ctx.report("warning", "orphans", what)
 
     def on_farewell(self, peer: NodeId, message: Farewell) -> None:

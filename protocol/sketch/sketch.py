@@ -161,13 +161,15 @@ class Sketch:
         """What `to_bytes` saved with this key and count of cells. Raises `SketchDamagedError`."""
         sketch = cls(key, cells)
         if len(frame) < _HEADER.size or frame[:4] != _MAGIC:
-            raise SketchDamagedError("the saved sketch is of another release: it is made anew from the rows")
+            raise SketchDamagedError("the saved sketch is from another release: it will be rebuilt from the rows")
         _, count, its_key, rows, checksum = _HEADER.unpack_from(frame)
         fields = frame[_HEADER.size :]
         if checksum != _checksum(_HEADER.pack(_MAGIC, count, its_key, rows, 0), fields):
-            raise SketchDamagedError("the saved sketch is damaged: it is made anew from the rows")
+            raise SketchDamagedError("the saved sketch is damaged: it will be rebuilt from the rows")
         if count != cells or its_key != sketch._key:
-            raise SketchDamagedError("the saved sketch is of another cluster or size: it is made anew from the rows")
+            raise SketchDamagedError(
+                "the saved sketch is for another cluster or size: it will be rebuilt from the rows"
+            )
         items, tags = unpack_fields(fields, count)
         sketch._rows, sketch._items, sketch._tags = rows, array("Q", items), array("Q", tags)
         return sketch

@@ -221,7 +221,7 @@ class Swim:
             self.swim_state.out.append(Verdict(peer, instance, True))
         elif peer in self._challenges:
             self.swim_state.out.append(
-                Verdict(peer, instance, False, f"another life of {peer} is being checked: try again")
+                Verdict(peer, instance, False, f"another instance of {peer} is being checked: try again")
             )
         else:
             due_ms = self.swim_state.lived_ms + DIRECT_MS * (1 + self.swim_state.health)

@@ -15,11 +15,12 @@ from typing import NamedTuple
 
 from protocol.context import Context
 from protocol.effects import Answer, Entry, Inline, Referenced
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Adopt
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.names import publishable
-from protocol.replication.acceptance import Acceptance
+from protocol.replication.acceptance import Acceptance, write_failure
 from protocol.replication.conflicts import is_void, lacking
 from protocol.replication.pending import ReplicationBacklog
 from protocol.replication.retention import TOMBSTONE_MS
@@ -41,7 +42,7 @@ class Judgement(NamedTuple):
 
     standing: Availability
     record: Record
-    why: str = ""
+    why: Reason = NO_REASON
 
 
 class Adoption:
@@ -84,21 +85,23 @@ class Adoption:
         if kept is None:
             return Judgement(Availability.GONE, record, self._outlived(record))
         if left_ms and self._is_forgotten(record, left_ms):
-            return Judgement(
-                Availability.GONE, record, f"nobody knows {record.name} any more, so it may have been deleted"
-            )
+            why = Reason(Code.DELETED, f"no node has a record of {record.name} any more, so it may have been deleted")
+            return Judgement(Availability.GONE, record, why)
         return Judgement(Availability.THERE if self._is_there(kept) else Availability.MISSING, kept)
 
-    def _refusal(self, record: Record) -> str:
+    def _refusal(self, record: Record) -> Reason:
         kind = self.ctx.kind(record.name)
         if record.state is not State.LIVE or kind is None:
-            return f"{record.name} is of a kind that the hosts file of this node does not have; add it there"
+            why = f"{record.name} is of a kind that the hosts file of this node does not have; add it there"
+            return Reason(Code.UNKNOWN_KIND, why)
         if not publishable(record.name, record.origin, kind.namespace == "node"):
-            return f"the name {record.name} does not belong to {record.origin}; `spore put` its file under another"
+            why = f"the name {record.name} does not belong to {record.origin}; `spore put` its file under another name"
+            return Reason(Code.INVALID_NAME, why)
         if any(v.key == record.key and v.digest != record.digest for v in self.ctx.versions(record.name)):
-            return (
+            return Reason(
+                Code.CONFLICT,
                 f"two machines called {record.origin} made different versions of {record.name} at the same moment; "
-                "`spore put` this file under another name"
+                "`spore put` this file under another name",
             )
         return self.acceptance.refuses()
 
@@ -107,21 +110,19 @@ class Adoption:
         versions = {version.key: version for version in (record, *self.ctx.versions(record.name))}
         return lacking(self.ctx, sorted(versions.values(), key=lambda version: version.order, reverse=True))
 
-    def _outlived(self, version: Record) -> str:
+    def _outlived(self, version: Record) -> Reason:
         """Why the rules of retention keep a version no more although its bytes are at hand, or nothing."""
-        kind, newer = (
-            self.ctx.kind(version.name),
-            [v for v in self.ctx.versions(version.name) if v.order > version.order],
-        )
+        kind = self.ctx.kind(version.name)
+        newer = [v for v in self.ctx.versions(version.name) if v.order > version.order]
         if kind is None or version.kind == RESERVED_KIND:
-            return f"the hosts file of this node has no kind {version.kind}"
+            return Reason(Code.UNKNOWN_KIND, f"the hosts file of this node has no kind {version.kind}")
         if any(v.state is State.DELETED for v in newer) or is_void(self.ctx, version):
-            return f"{version.name} was deleted since"
+            return Reason(Code.DELETED, f"{version.name} was deleted since")
         if self.acceptance.series.expired(version):
-            return f"{version.name} is older than expire_after of its kind"
+            return Reason(Code.DELETED, f"{version.name} is older than expire_after of its kind")
         if len(newer) >= kind.versions and self._is_there(newer[0]):
-            return f"{version.name} has newer versions"
-        return ""
+            return Reason(Code.SUPERSEDED, f"{version.name} has newer versions")
+        return NO_REASON
 
     def _is_there(self, record: Record) -> bool:
         """Whether enough of those who are alive have the bytes for this record, or we do: then the rest is repair's."""
@@ -155,7 +156,7 @@ class Adoption:
 
         def failed(error: str) -> None:
             self.ctx.adopted.pop(record.key, None)
-            self.ctx.emit(Answer(event.request, f"{record.name} was not adopted: {error}"))
+            self.ctx.emit(Answer(event.request, write_failure(f"{record.name} was not adopted", error)))
 
         self.ctx.adopted[record.key] = None
         self.ctx.commit(Batch(rows, places), done, failed, Entry(record, source))
@@ -163,4 +164,4 @@ class Adoption:
     def _answer(self, event: Adopt, record: Record) -> None:
         receipts = self.backlog.receipts(record)
         durable = self.backlog.enough(record, 0, 0)
-        self.ctx.emit(Answer(event.request, "", record, copies=len(receipts), durable=durable))
+        self.ctx.emit(Answer(event.request, NO_REASON, record, copies=len(receipts), durable=durable))

@@ -13,6 +13,7 @@ from random import Random
 from protocol import messages as m
 from protocol.context import Context
 from protocol.effects import Answer, Fetch, Reserve, Unreserve
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Arrived, Reserved
 from protocol.gossip.members import Membership
 from protocol.replication.policy import Policy
@@ -21,7 +22,7 @@ from protocol.transfers.inbound_state import PUSH_GRACE_MS, WANTED_MAX, Expected
 from protocol.transfers.outbound import RECEIPT_MS_MAX, SMALL_BYTES, UPLOAD_BYTES_PER_SECOND_MIN
 from protocol.transfers.publication import Publications
 from protocol.transfers.swarms import Swarms
-from protocol.transfers.upload_requests import Errands
+from protocol.transfers.upload_requests import Errands, not_fetched
 from protocol.values import Batch, ChunkRange, Digest, NodeId, OfferItem, Record, Rows
 
 INCOMING_MAX = 64  # transfers being received: 4 from each of 16 peers; each has staging files and a thread
@@ -264,7 +265,8 @@ class Inbound:
         """Get the bytes into staging for `spore get`; nothing is held afterwards."""
         sources = holders(self.ctx, self.members, record.digest)
         if not sources:
-            self.ctx.emit(Answer(request, f"no reachable node holds {record.name}; try again when one is back", record))
+            why = Reason(Code.UNAVAILABLE, f"no reachable node holds {record.name}; try again when one is back")
+            self.ctx.emit(Answer(request, why, record))
             return
         if not any(self.members.peers[node].address for node in sources) and self.errands.begin(request, record):
             return
@@ -398,7 +400,7 @@ class Inbound:
             for record, why in event.failed:
                 self._fail_fetch(incoming, record, why)
         if incoming.request and event.complete:
-            self._answer(incoming, "")
+            self._answer(incoming, NO_REASON)
             self._close(incoming)
             return
         allowed = {record.digest: record for record in incoming.accepted()}
@@ -431,7 +433,7 @@ class Inbound:
             if self.errands.begin(incoming.request, record, any_holder=incoming.direct):
                 incoming.request = 0
             else:
-                self._answer(incoming, f"{record.name} could not be fetched: {why}")
+                self._answer(incoming, not_fetched(record, why))
             return
         again = not incoming.pushed or self.policy.places_here(record)
         if self._failures.is_news(record.digest, why, self.ctx.now_ms):
@@ -440,14 +442,14 @@ class Inbound:
         if again:
             self.wanted[record.digest] = Wanted(record, self.ctx.now_ms + RETRY_MS, tries=incoming.tries + 1)
 
-    def _answer(self, incoming: Incoming, error: str) -> None:
+    def _answer(self, incoming: Incoming, error: Reason) -> None:
         """Who waits for this fetch is told how it ended, once."""
         request, incoming.request = incoming.request, 0
         self.ctx.emit(Answer(request, error, incoming.offered[0]))
 
     def _close(self, incoming: Incoming) -> None:
         if incoming.request:
-            self._answer(incoming, f"{incoming.offered[0].name} could not be fetched: it ended without the bytes")
+            self._answer(incoming, not_fetched(incoming.offered[0], "the transfer ended without the bytes"))
         self.incoming.pop(incoming.key, None)
         for record in incoming.offered:
             if self.arriving.get(record.digest) == incoming.key:
@@ -470,7 +472,9 @@ class Inbound:
         for incoming in [x for x in self.incoming.values() if not x.request and not self.publications.is_under_way(x)]:
             refusals = [(record.digest, self.policy.refusal(record)) for record in incoming.accepted()]
             if any(why for _, why in refusals):
-                incoming.failed += [(digest, why or "it came with what is refused") for digest, why in refusals]
+                incoming.failed += [
+                    (digest, why or "another artifact in the same offer was refused") for digest, why in refusals
+                ]
                 self._finish(incoming)
 
     def session_down(self, peer: NodeId) -> None:

@@ -14,6 +14,7 @@ from itertools import accumulate, islice
 
 from protocol.context import Context
 from protocol.effects import Abandon, ReadAgain, Upload
+from protocol.errors import Code, Reason
 from protocol.fleet import PRIORITIES, Priority
 from protocol.gossip.members import Membership
 from protocol.messages import (
@@ -27,6 +28,7 @@ from protocol.messages import (
     Take,
     Unreachable,
     UploadRequest,
+    refusal_reason,
 )
 from protocol.placement.ranking import counted, counting_candidates, lacking, pool, targets, unranked
 from protocol.replication.exposure import Exposure, is_urgent, measure
@@ -52,7 +54,7 @@ REFUSED_MS = 10_000  # any other refusal or failure
 DOUBT_MS = 600_000  # our files are read again so often at most: a receiver may be the one whose memory is bad
 DOUBTED_MAX = 1_000
 GIVEN_UP_MAX = 256  # offers, each of at most one batch
-NO_SESSION = "there is no session with it"
+NO_SESSION = Reason(Code.PEER_UNREACHABLE, "there is no session with it")
 REPLANS_MAX = 1_000  # debts looked at again for one event: 30 ms of work
 UPLOAD_BYTES_PER_SECOND_MIN = 16_384  # slower than this is a stalled peer; the driver's watchdog is stricter
 
@@ -105,7 +107,7 @@ class Outbound:
         self._given_up: dict[int, list[Record]] = {}  # the latest offers without a receipt: it may yet come
         self._fruitful = False  # the last replan found a target for at least one debt
         self._doubted: dict[Digest, int] = {}  # when our files of a digest were last read for a receiver's complaint
-        self._told_refused: list[Callable[[NodeId, Record, str, bool], None]] = []
+        self._told_refused: list[Callable[[NodeId, Record, Reason, bool], None]] = []
 
     def start_from(self, transfer: int) -> None:
         """Number transfers above those of earlier lives, so that a late answer is never taken for a new one's."""
@@ -185,7 +187,7 @@ class Outbound:
             lane.small.clear()
             lane.large.clear()
             for transfer in [t for t, offer in lane.offers.items() if offer.asked]:
-                self.abandon(peer, transfer, "this node leaves")
+                self.abandon(peer, transfer, Reason(Code.AGENT_STOPPING, "this node leaves"))
 
     def release(self) -> None:
         self.held = False
@@ -221,11 +223,11 @@ class Outbound:
         offers = (offer for lane in self.lanes.values() for offer in lane.offers.values())
         return {(offer.peer, record.digest) for offer in offers for record in offer.records}
 
-    def when_refused(self, then: Callable[[NodeId, Record, str, bool], None]) -> None:
+    def when_refused(self, then: Callable[[NodeId, Record, Reason, bool], None]) -> None:
         """Whom to tell what was offered and not taken (True), or did not arrive (False)."""
         self._told_refused.append(then)
 
-    def abandon(self, peer: NodeId, transfer: int, why: str) -> None:
+    def abandon(self, peer: NodeId, transfer: int, why: Reason) -> None:
         """Give an offer up, its upload too; with a reason, the peer is not asked again for these soon."""
         offer = self._close(peer, transfer)
         if offer is None:
@@ -233,7 +235,7 @@ class Outbound:
         if self.held:
             self._abandoned.append((peer, transfer))
         if offer.uploading:
-            self.ctx.emit(Abandon(transfer, why or "it is planned anew"))
+            self.ctx.emit(Abandon(transfer, why or "it is being rescheduled"))
         for record in () if offer.asked else offer.records:
             pending = self.backlog.open.get(record.key)
             if pending is not None:
@@ -248,7 +250,7 @@ class Outbound:
             lane = self.lanes[peer]
             barred = [t for t, offer in lane.offers.items() if not offer.asked and self._bars(peer, offer.records)]
             for transfer in barred:
-                self.abandon(peer, transfer, f"{peer} may not hold this any more")
+                self.abandon(peer, transfer, Reason(Code.EXCLUDED, f"{peer} may not hold this any more"))
             for queue in (lane.small, lane.large):
                 queued = [pending for key in queue if (pending := self.backlog.open.get(key)) is not None]
                 for pending in queued:
@@ -487,7 +489,7 @@ class Outbound:
         for peer in sorted(self.lanes):
             late = [t for t, offer in self.lanes[peer].offers.items() if now >= offer.deadline_ms]
             for transfer in late:
-                self._fail(peer, transfer, "no answer in time")
+                self._fail(peer, transfer, Reason(Code.TIMEOUT, "no answer in time"))
         self._retract_abandoned()
         self.indirect_queries.tick()
         self.replan()
@@ -512,7 +514,8 @@ class Outbound:
         for record in offer.records:
             self._refused(peer, record, why)
 
-    def _refused(self, peer: NodeId, record: Record, why: str, final: bool = False) -> None:
+    def _refused(self, peer: NodeId, record: Record, text: str, final: bool = False) -> None:
+        why = refusal_reason(text, Code.PEER_REJECTED if final else Code.TRANSFER_FAILED)
         for tell in self._told_refused:
             tell(peer, record, why, final)
         pending = self.backlog.open.get(record.key)

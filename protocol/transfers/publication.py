@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from protocol.context import Context
 from protocol.effects import Answer, Publication, Publish
+from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.events import Follow, Published
 from protocol.replication.deletion import Deletions
 from protocol.replication.policy import Policy
@@ -117,7 +118,8 @@ class Publications:
         record = self.ctx.current(event.name)
         path = self.policy.wished_path(record) if record is not None and record.state is State.LIVE else None
         if record is None or path is None or self.ctx.excluded:
-            self.ctx.emit(Answer(event.request, f"{event.name} has no path in the root of this node"))
+            why = Reason(Code.INVALID_REQUEST, f"{event.name} has no path in the root of this node")
+            self.ctx.emit(Answer(event.request, why))
             return
         there = self.ctx.place(path)
         follows = () if there is None else (replace(there, published=True),)
@@ -126,15 +128,19 @@ class Publications:
             self._followed[record.key] = (event.request, path)
             self.publish([record])
 
-        self.ctx.commit(Batch(places=follows), done, lambda error: self.ctx.emit(Answer(event.request, error)))
+        def failed(error: str) -> None:
+            self.ctx.emit(Answer(event.request, Reason(code_in(error, Code.IO_ERROR), error)))
+
+        self.ctx.commit(Batch(places=follows), done, failed)
 
     def _answer_followed(self, event: Published) -> None:
         ended = [(record, place.path, "") for record, place in event.done]
         for record, path, why in [*ended, *((record, "", why) for record, why in event.failed)]:
             request, wished = self._followed.pop(record.key, (0, ""))
             if request:
-                taken = "" if path == wished else why or f"a file that was written to {wished} just now is in its way"
-                self.ctx.emit(Answer(request, taken, record))
+                in_the_way = Reason(Code.CONFLICT, f"a file that was written to {wished} just now is in its way")
+                error = Reason(code_in(why, Code.IO_ERROR), why) or in_the_way
+                self.ctx.emit(Answer(request, NO_REASON if path == wished else error, record))
 
     def _name(self, op: int, records: list[Record]) -> None:
         received = self._publishing.get(op) is not None

@@ -272,7 +272,7 @@ class Swarms:
             if not under_way.swarm.hopeless(now):
                 under_way.hopeless_since_ms = now
             elif now - under_way.hopeless_since_ms >= (HOPELESS_MS if under_way.swarm.fetchers else HOPELESS_ALONE_MS):
-                self._end(under_way, under_way.swarm.why or "nobody that can be reached has all of it")
+                self._end(under_way, under_way.swarm.why or "no reachable node has all of it")
         for digest, audience in list(self.audiences.items()):
             for node in [node for node, seen in audience.items() if now - seen.heard_ms >= SILENT_MS]:
                 del audience[node]

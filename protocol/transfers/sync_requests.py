@@ -12,9 +12,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from protocol.context import Context
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.gossip.members import Membership
 from protocol.messages import BUSY, FETCHING, HAVE, LEAVING
-from protocol.replication.pending import ReplicationBacklog
+from protocol.replication.pending import QUEUED, ReplicationBacklog
 from protocol.transfers.holders import holders
 from protocol.transfers.inbound import Inbound
 from protocol.transfers.inbound_state import Wanted
@@ -24,6 +25,8 @@ from protocol.values import Holding, NodeId, Record, RecordKey, State
 ITEMS_MAX = 1_000  # of one request; the driver asks for the next ones when these have ended
 HOPELESS_MS = 30_000  # nobody takes it, nobody has it: longer than a dial, a refusal's time, and a missed tick
 RETRY_MS = 5_000  # a push that broke is offered again after this
+BEING_FETCHED = Reason(Code.IN_PROGRESS, "it is being fetched")
+NO_HOLDER = Reason(Code.UNAVAILABLE, "waiting for a holder")
 PASSING = frozenset((BUSY, HAVE, LEAVING, FETCHING))  # refusals that are no last word
 
 
@@ -34,7 +37,7 @@ class Item:
     record: Record
     ended: bool = False
     was_there: bool = False  # nothing had to move
-    why: str = "waiting for its turn"
+    why: Reason = QUEUED
     hopeless_ms: int = 0  # since when nothing could be done for it; 0: something is under way
     due_ms: int = 0  # a push that broke is offered again then
     offered: bool = False
@@ -112,28 +115,28 @@ class SyncRequests:
         """Whether it has ended, by what is committed."""
         record, held = item.record, self.ctx.holds(item.record.digest)
         if record.state is not State.LIVE or self.ctx.deleted(record):
-            self._end(item, "it was deleted")
+            self._end(item, Reason(Code.DELETED, "it was deleted"))
         elif sync.to not in ("", self.ctx.node):
             self._look_there(sync, item, held)
         elif record.key in self.backlog.open:
             item.why = self.backlog.why(self.backlog.open[record.key], self.backlog.pool_of(record))
         elif self._is_wanted(sync, record):
-            item.why = "it is being fetched" if record.digest in self.inbound.arriving else "waiting for a holder"
+            item.why = BEING_FETCHED if record.digest in self.inbound.arriving else NO_HOLDER
         elif held or not sync.to:
-            self._end(item, "")
+            self._end(item, NO_REASON)
         else:
-            self._end(item, self.inbound.policy.refusal(record) or "it cannot be held here")
+            self._end(item, self.inbound.policy.refusal(record) or Reason(Code.EXCLUDED, "it cannot be held here"))
 
     def _look_there(self, sync: SyncRequest, item: Item, held: bool) -> None:
         row = self.members.row(sync.to)
         holders = self.ctx.catalog.holdings(item.record.digest)
         if any(h.node == sync.to or (row is not None and h.store == row.store) for h in holders):
-            self._end(item, "")
+            self._end(item, NO_REASON)
         elif not self.members.is_alive(sync.to):
-            self._end(item, f"{sync.to} is down")
+            self._end(item, Reason(Code.PEER_UNREACHABLE, f"{sync.to} is down"))
         elif not (held or self._stands_in_log(item.record)):
-            names = ", ".join(sorted(h.node for h in holders)) or "nobody that is known"
-            self._end(item, f"its bytes are not here; run this on a holder: {names}")
+            names = ", ".join(sorted(h.node for h in holders)) or "none is known"
+            self._end(item, Reason(Code.FILE_MISSING, f"its bytes are not here; run this on a holder: {names}"))
 
     def _stands_in_log(self, record: Record) -> bool:
         """A small put is no holding of ours until it is durable and has got its name."""
@@ -160,13 +163,14 @@ class SyncRequests:
                 self.inbound.wanted.setdefault(digest, Wanted(item.record, now))
         item.hopeless_ms = 0 if moving else item.hopeless_ms or now
         if item.hopeless_ms and now - item.hopeless_ms >= HOPELESS_MS:
-            self._end(item, item.why)
+            reserved = item.why.code in (Code.TIMEOUT, Code.FILE_MISSING)  # clients act on these two codes of an item
+            self._end(item, Reason(Code.TRANSFER_FAILED, item.why) if reserved else item.why)
 
     def _is_pushed(self, sync: SyncRequest, item: Item) -> bool:
         """Whether it is offered to the node, or may be soon."""
         item.offered = item.offered and self.outbound.is_offering(sync.to, item.record)
         if not item.offered and not self.members.connect(sync.to):
-            item.why = f"there is no session with {sync.to}"
+            item.why = Reason(Code.PEER_UNREACHABLE, f"there is no session with {sync.to}")
             return False
         return True
 
@@ -177,9 +181,9 @@ class SyncRequests:
         if sync.to in self.members.sessions:
             for record in self.outbound.offer_to(sync.to, due):
                 item = sync.items[record.key]
-                item.offered, item.why = True, f"being sent to {sync.to}"
+                item.offered, item.why = True, Reason(Code.IN_PROGRESS, f"being sent to {sync.to}")
 
-    def _refused(self, peer: NodeId, record: Record, why: str, final: bool) -> None:
+    def _refused(self, peer: NodeId, record: Record, why: Reason, final: bool) -> None:
         """What a node that was offered something did not take (`final`), or did not get."""
         for sync in self.requests.values():
             item = sync.items.get(record.key)
@@ -187,11 +191,11 @@ class SyncRequests:
                 continue
             item.offered, item.due_ms = False, self.ctx.now_ms + RETRY_MS
             if why not in PASSING:
-                item.why = f"{peer}: {why}"
+                item.why = Reason(why.code, f"{peer}: {why}")
                 if final:
                     self._end(item, item.why)
 
-    def _end(self, item: Item, why: str) -> None:
+    def _end(self, item: Item, why: Reason) -> None:
         item.ended, item.why = True, why
 
 

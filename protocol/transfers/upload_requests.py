@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from protocol.context import Context
 from protocol.effects import Answer
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.gossip.members import Membership
 from protocol.messages import BUSY, HAVE, UploadRequest
 from protocol.replication.policy import Policy
@@ -30,6 +31,11 @@ class Errand:
     record: Record
     source: NodeId
     until_ms: int
+
+
+def not_fetched(record: Record, why: str) -> Reason:
+    """Return the error of a fetch that a user waits for. Released clients match its wording."""
+    return Reason(Code.UNAVAILABLE, f"{record.name} could not be fetched: {why}")
 
 
 class Errands:
@@ -76,13 +82,13 @@ class Errands:
     def _came(self, record: Record) -> bool:
         errand = self.open.pop(record.digest, None)
         if errand is not None:
-            self.ctx.emit(Answer(errand.request, "", errand.record))
+            self.ctx.emit(Answer(errand.request, NO_REASON, errand.record))
         return errand is not None
 
     def failed(self, digest: Digest, why: str) -> None:
         errand = self.open.pop(digest, None)
         if errand is not None:
-            self.ctx.emit(Answer(errand.request, f"{errand.record.name} could not be fetched: {why}", errand.record))
+            self.ctx.emit(Answer(errand.request, not_fetched(errand.record, why), errand.record))
 
     def session_down(self, peer: NodeId) -> None:
         for errand in [e for e in self.open.values() if e.source == peer]:

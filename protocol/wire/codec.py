@@ -78,7 +78,7 @@ def _pack_parcel(p: OfferItem) -> Packed:
 
 
 def _unpack_parcels(value: object) -> tuple[OfferItem, ...]:
-    rows = [as_fields(row, 2, "parcel") for row in as_list(value, OFFER_ITEMS_MAX, "parcels")]
+    rows = [as_fields(row, 2, "offer item") for row in as_list(value, OFFER_ITEMS_MAX, "offer items")]
     records = unpack_records([record for record, *_ in rows])
     return tuple(OfferItem(record, _unpack_stripes(row[1])) for record, row in zip(records, rows, strict=True))
 
@@ -162,7 +162,7 @@ def _unpack_take(f: Packed) -> m.Take:
     refused = tuple(as_text(r, SENTENCE_CHARS_MAX, "reason") for r in as_list(f[1], OFFER_ITEMS_MAX, "refusals"))
     missing = tuple(_unpack_stripes(s) for s in as_list(f[2], OFFER_ITEMS_MAX, "missing"))
     if len(refused) != len(missing):
-        raise WireError("a take must answer each parcel with a refusal and a list of stripes")
+        raise WireError("a take must answer each offer item with a refusal and a list of stripes")
     return m.Take(as_int(f[0], SEQ_MAX, "transfer"), refused, missing)
 
 

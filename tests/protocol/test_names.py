@@ -194,7 +194,7 @@ def test_a_cluster_wide_name_in_a_folder_of_ours_is_not_publishable(name: str) -
 @pytest.mark.parametrize("path", ["live.db-wal", "games/live.db-shm", "games/live.db-journal", "a/LIVE.DB-WAL", "-wal"])
 @pytest.mark.parametrize("per_node", [True, False])
 def test_a_name_that_sqlite_would_play_into_a_database_is_refused(path: str, per_node: bool) -> None:
-    with pytest.raises(InvalidNameError, match="rename it"):
+    with pytest.raises(InvalidNameError, match="a different ending"):
         name_of("game", path, "alpha", per_node)
     name = f"game/alpha/{path}" if per_node else f"game/{path}"
     assert not publishable(name, "alpha", per_node)

@@ -139,7 +139,7 @@ def why_not(node: str, kind: Kind, *group: NodeView) -> str:
         ({"left": True, "alive": False}, "it said goodbye"),
         ({"alive": False}, "it is down"),
         ({"accepting": False}, "its disk is at its cap, or failed"),
-        ({"ephemeral": True}, "it can vanish, and 2 or more stores that last can hold it"),
+        ({"ephemeral": True}, "it is ephemeral, and 2 or more persistent stores are eligible"),
     ],
 )
 def test_the_reason_says_what_keeps_a_node_from_holding(facts: dict[str, object], why: str) -> None:
@@ -150,7 +150,7 @@ def test_a_mate_of_the_same_store_is_no_second_copy() -> None:
     root_peer = NodeView(Member("n09", 1, store=store(1), accepting=True))
     assert (
         why_not("n09", HYBRID, candidate(1), candidate(2), root_peer)
-        == "it shares the store of n01, which holds for both"
+        == "it shares the store of n01, which holds the copy for both"
     )
 
 

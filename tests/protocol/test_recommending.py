@@ -43,10 +43,10 @@ def test_nothing_is_recommended_where_all_is_well() -> None:
 @pytest.mark.parametrize(
     ("facts", "action", "why"),
     [
-        ({"policy_hash": "another"}, "agree", "another hosts file"),
+        ({"policy_hash": "another"}, "agree", "a different hosts file"),
         ({"used_bytes": 98}, "free", "close to its cap"),
-        ({"accepting": False, "used_bytes": 90}, "free", "takes nothing for others"),
-        ({"alive": False, "at_risk_count": 3}, "start", "on its disk alone"),
+        ({"accepting": False, "used_bytes": 90}, "free", "accepts no replicas"),
+        ({"alive": False, "at_risk_count": 3}, "start", "only on its disk"),
     ],
 )
 def test_a_node_that_needs_looking_after_is_named(facts: dict[str, Any], action: str, why: str) -> None:
@@ -75,7 +75,7 @@ def test_one_domain_for_every_copy_is_one_failure_for_every_copy() -> None:
 def test_what_waits_for_repair_stands_first_by_danger() -> None:
     found = advised(fleet(), endangered=[(Danger(1, 0, 5, MADE.key), MADE)])
     assert [(advice.action, advice.name) for advice in found] == [("copy", MADE.name)]
-    assert "one copy is left, none on a host that lasts" in found[0].why
+    assert "one copy is left, none on a persistent node" in found[0].why
 
 
 def test_the_sums_count_a_shared_disk_once() -> None:

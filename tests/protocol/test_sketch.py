@@ -473,7 +473,7 @@ def test_a_saved_sketch_that_was_changed_or_cut_is_damaged(data: st.DataObject) 
         saved[at] ^= data.draw(st.integers(1, 255))
     else:
         del saved[at:]
-    with pytest.raises(SketchDamagedError, match="made anew"):
+    with pytest.raises(SketchDamagedError, match="will be rebuilt"):
         Sketch.from_bytes(KEY, bytes(saved), 16)
 
 

@@ -331,7 +331,7 @@ def test_a_row_that_a_peer_never_takes_is_tried_more_and_more_seldom_and_reporte
         reports += [report for report in only(out, f.Report) if report.event == "row_not_taken"]
     assert tries == [0, 2, 10, 42, 170, 682, 1282]
     assert [report.message for report in reports] == [
-        "3 rows still differ at beta: does it go by our file?"
+        "3 rows still differ at beta: check that it has the same hosts file"
     ]  # one is its own
     assert RETRY_MS_MAX == 600_000
 

@@ -84,7 +84,7 @@ def test_a_hosts_file_that_names_a_mate_with_another_store_is_contradicted() -> 
     alpha = ready(*group)
     assert reported(alpha.tick()) == ["mate_contradicted"]
     assert reported(alpha.tick()) == []  # said once
-    assert "gamma shares our root, and it has another" in alpha.core.root_peers.contradictions()["gamma"]
+    assert "gamma shares our root, but it has a different one" in alpha.core.root_peers.contradictions()["gamma"]
 
 
 # --- what a mate holds ---

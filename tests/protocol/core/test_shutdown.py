@@ -126,7 +126,7 @@ def test_what_a_slow_neighbour_may_have_is_named_with_that_neighbour() -> None:
     assert w.exit is not None
     assert w.exit.farewell is not None
     said = [unsafe.why for unsafe in w.exit.farewell.named]
-    assert "gamma was sent it and has not confirmed that it has it" in said
+    assert "it was sent to gamma, which has not confirmed it" in said
 
 
 def test_a_first_copy_is_sent_though_its_receipt_would_come_too_late() -> None:

@@ -130,8 +130,8 @@ def test_nodes_whose_disks_are_full_are_not_called_out_of_reach() -> None:
     made = alpha.accepted("npz/a", 1)
     backlog = alpha.core.backlog
     said = backlog.why(backlog.open[made.key], backlog.pool_of(made))
-    assert said.startswith("beta, gamma can be reached and take nothing for others: what is left of their disks is res")
-    assert said.endswith("0 of the 2 stores needed have room")
+    assert said.startswith("beta, gamma: online but not accepting replicas (disk limit reached, or draining")
+    assert said.endswith("0 of the 2 stores needed have space")
 
 
 def test_a_deleted_artifact_ends_and_a_request_that_is_cancelled_is_forgotten() -> None:

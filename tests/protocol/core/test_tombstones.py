@@ -44,7 +44,7 @@ def test_a_file_from_before_the_delete_is_neither_removed_nor_sent() -> None:
     assert removed(out) == []
     assert only(out, f.Log) == []
     (answer,) = only(out, f.Answer)
-    assert "stays where it is" in answer.error
+    assert "kept but not replicated" in answer.error
     assert "`spore put`" in answer.error
     assert alpha.catalog.versions(NAME) == (DELETED,)
     assert alpha.catalog.place(PATH) == LEFT_ALONE  # known: no scan looks at it again

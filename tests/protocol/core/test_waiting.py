@@ -93,7 +93,7 @@ def test_a_wait_says_that_disks_are_full_and_not_that_nodes_are_out_of_reach() -
     alpha.accepted(NAME, 5)
     alpha.handle(e.Await(3, NAME, 2, 0, NOW + 5_000))
     ((_, error, _, _),) = answers(alpha.tick(5_000))
-    assert "(beta, gamma can be reached and take nothing for others" in error
+    assert "(beta, gamma: online but not accepting replicas" in error
 
 
 def test_a_put_whose_wait_times_out_stays_accepted_and_owed() -> None:
