@@ -17,8 +17,9 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, TypeVar, Union
 
-from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, error_of
+from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut, converted, error_of
 from spore.local_socket import SOCKET_NAME, address_of
+from spore.portable.errors import FileError
 from spore.values import JsonObject
 
 SYSTEM_FOLDER = Path("/var/lib/spore")  # where site.yml and spore-spot.sh put a node
@@ -71,6 +72,8 @@ def call(directory: Location | None, work: Callable[[Connection], Result], limit
         try:
             with closing(_patiently(folder, limit, again=repeats > 0)) as connection:
                 return work(connection)
+        except FileError as error:
+            raise converted(error) from None
         except Interrupted:
             repeats += 1
             if repeats > REPEATS_MAX:

@@ -14,14 +14,17 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from spore.portable.sqlite_files import SQLITE_MAGIC, DatabaseFiles, remove_database
+
 if TYPE_CHECKING:
     import sqlite3
 
-MAGIC = b"SQLite format 3\0"
 ENDINGS = (".db", ".db3", ".sqlite", ".sqlite3")  # another thread may open one of these at any moment
 BUSY_SECONDS = 30.0  # for a writer's transaction
 COPIES_MAX = 3  # of a database that changes meanwhile
 PROBLEMS_MAX = 100  # that a check names
+# With -I -S, Python finds this package only through the path in the first argument.
+_HELPER = "import sys; sys.path.append(sys.argv[1]); from spore.databases import _main; _main(*sys.argv[2:])"
 
 Result = TypeVar("Result")
 
@@ -49,11 +52,12 @@ def apart(function: Callable[..., Result], *arguments: object) -> Result:
 
     from spore.errors import SporeError
 
-    command = [sys.executable, "-I", "-S", __file__, function.__name__, *map(str, arguments)]
+    site = os.path.dirname(os.path.dirname(__file__))
+    command = [sys.executable, "-I", "-S", "-c", _HELPER, site, function.__name__, *map(str, arguments)]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     if done.returncode:
         why = done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit {done.returncode}"
-        raise SporeError(f"{arguments[0]} cannot be read ({why})")
+        raise SporeError(f"{arguments[0]} cannot be read ({why})", code="io_error")
     result, problem = json.loads(done.stdout)
     if problem:
         raise OSError(*problem)
@@ -62,7 +66,7 @@ def apart(function: Callable[..., Result], *arguments: object) -> Result:
 
 def is_database(path: str) -> bool:
     with open(path, "rb") as file:
-        return file.read(len(MAGIC)) == MAGIC
+        return file.read(len(SQLITE_MAGIC)) == SQLITE_MAGIC
 
 
 def digest(path: str, algorithm: str) -> str:
@@ -108,11 +112,11 @@ def _copied(source: Path, copy: Path) -> str:
 
     from spore.sqlite_checks import execute
 
-    for suffix in ("", "-wal", "-shm"):
-        Path(f"{copy}{suffix}").unlink(missing_ok=True)
+    remove_database(copy)
     with source.open("rb") as file:
         logged = file.read(20)[18:19] == b"\2"  # the write version, in the header of the file format
-    before = _stamps(source)
+    files = DatabaseFiles(str(source))
+    before = files.stat()
     if not logged:
         with closing(_connect(source, "ro")) as reader:
             reader.execute("BEGIN")
@@ -123,10 +127,7 @@ def _copied(source: Path, copy: Path) -> str:
         with closing(_connect(source, "ro")) as reader, closing(_connect(copy, "rwc")) as writer:
             reader.backup(writer)
     else:  # at rest, left by a crash, or in use on another host: SQLite is not to open it here
-        for suffix in before:
-            with suppress(FileNotFoundError):
-                shutil.copyfile(f"{source}{suffix}", f"{copy}{suffix}")
-        if _stamps(source) != before:
+        if not files.copy(copy, before):
             return ""
         if "-wal" not in before:
             return "plain"
@@ -139,15 +140,6 @@ def _connect(path: Path, mode: str) -> sqlite3.Connection:
     import sqlite3
 
     return sqlite3.connect(f"{path.as_uri()}?mode={mode}", uri=True, timeout=BUSY_SECONDS, isolation_level=None)
-
-
-def _stamps(source: Path) -> dict[str, tuple[int, int, int]]:
-    found = {}
-    for suffix in ("", "-wal"):
-        with suppress(FileNotFoundError), open(f"{source}{suffix}", "rb") as file:  # NFS asks its server at an opening
-            status = os.fstat(file.fileno())
-            found[suffix] = (status.st_ino, status.st_size, status.st_mtime_ns)
-    return found
 
 
 def _is_locked_here(source: Path) -> bool:
@@ -165,8 +157,3 @@ def _main(function: str, *arguments: str) -> None:
         if error.errno is None:
             raise
         print(json.dumps([None, [error.errno, error.strerror, error.filename]]))
-
-
-if __name__ == "__main__":
-    sys.path.append(os.path.dirname(os.path.dirname(__file__)))  # with -I -S, Python would not find this package
-    _main(*sys.argv[1:])

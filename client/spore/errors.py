@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from spore.portable.errors import ArchiveError, DamagedError, DestinationError, FileError
 from spore.responses import EXIT_USAGE, UNSPECIFIED, error_code
 
 
@@ -85,3 +86,9 @@ def error_of(line: dict[str, Any]) -> SporeError:
     if kind is OldAgent:
         return OldAgent(f"the agent is too old for this ({message.partition(';')[0]}); upgrade it")
     return kind(re.sub(r"give --rows (\S+)$", r'give rows="\1"', message), code=code)
+
+
+def converted(error: FileError) -> SporeError:
+    """Return the client's exception for an error of `spore.portable`."""
+    kind = Damaged if isinstance(error, (DamagedError, ArchiveError)) else Refused
+    return kind(f"{error} with to=" if isinstance(error, DestinationError) else str(error), code=error.code)

@@ -13,19 +13,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from urllib.parse import quote
 
 from spore import databases
-from spore.archives import Archive, changed, exactly
 from spore.connection import Connection, Limit, Location, call
 from spore.errors import OldAgent, Refused
 from spore.local_socket import BLOCK_BYTES
+from spore.portable.sources import SOURCE_PATH_MAX, Archive, encode_source_path, file_blocks, signature
 from spore.safety import telling, waited
 from spore.values import JsonObject, Progress, Saved, Told, made
 
 INSIDE_MAX = 20  # files of a folder by which its kind is told; their paths must fit into one request
 NUMBERS_MAX = 400  # characters; a directory with more checkpoints than this lists is not being rotated
-STATED_PATH_MAX = 1_800  # characters; an agent refuses a put with more than 2,048 bytes of metadata
 # For agents that cannot be asked: the folders of the default kinds.
 USUAL_KINDS = {"games": "game", "models": "model", "training": "npz", "data": "npz", "checkpoints": "checkpoint"}
 
@@ -85,16 +83,20 @@ def put(
             return made(Saved, taken, copies=max(taken["copies"], others + taken["held"]))
         asked = {"kind": named["kind"], "name": named["name"], "wait_copies": wait, "domains": domains}
         with _opened(given) as content:
-            meta = [("mtime", content.mtime_ns or time.time_ns())] + [("rotated", 1)] * rotated
-            stated: list[tuple[str, object]] = (
-                [*meta, ("source", _stated_path(given))] if isinstance(given, Path) else [*meta]
-            )
-            if rotated and isinstance(given, Path) and (numbers := _numbers_beside(given, named["name"])):
-                fits = len(_stated_path(given)) + len(numbers) <= STATED_PATH_MAX
-                stated += [("on_disk", numbers)] if fits else []
-            return _saved(_send(agent, {**asked, "meta": json.dumps(stated)}, content, limit, progress))
+            meta = _metadata(given, content.mtime_ns, named["name"], rotated)
+            return _saved(_send(agent, {**asked, "meta": meta}, content, limit, progress))
 
     return call(directory, work, limit)
+
+
+def _metadata(source: Path | memoryview, mtime_ns: int, name: str, rotated: bool) -> str:
+    meta: list[tuple[str, object]] = [("mtime", mtime_ns or time.time_ns()), *[("rotated", 1)] * rotated]
+    if isinstance(source, Path):
+        path = encode_source_path(source.parent.resolve() / source.name)
+        meta.append(("source", path))
+        if rotated and (numbers := _numbers_beside(source, name)) and len(path) + len(numbers) <= SOURCE_PATH_MAX:
+            meta.append(("on_disk", numbers))
+    return json.dumps(meta)
 
 
 def _numbers_beside(path: Path, name: str) -> str:
@@ -108,12 +110,6 @@ def _numbers_beside(path: Path, name: str) -> str:
         return ""
     numbers = ",".join(map(str, sorted({int(found) for entry in entries for found in re.findall("[0-9]+", entry)})))
     return numbers if len(numbers) <= NUMBERS_MAX else ""
-
-
-def _stated_path(path: Path) -> str:
-    """The source path, percent-encoded, by which the agent tells two files of the same name apart."""
-    stated = quote(os.fsencode(path.parent.resolve() / path.name))
-    return stated if len(stated) <= STATED_PATH_MAX else f"...{stated[-STATED_PATH_MAX:]}"
 
 
 def _saved(answer: JsonObject) -> Saved:
@@ -137,7 +133,8 @@ def _named(agent: Connection, path: Path, kind: str | None, name: str | None, li
         usual = next((USUAL_KINDS[part] for part in reversed(path.parts) if part in USUAL_KINDS), None)
         named = {"kind": kind or usual, "name": name or path.name, "kinds": sorted({*USUAL_KINDS.values()})}
     if not named["kind"]:
-        raise Refused(f"no kind's globs match {path}; say which with kind= ({', '.join(named['kinds'])})")
+        kinds = ", ".join(named["kinds"])
+        raise Refused(f"no kind's globs match {path}; say which with kind= ({kinds})", code="no_matching_kind")
     return named
 
 
@@ -188,7 +185,7 @@ def _opened(source: Path | memoryview) -> Iterator[Content]:
         archive = Archive(source)
         yield Content(archive.size, archive.mode, archive.mtime_ns, archive.blocks, folder=True)
     elif not stat.S_ISREG(status.st_mode):
-        raise Refused(f"{source} is no regular file; read it, and put the bytes")
+        raise Refused(f"{source} is not a regular file; read it, and put the bytes", code="unsupported_file")
     elif databases.gently(databases.is_database, source):
         from tempfile import TemporaryDirectory
 
@@ -201,16 +198,6 @@ def _opened(source: Path | memoryview) -> Iterator[Content]:
         yield Content(status.st_size, status.st_mode & 0o777, status.st_mtime_ns, lambda: _read(source, status))
 
 
-def _read(path: Path, found: os.stat_result) -> Iterator[bytes]:
-    """The last block is held back until the file is known to have stood still: without it the agent keeps nothing."""
+def _read(path: Path, status: os.stat_result) -> Iterator[bytes]:
     with path.open("rb", buffering=0) as file:
-        left = found.st_size
-        for block in exactly(file, left, path):
-            left -= len(block)
-            if not left and _stamp(os.fstat(file.fileno())) != _stamp(found):
-                raise changed(path)
-            yield block
-
-
-def _stamp(status: os.stat_result) -> tuple[int, int, int]:
-    return status.st_ino, status.st_size, status.st_mtime_ns
+        yield from file_blocks(file.fileno(), signature(status), path)

@@ -1,12 +1,6 @@
-"""Where each piece of a folder stands in its archive, and the listing at its end that says so.
+"""Maps offsets in a directory artifact's archive to its entries, and parses the listing at its end.
 
-    for each entry, by path: padding (before a large file), header, content, zeros up to a whole block
-    the listing, as comments: JSON
-    a footer of fixed size: where the listing begins; the folder itself; two blocks of zeros
-
-Large files begin at the border of a chunk: one that did not change has the same chunks in the next version, whatever
-the small ones before it do. The listing is last, so that one pass over a folder makes the whole archive. With it the
-other end knows what comes where before it has the rest, and one file is fetched alone.
+`storage.portable.tar_format` defines the format.
 """
 
 from __future__ import annotations
@@ -19,22 +13,17 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code
-from storage.archive.headers import BLOCK, ZEROS, Entry, Type, comment, header, is_plain, padding
 from storage.errors import StoreError
+from storage.portable import tar_format
+from storage.portable.headers import BLOCK, Entry, header, padding
+from storage.portable.tar_format import ALIGNED_BYTES as ALIGNED_BYTES  # noqa: PLC0414
+from storage.portable.tar_format import ENTRIES_MAX, FORMAT
 
-FORMAT = 1
-ALIGNED_BYTES = 16 << 20  # of a file that begins at a border: the padding costs at most a sixteenth of it
-ENTRIES_MAX = 1_000_000  # about 500 MB of memory while such a folder is read or made
 LISTING_BYTES_MAX = 512 << 20
-PATH_BYTES_MAX = 3_000  # below a root, within PATH_MAX (4096)
 FOOTER_BYTES = 5 * BLOCK
-_FOOTER = b"spore-folder 1 listing at %016d of %012d"
-_SAID = re.compile(_FOOTER.replace(b"%016d", rb"(\d{16})").replace(b"%012d", rb"(\d{12})"))
-_NOT_PARTS = frozenset((b"", b".", b".."))
-_TYPES: dict[str, Type] = {"f": "file", "d": "folder", "l": "link"}
-_LETTERS = {said: letter for letter, said in _TYPES.items()}
+_FOOTER = re.compile(tar_format.FOOTER.replace(b"%016d", rb"(\d{16})").replace(b"%012d", rb"(\d{12})"))
+_TYPES = {letter: name for name, letter in tar_format.LETTERS.items()}
 
 Read = Callable[[int, int], bytes]  # (size, offset) → that many bytes, fewer only at the end
 
@@ -53,11 +42,7 @@ class Listing:
     mode: int = 0o755  # of the folder itself
 
     def encode(self) -> bytes:
-        rows = [
-            [e.path, e.mode, e.size] if e.type == "file" else [e.path, e.mode, e.size, _LETTERS[e.type], e.target]
-            for e in self.entries
-        ]
-        return json.dumps([FORMAT, self.mode, rows], separators=(",", ":")).encode()
+        return tar_format.encode_listing(self.entries, self.mode)
 
     @classmethod
     def decode(cls, packed: bytes) -> Listing:
@@ -87,20 +72,9 @@ class Layout:
     _indexes: dict[str, int] | None = field(default=None, init=False, compare=False)
 
     def __post_init__(self) -> None:
-        self.begins, self.contents = array("Q"), array("Q")
-        at = 0
-        for entry in self.listing.entries:
-            self.begins.append(at)
-            at += BLOCK if is_plain(entry) else len(header(entry))
-            if entry.size >= ALIGNED_BYTES:
-                at += _gap(at)
-            self.contents.append(at)
-            at += entry.size + -entry.size % BLOCK
-        self.begins.append(at)
-        listing = self.listing.encode()
-        footer = comment(_FOOTER % (at, len(listing)), flag=b"x")
-        self.end = comment(listing) + footer + header(Entry(".", self.listing.mode, type="folder")) + 2 * ZEROS
-        self.size = at + len(self.end)
+        self.begins, self.contents = tar_format.offsets(self.listing.entries)
+        self.end = tar_format.trailer(self.listing.entries, self.listing.mode, self.begins[-1])
+        self.size = self.begins[-1] + len(self.end)
 
     def before(self, index: int) -> bytes:
         """What stands before the content of an entry."""
@@ -125,7 +99,7 @@ class Layout:
 
 def find_listing(size: int, read: Read) -> tuple[int, int]:
     """Where the listing begins in an archive of this size, and its length. Raises InvalidListingError."""
-    found = _SAID.search(read(FOOTER_BYTES, max(0, size - FOOTER_BYTES)))
+    found = _FOOTER.search(read(FOOTER_BYTES, max(0, size - FOOTER_BYTES)))
     if found is None:
         raise InvalidListingError("these are not the bytes of a folder")
     begin, length = map(int, found.groups())
@@ -164,7 +138,7 @@ def check_entries(entries: Sequence[Entry]) -> None:
     before, leaves, folders = b"", set[bytes](), set[bytes]()
     for entry in entries:
         path = os.fsencode(entry.path)
-        problem = problem_of(entry)
+        problem = tar_format.problem_of(entry)
         if not problem and path <= before:
             problem = "stands twice in the listing, or at a wrong place"
         folder = path.rpartition(b"/")[0]  # looked at once: a file of its name would have stood before
@@ -175,33 +149,6 @@ def check_entries(entries: Sequence[Entry]) -> None:
             raise InvalidListingError(f"{entry.path[:80]!r} {problem}")
         leaves.add(path)
         before = path
-
-
-def problem_of(entry: Entry) -> str:
-    """What is wrong with one entry by itself, in words; "" when nothing is."""
-    path = os.fsencode(entry.path)
-    parts = path.split(b"/")
-    if not _NOT_PARTS.isdisjoint(parts) or b"\0" in path:
-        return "does not stay in the folder"
-    if len(path) > PATH_BYTES_MAX or (len(path) > 255 and max(map(len, parts)) > 255):
-        return "is too long a name"
-    if entry.size < 0 or (entry.size and entry.type != "file"):
-        return "has a size that it cannot have"
-    if entry.type == "link" and not stays_inside(entry.path, entry.target):
-        return "is a link out of the folder"
-    return ""
-
-
-def stays_inside(path: str, target: str) -> bool:
-    """Whether a link at this path of a folder leads to something in it, wherever other links there lead.
-
-    So `..` stands only at the beginning: behind a name that is a link, it goes up from where that one leads.
-    """
-    if not target or target.startswith("/") or "\0" in target:
-        return False
-    parts = [part for part in target.split("/") if part not in ("", ".")]
-    up = next((count for count, part in enumerate(parts) if part != ".."), len(parts))
-    return up <= path.count("/") and ".." not in parts[up:]
 
 
 def _parents(path: bytes) -> Iterable[bytes]:
@@ -220,9 +167,3 @@ def _mode(said: object) -> int:
     if not isinstance(said, int) or not 0 <= said <= 0o777:
         raise ValueError
     return said
-
-
-def _gap(at: int) -> int:
-    """What is missing to the next border; one block alone cannot be padding."""
-    gap = -at % CHUNK_BYTES
-    return gap + CHUNK_BYTES if gap == BLOCK else gap

@@ -19,18 +19,18 @@ from typing import Protocol
 
 from blake3 import blake3
 
-from storage.archive.headers import ZEROS, Entry
-from storage.archive.layout import Layout, Listing, stays_inside
-from storage.archive.link_targets import DANGLING, LINK_OUT, WEIGHTS, LinkError, LinkTarget, resolve
+from storage.archive.layout import Layout, Listing
 from storage.errors import WrongBytesError
 from storage.files import FileLayer
+from storage.portable.headers import ZEROS, Entry
+from storage.portable.link_targets import LinkTarget
+from storage.portable.scan import MODE_MASK as MODE_MASK  # noqa: PLC0414
+from storage.portable.scan import NO_FILE as NO_FILE  # noqa: PLC0414
+from storage.portable.scan import Scanned, in_archive_order, resolve_links, scan
 
-MODE_MASK = 0o777  # permission bits; set-user-id and its kin never travel
 WRITABLE = 0o700  # of our folders while they are filled
 COPIED_BYTES = 1 << 20  # of a file of this size: the kernel copies, and shares extents where it can
 READ_BYTES = 1 << 20  # of an archive at once
-LEFT_OUT_MAX = 1_000  # named; beyond, they are only counted
-NO_FILE = "is no file"
 
 _AS_IS = ("utf-8", "surrogateescape")
 
@@ -94,19 +94,7 @@ def read_tree(folder: str | Path) -> Tree:
     status = os.stat(top, follow_symlinks=False)
     if not stat.S_ISDIR(status.st_mode):
         raise NotADirectoryError(20, os.strerror(20), top)
-    found: list[tuple[Entry, int, int]] = []
-    left_out: dict[str, str] = {}
-    waiting = [""]
-    while waiting:
-        above = waiting.pop()
-        try:
-            count = _read_folder(top, above, found, waiting, left_out)
-            if not count and above:
-                mode = os.stat(f"{top}/{above}").st_mode & MODE_MASK
-                found.append((Entry(above[:-1], mode, 0, "folder"), 0, 0))
-        except FileNotFoundError:
-            if not above:
-                raise
+    found, left_out = scan(top)
     return _tree(found, status.st_mode & MODE_MASK, status.st_dev, left_out, {})
 
 
@@ -115,65 +103,20 @@ def with_link_targets(folder: str | Path, tree: Tree) -> Tree:
 
     `left_out` then names the links that cannot be followed, and dangling links to weights within the folder.
     """
-    top, left_out, linked = os.fspath(folder).rstrip("/"), dict(tree.left_out), {}
-    for path in [path for path, why in left_out.items() if why == LINK_OUT and len(left_out) < LEFT_OUT_MAX]:
-        try:
-            linked[path] = resolve(f"{top}/{path}")
-            del left_out[path]
-        except LinkError as error:
-            left_out[path] = str(error)
-    for entry in tree.listing.entries:
-        if entry.type == "link" and entry.path.endswith(WEIGHTS) and not os.path.exists(f"{top}/{entry.path}"):
-            left_out[entry.path] = DANGLING
+    left_out = dict(tree.left_out)
+    linked = resolve_links(os.fspath(folder).rstrip("/"), tree.listing.entries, left_out)
     if left_out == tree.left_out:
         return tree
     found = list(zip(tree.listing.entries, tree.inodes, tree.mtimes_ns, strict=True))
-    for path, (_, status, mode, _) in linked.items():
-        found.append((Entry(path, mode, status.st_size), status.st_ino, status.st_mtime_ns))
     return _tree(found, tree.listing.mode, tree.device, left_out, linked)
 
 
 def _tree(
-    found: list[tuple[Entry, int, int]], mode: int, device: int, left_out: dict[str, str], linked: dict[str, LinkTarget]
+    found: list[Scanned], mode: int, device: int, left_out: dict[str, str], linked: dict[str, LinkTarget]
 ) -> Tree:
-    ascii_only = all(each[0].path.isascii() for each in found)
-    found.sort(key=_by_text if ascii_only else _by_bytes)
+    found = in_archive_order(found, linked)
     stamps = array("Q", (each[1] for each in found)), array("q", (each[2] for each in found))
     return Tree(Listing(tuple(each[0] for each in found), mode), *stamps, device, left_out, linked)
-
-
-def _by_text(found: tuple[Entry, int, int]) -> str:
-    return found[0].path
-
-
-def _by_bytes(found: tuple[Entry, int, int]) -> bytes:
-    return os.fsencode(found[0].path)
-
-
-def _read_folder(
-    top: str, above: str, found: list[tuple[Entry, int, int]], waiting: list[str], left_out: dict[str, str]
-) -> int:
-    """Add what is right in one folder; how many names there are. This runs for each of thousands of files."""
-    count = 0
-    with os.scandir(f"{top}/{above}") as names:
-        for name in names:
-            path, count = above + name.name, count + 1
-            if name.is_dir(follow_symlinks=False):
-                waiting.append(f"{path}/")
-                continue
-            try:
-                status = name.stat(follow_symlinks=False)
-                if stat.S_ISREG(status.st_mode):
-                    entry = Entry(path, status.st_mode & MODE_MASK, status.st_size)
-                    found.append((entry, status.st_ino, status.st_mtime_ns))
-                elif stat.S_ISLNK(status.st_mode) and stays_inside(path, target := os.readlink(name.path)):
-                    found.append((Entry(path, MODE_MASK, 0, "link", target), 0, 0))
-                elif len(left_out) < LEFT_OUT_MAX:
-                    out = stat.S_ISLNK(status.st_mode)
-                    left_out[path] = LINK_OUT if out else NO_FILE
-            except FileNotFoundError:
-                continue
-    return count
 
 
 def make_tree(files: FileLayer, source: Source, layout: Layout, folder: Path, mtime_ns: int) -> Tree:

@@ -69,7 +69,7 @@ def test_a_checkpoint_is_put_on_one_node_and_the_newest_is_got_on_another(fleet:
     assert spore.compare("checkpoints/step-1000", fetched)
     assert os.listdir("new") == ["resumed"]
     assert spore.read(f"{saved.name}/state/é x.json") == b"{}"
-    with pytest.raises(spore.Refused, match="is there already"):
+    with pytest.raises(spore.Refused, match="already exists; name a new directory with to="):
         spore.get(saved, "new/resumed")
     where = spore.where(saved)
     assert (where.durable, {holder.node for holder in where.holders} >= {"b", "c"}) == (True, True)
@@ -137,7 +137,7 @@ def test_what_cannot_be_done_says_why(fleet: LocalFleet) -> None:
         (lambda: spore.put("notes.txt"), spore.Refused, r"say which with kind= \(game, model"),
         (lambda: spore.put(bytes(20 << 20), kind="none", name="x"), spore.Refused, "there is no kind 'none'"),
         (lambda: spore.put("notes.txt", kind="npz", name="../x"), spore.Refused, "is not usable"),
-        (lambda: spore.put("pipe", kind="npz"), spore.Refused, "no regular file"),
+        (lambda: spore.put("pipe", kind="npz"), spore.Refused, "not a regular file"),
         (lambda: spore.put("linked", kind="npz"), spore.Refused, "a link out of the folder"),
         (lambda: spore.put("busy", kind="npz"), spore.Refused, "a database in use"),
         (lambda: spore.put(b"x"), spore.Refused, "give kind= and name="),

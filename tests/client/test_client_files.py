@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 import sys
 import tarfile
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -16,11 +17,20 @@ from random import Random
 import pytest
 
 import spore
-from node.workflows.put.folder_source import opened_folder
-from node.workflows.put.sources import Source
-from spore import archives, databases
+from node.workflows.put.sources import Source, opened
+from protocol.chunks import CHUNK_BYTES
+from protocol.values import Place
+from spore import databases
+from spore.errors import converted
 from spore.looking import _fits
+from spore.portable import tar_format
+from spore.portable.destination import save_file
+from spore.portable.errors import ArchiveError, DamagedError, DestinationError
+from spore.portable.extract import extract_blocks
+from spore.portable.sources import Archive
 from storage.archive import layout
+from storage.archive.tree import read_tree
+from storage.blobstore.folder_blob import FolderBlob
 from tests.support.folders import write_folder
 
 NAMES = ["a", "a.b", "a b", "é", "x" * 99, "y" * 101, os.fsdecode(b"\xff"), "new\nline", ".hidden", "-"]
@@ -43,17 +53,21 @@ def any_folder(folder: Path, random: Random, depth: int = 0) -> Path:
 
 
 def archived(folder: Path) -> bytes:
-    """By the client; the command line makes the same."""
-    archive = archives.Archive(folder)
+    """Return the client's archive, after checking that the CLI and the agent produce the same bytes."""
+    archive, tree = Archive(folder), read_tree(folder)
     ours = b"".join(archive.blocks())
-    with opened_folder(Source(folder, "kind", "name")) as theirs:
-        assert (ours == theirs.whole(), archive.size, archive.mode) == (True, theirs.size, theirs.mode)
+    with opened(Source(folder, "kind", "name")) as theirs:
+        assert (ours == b"".join(theirs.blocks()), archive.size, archive.mode) == (True, theirs.size, theirs.mode)
+    blob = FolderBlob(Place("x/", bytes(32), 0, 0, 0, 0), folder, tree, layout.Layout(tree.listing), print)
+    served = bytearray(blob.size)
+    blob.read_into(memoryview(served), 0)
+    assert (ours == served, len(ours)) == (True, archive.size)
     return ours
 
 
 def unpacked(content: bytes, folder: Path, step: int = 1000) -> Path:
     folder.mkdir()
-    archives.unpack((bytearray(content[at : at + step]) for at in range(0, len(content), step)), folder)
+    extract_blocks((bytearray(content[at : at + step]) for at in range(0, len(content), step)), folder)
     return folder
 
 
@@ -68,7 +82,7 @@ def test_any_folder_has_the_archive_that_the_agent_makes_and_comes_back_from_it(
 def test_large_files_begin_where_the_agent_expects_them(tmp_path: Path, before: int) -> None:
     folder = write_folder(tmp_path / "folder", {"a": bytes(before), "b": b"\1" * layout.ALIGNED_BYTES, "c": b"c"})
     assert spore.compare(folder, unpacked(archived(folder), tmp_path / "back", 1 << 20))
-    assert archives.ENTRIES_MAX == layout.ENTRIES_MAX
+    assert (tar_format.ENTRIES_MAX, tar_format.CHUNK_BYTES) == (layout.ENTRIES_MAX, CHUNK_BYTES)
 
 
 @pytest.mark.parametrize(("name", "target"), [("../out", ""), ("/out", ""), ("link", "../out"), ("a/link", "b/../..")])
@@ -77,9 +91,51 @@ def test_nothing_of_an_archive_leaves_its_folder(tmp_path: Path, name: str, targ
     member.type, member.linkname = tarfile.SYMTYPE if target else tarfile.REGTYPE, target
     with tarfile.open(fileobj=content, mode="w") as archive:
         archive.addfile(member)
-    with pytest.raises(spore.Damaged, match="does not stay in its folder"):
+    with pytest.raises(ArchiveError, match="link out of the folder" if target else "does not stay in the") as raised:
         unpacked(content.getvalue(), tmp_path / "back")
+    assert isinstance(converted(raised.value), spore.Damaged)
     assert [path.name for path in tmp_path.rglob("*")] == ["back"]
+
+
+@pytest.mark.parametrize("length", [1024, 1700, 2048], ids=["between members", "inside a file", "before the listing"])
+def test_a_truncated_archive_is_rejected(tmp_path: Path, length: int) -> None:
+    content = archived(write_folder(tmp_path / "folder", {"a": b"1", "b": bytes(500)}))
+    with pytest.raises(ArchiveError, match="not a complete tar archive"):
+        unpacked(content[:length], tmp_path / "back")
+
+
+@pytest.mark.parametrize("change", ["write", "add", "delete", "fifo"])
+def test_a_directory_that_changes_never_yields_its_last_block(tmp_path: Path, change: str) -> None:
+    folder = write_folder(tmp_path / "folder", {"a": b"1", "b": bytes(3 << 20)})
+    archive, sent = Archive(folder), []
+    blocks = archive.blocks()
+    sent.append(next(blocks))
+    {
+        "write": lambda: (folder / "a").write_bytes(b"22"),
+        "add": (folder / "c").touch,
+        "delete": (folder / "a").unlink,
+        "fifo": lambda: os.mkfifo(folder / "c"),
+    }[change]()
+    with pytest.raises(DamagedError, match="changed while it was read"):
+        sent.extend(blocks)
+    assert sum(map(len, sent)) < archive.size
+
+
+def test_a_download_keeps_leading_and_trailing_zeros(tmp_path: Path) -> None:
+    blocks = [bytes(1 << 20), b"x", bytes(8192), b"\0" * 8191 + b"y", bytes(1 << 20)]
+    save_file(tmp_path / "file", iter(blocks), 0o444)
+    assert (tmp_path / "file").read_bytes() == b"".join(blocks)
+
+
+def test_a_database_that_is_opened_during_a_download_is_not_replaced(tmp_path: Path) -> None:
+    def blocks() -> Iterator[bytes]:
+        yield b"not even a database"
+        (tmp_path / "games.db-wal").touch()
+
+    write_folder(tmp_path, {"games.db": b"old"})
+    with pytest.raises(DestinationError, match="log of a database"):
+        save_file(tmp_path / "games.db", blocks(), 0o644)
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"games.db": b"old", "games.db-wal": b""}
 
 
 def database(path: Path, journal: str, games: int = 2000) -> sqlite3.Connection:

@@ -19,7 +19,7 @@ from deploy import bundle
 from tests.support.paths import ROOT
 
 PROJECT = tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]
-SOURCES = sorted((ROOT / "client/spore").rglob("*.py"))
+SOURCES = sorted([*ROOT.glob("client/spore/*.py"), *ROOT.glob("client/spore/*/*.py")])
 # What is imported only where it is there, by the hook that is for it, or by type checkers.
 OPTIONAL = {
     "getting.py": {"blake3"},
@@ -41,14 +41,14 @@ def run(*command: object, cwd: Path | None = None) -> str:
 def test_a_module_is_python_3_9_and_needs_the_standard_library_alone(path: Path) -> None:
     nodes = list(ast.walk(ast.parse(path.read_text(), feature_version=(3, 9))))
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
-    names += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
+    names += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom) and not node.level]
     foreign = {name.partition(".")[0] for name in names} - {*sys.stdlib_module_names, "spore"}
     assert foreign == OPTIONAL.get(path.name, set())
 
 
 def test_pip_installs_it_from_git_under_one_name_and_its_import_loads_nothing(tmp_path: Path) -> None:
     repository, site = tmp_path / "repository", tmp_path / "site"
-    for part in ("client", "storage/archive", "node/ipc", "node/ingest"):
+    for part in ("client", "storage/portable", "node/ipc", "node/ingest"):
         unwanted = shutil.ignore_patterns("__pycache__", "build", "*.egg-info")
         shutil.copytree(ROOT / part, repository / part, symlinks=True, ignore=unwanted)
     shutil.copy(ROOT / "LICENSE", repository)
@@ -86,7 +86,13 @@ def test_the_bundle_has_its_wheel_and_the_agent_does_not_get_it(
         required = archive.extractfile("requirements.txt")
         assert wheel is not None
         assert required is not None
-        assert zipfile.ZipFile(wheel).read("spore/headers.py") == (ROOT / "storage/archive/headers.py").read_bytes()
+        client = zipfile.ZipFile(wheel)
+        for path in SOURCES:
+            assert client.read(str(path.relative_to(ROOT / "client"))) == path.read_bytes()
+        (member,) = [name for name in archive.getnames() if name.startswith("wheels/spore_agent")]
+        agent = set(zipfile.ZipFile(archive.extractfile(member) or "").namelist())
+        assert {str(path.relative_to(ROOT)) for path in ROOT.glob("storage/portable/*.py")} <= agent
+        assert agent.isdisjoint(client.namelist())  # both can be installed in one environment
         assert b"spore-client" not in required.read()
 
 

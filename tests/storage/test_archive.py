@@ -12,10 +12,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from protocol.chunks import CHUNK_BYTES
-from storage.archive import headers
-from storage.archive.headers import BLOCK, Entry, header
 from storage.archive.layout import ALIGNED_BYTES, InvalidListingError, Layout, Listing, read_listing
 from storage.archive.tree import read_tree
+from storage.portable import headers
+from storage.portable.headers import BLOCK, Entry, header
 from tests.support.folders import write_folder
 
 NAMES = st.text(st.characters(blacklist_categories=("Cs",), blacklist_characters="/\0"), min_size=1, max_size=60)

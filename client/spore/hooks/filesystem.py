@@ -59,13 +59,13 @@ class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
 
         def work(agent: Connection) -> None:
             incoming = Incoming(agent, path)
-            if incoming.facts.get("folder"):
+            if incoming.header.get("folder"):
                 raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
             file.seek(0)
             file.truncate()
             file.writelines(incoming.blocks())
             file.seek(0)
-            file.size = incoming.facts["size"]  # type: ignore[attr-defined]  # as fsspec's own files have it
+            file.size = incoming.header["size"]  # type: ignore[attr-defined]  # as fsspec's own files have it
 
         file = tempfile.TemporaryFile(prefix="spore-")  # noqa: SIM115 - its user closes it
         try:

@@ -10,7 +10,6 @@ log as after a crash, in a place of our own.
 from __future__ import annotations
 
 import os
-import shutil
 import sqlite3
 import time
 from collections.abc import Callable
@@ -29,10 +28,10 @@ from node.ingest.sqlite.snapshot import (
     state_of,
 )
 from protocol.errors import Code
+from storage.portable.sqlite_files import DatabaseFiles, remove_database
 
 QUIET_SECONDS = 120.0  # NFS clients keep what they know of a file for at most a minute
 LOCAL_QUIET_SECONDS = 1.0  # well above the tick of the clock that stamps files
-SUFFIXES = ("", "-wal", "-journal")  # the shared memory holds nothing that the log does not
 
 
 class InUseElsewhereError(SnapshotError):
@@ -71,37 +70,22 @@ def copy_quiet(
     """As `snapshot_database`, without opening `source`. `draft` is where its files are copied to on the way, and is
     gone afterwards. Raises InUseElsewhereError unless all of them are old enough."""
     begun_seconds, source = time.monotonic(), Path(os.path.realpath(source))
-    before = _stamps(source)
+    files = DatabaseFiles(str(source))
+    before = files.stat()
     state = state_of(source)
-    if any(time.time() - mtime_ns / 1e9 < quiet_seconds for _, _, mtime_ns in before.values()):
+    if any(time.time() - status.st_mtime < quiet_seconds for status in before.values()):
         raise InUseElsewhereError(
             f"{source} is in use, and no process of this host is known to have it open: if one on another host has, "
             "SQLite forbids to open it here; name the host that is to copy it with snapshot_host in the hosts file"
         )
     try:
-        for suffix in before:
-            shutil.copyfile(f"{source}{suffix}", f"{temp_file}{suffix}")
-        if _stamps(source) != before:
+        if not files.copy(temp_file, before):
             raise InUseElsewhereError(f"{source} changed while it was copied; it is copied once it is quiet")
         _recover(source, temp_file)
         facts = snapshot_database(temp_file, destination, stop=stop)
         return replace(facts, source=state, seconds=time.monotonic() - begun_seconds)
     finally:
-        for suffix in (*SUFFIXES, "-shm"):
-            Path(f"{temp_file}{suffix}").unlink(missing_ok=True)
-
-
-def _stamps(source: Path) -> dict[str, tuple[int, int, int]]:
-    """Inode, size and mtime of each file that there is."""
-    found = {}
-    for suffix in SUFFIXES:
-        try:
-            with open(f"{source}{suffix}", "rb") as file:  # NFS asks the server anew at each opening
-                status = os.fstat(file.fileno())
-        except FileNotFoundError:
-            continue
-        found[suffix] = (status.st_ino, status.st_size, status.st_mtime_ns)
-    return found
+        remove_database(temp_file)
 
 
 def _recover(source: Path, temp_file: Path) -> None:

@@ -1,144 +1,95 @@
-"""What `spore get` brings: a file, a folder, or all that lies below a name, under its name once it is verified."""
+"""The downloads of `spore get`. Each returns the fields to print and the path that it wrote, or raises CommandError."""
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
-from node.host.atomic_files import fsync_folder
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import plain
-from node.workflows.get.folders import beside, get_folder, unpack
-from node.workflows.get.stream import Incoming
-from node.workflows.get.untar import mode_of
+from node.workflows.get.folders import save_below, save_folder
+from node.workflows.get.incoming import Incoming
+from protocol.errors import Code, code_of
+from storage.portable.destination import save_file
+from storage.portable.errors import DamagedError, DestinationError, FileError
 
-MISSED_SECONDS = 60.0  # the fleet agrees that a machine is dead within a part of this
-AGAIN_SECONDS = 1.0
-SQLITE_HEADER = b"SQLite format 3\0"
+FAILOVER_SECONDS = 60.0  # the cluster declares a node dead well within this time
+RETRY_SECONDS = 1.0
 
 
-def fetch(asked: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
+def fetch(request: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
+    """Download one artifact to `output`, which is "-" for standard output."""
     with Client(directory) as client:
-        incoming = Incoming(client, asked)
-        target = Path(output or incoming.facts["name"].rpartition("/")[2])
-        facts = {key: incoming.facts[key] for key in ("name", "digest", "size", "blake3")}
-        if output == "-":
-            for block in incoming.blocks():
-                _write(sys.stdout.buffer, block)
-            sys.stdout.buffer.flush()
-        elif incoming.facts.get("folder"):
-            facts["files"] = unpack(incoming, target)
-        else:
-            with _beside(target) as file:
-                receive(incoming, file, target)
-    return facts, target
+        return _save(Incoming(client, request), output)
 
 
-def fetch_newest(asked: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
-    """A machine that died just now counts as a holder for some seconds more, and what it took along as the newest."""
-    until, told = time.monotonic() + MISSED_SECONDS, False
+def fetch_newest(request: dict[str, Any], output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
+    """Download the newest match of a glob, and retry while no holder delivers it.
+
+    A node that has just died counts as a holder for a few more seconds. After that, the agent picks an older match.
+    """
+    until, warned = time.monotonic() + FAILOVER_SECONDS, False
     while True:
-        try:
-            return fetch(asked, output, directory)
-        except AgentResponseError as refused:  # this one comes before the first byte
-            if " could not be fetched: " not in refused.message or time.monotonic() > until:
-                raise
-            if not told:
-                said = f"waiting until its holder is back, or known to be down: {plain(refused.message)}"
-                print(f"spore: {said}", file=sys.stderr)
-        told = True
-        time.sleep(AGAIN_SECONDS)
+        with Client(directory) as client:
+            try:
+                incoming = Incoming(client, request)
+            except AgentResponseError as error:
+                if error.code is not Code.UNAVAILABLE or time.monotonic() > until:
+                    raise
+                if not warned:
+                    notice = f"waiting until its holder is back, or known to be down: {plain(error.message)}"
+                    print(f"spore: {notice}", file=sys.stderr)
+            else:
+                return _save(incoming, output)
+        warned = True
+        time.sleep(RETRY_SECONDS)
 
 
 def fetch_below(name: str, output: str | None, directory: Path) -> tuple[dict[str, Any], Path]:
+    """Download all artifacts below `name`, which ends in "/"."""
     if output == "-":
-        raise CommandError(f"{name} is many files: -o names a new folder for them", EXIT_USAGE)
+        raise CommandError(f"{name} is many files; name a new directory for them with -o", EXIT_USAGE)
     target = Path(output or name.rstrip("/").rpartition("/")[2])
-    with Client(directory) as client:
-        return {"name": name, **get_folder(client, name, target, receive)}, target
+    with Client(directory) as client, _as_command_error(target, is_file=False):
+        return {"name": name, **save_below(client, name, target)}, target
 
 
-def receive(incoming: Incoming, file: BinaryIO, target: Path | None = None) -> None:
-    """Write the bytes as they come. Raises CommandError; the file is then worth nothing.
-
-    `target` is the path that the file will get, if that is in an existing directory.
-    """
-    database = None
-    for number, block in enumerate(incoming.blocks()):
-        if number == 0 and block.startswith(SQLITE_HEADER):
-            database = target
-            _refuse_leftover_log(database)
-        _write(file, block, hole=block == bytes(len(block)))
-    _refuse_leftover_log(database)  # a program may have opened the old database during the download
-    os.fchmod(file.fileno(), mode_of(incoming.facts["mode"]))
-
-
-def _refuse_leftover_log(database: Path | None) -> None:
-    """Raise CommandError if SQLite would apply another database's log or journal to a new file at this path."""
-    if database is None:
-        return
-    wal, journal = f"{database}-wal", f"{database}-journal"
-    leftover = wal if os.path.lexists(wal) else ""  # even an empty one may belong to a running program
-    with suppress(OSError):
-        leftover = leftover or (journal if os.path.getsize(journal) else "")
-    if leftover:
-        raise CommandError(
-            f"{database} was not written: SQLite would apply {leftover} to it, which belongs to another database; "
-            f"name a new file with -o, or stop its program and move {database.name} and {database.name}-* away",
-            EXIT_USAGE,
-        )
-
-
-def _write(file: BinaryIO, block: bytes, *, hole: bool = False) -> None:
-    try:
-        if hole:
-            file.truncate(file.seek(len(block), os.SEEK_CUR))
+def _save(incoming: Incoming, output: str | None) -> tuple[dict[str, Any], Path]:
+    header = incoming.header
+    target = Path(output or header["name"].rpartition("/")[2])
+    result = {key: header[key] for key in ("name", "digest", "size", "blake3")}
+    with _as_command_error(target, is_file=not header.get("folder")):
+        if output == "-":
+            sys.stdout.buffer.writelines(incoming.blocks())
+            sys.stdout.buffer.flush()
+        elif header.get("folder"):
+            result["files"] = save_folder(incoming, target)
         else:
-            file.write(block)
-    except BrokenPipeError:
-        raise
-    except OSError as error:
-        raise CommandError(f"the bytes cannot be written ({error.strerror}); make room, or use -o") from error
+            save_file(target, incoming.blocks(), header["mode"])
+    return result, target
 
 
 @contextmanager
-def _beside(target: Path) -> Iterator[BinaryIO]:
-    """A temporary file beside the target that takes its place, durably, if the body ends well."""
-    if target.is_dir():
-        raise CommandError(f"{target} is a folder; name the file to write with -o", EXIT_USAGE)
-    if target.exists() and not target.is_file():  # root could rename over /dev/null
-        raise CommandError(f"{target} is no regular file and is not replaced; use -o - and redirect that", EXIT_USAGE)
-    temporary = beside(target)
+def _as_command_error(target: Path, is_file: bool) -> Iterator[None]:
     try:
-        with _created(temporary, target) as file:
-            yield file
-            _finish(file, temporary, target)
-    finally:
-        with suppress(FileNotFoundError, NotADirectoryError):
-            temporary.unlink()
-
-
-def _created(temporary: Path, target: Path) -> BinaryIO:
-    try:
-        descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        yield
+    except FileError as error:
+        option = " with -o" if isinstance(error, DestinationError) else ""
+        option += ", or redirect the output of -o -" if error.code == Code.UNSUPPORTED_FILE else ""
+        exit_code = EXIT_NOT_ACHIEVED if isinstance(error, DamagedError) else EXIT_USAGE
+        raise CommandError(f"{error}{option}", exit_code, code=Code(error.code)) from error
+    except BrokenPipeError:
+        raise
     except OSError as error:
+        bad_path = is_file and error.filename and not error.filename2  # `open` failed, not a write or the rename
         raise CommandError(
-            f"{target} cannot be written ({error.strerror}); name another place with -o", EXIT_USAGE
+            f"{target} cannot be written ({error.strerror or error}); "
+            f"{'name' if bad_path else 'free disk space, or name'} another path with -o",
+            EXIT_USAGE if bad_path else EXIT_NOT_ACHIEVED,
+            code=code_of(error),
         ) from error
-    return open(descriptor, "wb")
-
-
-def _finish(file: BinaryIO, temporary: Path, target: Path) -> None:
-    try:
-        file.flush()
-        os.fsync(file.fileno())
-        temporary.rename(target)
-        fsync_folder(target.parent)
-    except OSError as error:
-        raise CommandError(f"{target} cannot be written ({error.strerror}); make room, or use -o") from error

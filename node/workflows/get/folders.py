@@ -1,87 +1,62 @@
-"""`spore get` of a folder, or of all that lies below a name: whole in a folder of its own, or not there at all."""
+"""Downloads a directory artifact, or all artifacts below a prefix, into a directory that appears atomically."""
 
 from __future__ import annotations
 
-import os
-import shutil
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from glob import escape
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import Any
 
-from node.host.atomic_files import fsync_folder
 from node.ipc.client import Client
-from node.ipc.errors import EXIT_USAGE, CommandError
-from node.workflows.get.stream import Incoming, Stream
-from node.workflows.get.untar import unpack_archive
+from node.ipc.errors import CommandError
+from node.workflows.get.incoming import Incoming
+from protocol.errors import Code
+from storage.portable.destination import new_folder, write_file
 
-Receive = Callable[[Incoming, BinaryIO], None]
+
+def save_folder(incoming: Incoming, target: Path) -> int:
+    """Extract a directory artifact while it arrives, and return the number of files."""
+    from storage.portable.extract import extract_blocks
+
+    with new_folder(target, _sync_tree) as folder:
+        return extract_blocks(incoming.blocks(), folder)
 
 
-def get_folder(client: Client, name: str, target: Path, receive: Receive) -> dict[str, Any]:
-    """Fetch the newest version of every artifact below `name`, which ends in "/"; what others wrote under these names
-    stays out. Returns how many there were, and their bytes."""
+def save_below(client: Client, prefix: str, target: Path) -> dict[str, Any]:
+    """Download the newest version of each artifact below `prefix`, except conflict copies and incomplete checkpoints.
+
+    Returns the number of files and their size.
+    """
     from protocol.names import is_incomplete
 
-    with _beside(target) as folder:
-        wanted = {  # each name once: of a file and a folder called the same, the newer one comes
+    with new_folder(target, _sync_tree) as folder:
+        names = {  # if a file and a directory share a name, the agent sends the newer one
             row["name"]
-            for row in client.rows("ls", glob=f"{escape(name)}*")
+            for row in client.rows("ls", glob=f"{escape(prefix)}*")
             if row["state"] == "live" and not row.get("set_apart_from") and not is_incomplete(row["name"])
         }
-        if not wanted:
-            raise CommandError(f"there is no artifact below {name}; `spore ls` shows what there is")
+        if not names:
+            raise CommandError(f"there is no artifact below {prefix}; `spore ls` lists them", code=Code.NOT_FOUND)
         files = size = 0
-        for each in sorted(wanted):
-            path, incoming = folder / each.removeprefix(name), Incoming(client, {"name": each})
+        for name in sorted(names):
+            path, incoming = folder / name.removeprefix(prefix), Incoming(client, {"name": name})
             path.parent.mkdir(parents=True, exist_ok=True)
-            size += incoming.facts["size"]
-            if incoming.facts.get("folder"):
-                files += unpack(incoming, path)
-                continue
-            files += 1
-            with path.open("xb") as content:
-                receive(incoming, content)
+            size += incoming.header["size"]
+            if incoming.header.get("folder"):
+                files += save_folder(incoming, path)
+            else:
+                write_file(path, incoming.blocks(), incoming.header["mode"])
+                files += 1
     return {"files": files, "size": size}
 
 
-def unpack(incoming: Incoming, target: Path) -> int:
-    """Make a folder of its archive while that comes, and return how many files it has."""
-    stream = Stream(incoming.blocks())
-    with _beside(target) as folder:
-        files = unpack_archive(cast(BinaryIO, stream), folder)
-        stream.finish()
-    return files
-
-
 def is_folder(client: Client, name: str) -> bool:
-    """Whether anything lies below a name that ends in "/". No other question can follow on this connection."""
+    """Return whether any artifact is below `name`, which ends in "/". The connection is unusable afterwards."""
     return next(client.rows("ls", glob=f"{escape(name)}*"), None) is not None
 
 
-def beside(target: Path) -> Path:
-    """A new name beside the target for what is not complete yet. At most 215 bytes, however long the other is."""
-    return target.with_name(f".{target.name[:50]}.{os.urandom(4).hex()}.part")
-
-
-@contextmanager
-def _beside(target: Path) -> Iterator[Path]:
-    """A temporary folder beside the target that takes its place, durably, if the body ends well."""
+def _sync_tree(folder: Path) -> None:
+    """Make a directory durable with one `syncfs` where that is reliable, which is faster than an fsync per file."""
     from storage.archive.tree import read_tree, sync_tree
     from storage.files import FileLayer
 
-    if target.is_symlink() or (target.exists() and not (target.is_dir() and not any(target.iterdir()))):
-        raise CommandError(f"{target} is there already; name a new folder with -o", EXIT_USAGE)
-    temporary = beside(target)
-    try:
-        temporary.mkdir()
-        yield temporary
-        sync_tree(FileLayer(), temporary, read_tree(temporary).listing)
-        temporary.rename(target)  # over an empty folder, too
-        fsync_folder(target.parent)
-    except OSError as error:
-        why = error.strerror or error
-        raise CommandError(f"{target} cannot be written ({why}); make room, or name another place with -o") from error
-    finally:
-        shutil.rmtree(temporary, ignore_errors=True)
+    sync_tree(FileLayer(), folder, read_tree(folder).listing)

@@ -19,7 +19,7 @@ from storage.blobstore.leases import OpenState, writer_of
 from storage.mounts import network_file_system
 
 
-def is_whole(descriptor: int, path: Path) -> bool:
+def is_closed(descriptor: int, path: Path) -> bool:
     """Whether an opened database is at rest: nobody has it open for writing, and nothing of it stands in a log."""
     return not has_log(os.path.realpath(path)) and writer_of(descriptor) is OpenState.NONE
 
@@ -28,7 +28,7 @@ def is_whole(descriptor: int, path: Path) -> bool:
 def snapshot(path: Path) -> Iterator[int]:
     """A descriptor of a consistent copy of a database in use, which is gone afterwards. Raises SnapshotError."""
     with TemporaryDirectory(prefix="spore-put-") as folder:
-        temp_file, copy = Path(folder, "draft"), Path(folder, "copy")
+        temp_file, copy = Path(folder, "temp"), Path(folder, "copy")
         if network_file_system(path) is None or opened_here(path):
             copy_in_use(path, temp_file, copy)
         else:
@@ -40,4 +40,4 @@ def snapshot(path: Path) -> Iterator[int]:
             os.close(descriptor)
 
 
-__all__ = ["SnapshotError", "is_whole", "snapshot"]
+__all__ = ["SnapshotError", "is_closed", "snapshot"]

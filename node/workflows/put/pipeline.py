@@ -9,18 +9,14 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from node.ipc.address import INLINE_BYTES_MAX
 from node.ipc.client import Client, request_line, response_error
 from node.ipc.errors import CommandError
-from node.workflows.put.sources import Opened, Source, SourceFailed, opened
-
-if TYPE_CHECKING:
-    from node.workflows.put.folder_source import OpenedFolder
+from node.workflows.put.sources import Opened, Source, SourceError, opened
 
 BATCH_BYTES = 128 << 10  # what is sent at once; the kernel's buffer of a UNIX socket holds about 200 KiB
 
@@ -113,52 +109,49 @@ class _Run:
         for index in range(start, len(self._sources)):
             if self._asked.ended is not None:
                 return len(self._sources)
-            source = self._sources[index]
             try:
-                with _opened(source) as found:
+                with opened(self._sources[index]) as found:
                     clean = self._send(index, found)
-            except SourceFailed as error:
+            except SourceError as error:
                 self._outcomes[index] = error
                 clean = True
             if not clean:
                 return index + 1
         return len(self._sources)
 
-    def _send(self, index: int, found: Opened | OpenedFolder) -> bool:
+    def _send(self, index: int, found: Opened) -> bool:
         """Send one file; False when it changed after its beginning was sent, so that the connection must end."""
-        if found.size <= INLINE_BYTES_MAX:
-            content = found.whole()
-            self._expect(index, found)
-            self._batch += content
-            self._tally.read_bytes += len(content)
+        self._expect(index, found)
+        if found.inline is not None:
+            self._batch += found.inline
+            self._tally.read_bytes += found.size
             if len(self._batch) >= BATCH_BYTES:
                 self._flush()
             return True
-        self._expect(index, found)
         self._flush()
         try:
             for block in found.blocks():
                 self._client.sock.sendall(block)
                 self._tally.read_bytes += len(block)
                 self._pipeline._look(self._tally)
-        except SourceFailed as error:
+        except SourceError as error:
             with self._changed:
                 self._asked.waiting.pop(index, None)
             self._outcomes[index] = error
             return False
         return True
 
-    def _expect(self, index: int, found: Opened | OpenedFolder) -> None:
-        source = found.source
+    def _expect(self, index: int, found: Opened) -> None:
+        source = self._sources[index]
         with self._changed:
             self._asked.waiting[index] = source
         self._tally.total_bytes += found.size
         header = {"kind": source.kind, "name": source.name, "size": found.size, "mode": found.mode}
         # An older agent ignores unknown meta fields, but it would refuse an unknown argument.
-        header["meta"] = f'[["mtime",{found.mtime_ns}],["source","{source.stated_path}"]]'
+        header["meta"] = f'[["mtime",{found.mtime_ns}],["source","{source.encoded_path}"]]'
         if found.snapshot:
             header["snapshot"] = True
-        if not isinstance(found, Opened):
+        if found.folder:
             header["folder"] = True
         self._batch += request_line(index, "put", header | self._pipeline._terms.arguments())
 
@@ -199,11 +192,3 @@ class _Run:
             self._outcomes[index] = response_error(line) if "error" in line else line["answer"]
             self._tally.answered += 1
             self._changed.notify()
-
-
-def _opened(source: Source) -> AbstractContextManager[Opened | OpenedFolder]:
-    if not source.is_folder:
-        return opened(source)
-    from node.workflows.put.folder_source import opened_folder
-
-    return opened_folder(source)

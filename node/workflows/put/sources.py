@@ -1,7 +1,7 @@
-"""What `spore put` reads: files and standard input, checked to hold still while they are read.
+"""Opens the sources of `spore put`: files, directories and standard input.
 
-A file that begins as an SQLite database does is sent as it is only while nobody has it open: what a program has
-committed may stand in the log beside it.
+An SQLite database is sent as it is only while no program has it open, because its log may hold committed transactions.
+Otherwise the CLI takes a snapshot. It does not leave that to the agent, which may lack the user's permissions.
 """
 
 from __future__ import annotations
@@ -9,26 +9,27 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import BinaryIO
-from urllib.parse import quote
 
 from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX
-from node.ipc.errors import EXIT_USAGE, CommandError
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
+from protocol.errors import Code, code_of
+from storage.portable.errors import DamagedError, FileError
+from storage.portable.sources import Archive, changed_error, encode_source_path, file_blocks, signature
+from storage.portable.sqlite_files import SQLITE_MAGIC
 
-READS_MAX = 3  # of a small file that changes meanwhile; a file that changes all the time is none to put
-STATED_PATH_MAX = 1_800  # characters; an agent refuses a put with more than 2,048 bytes of metadata
-DEFAULT_MODE = 0o644  # of what came through a pipe
-DATABASE_MAGIC = b"SQLite format 3\0"  # as `node.ingest.stability` has it, which takes longer to import
+READS_MAX = 3  # attempts to read a small file that keeps changing
+PIPED_MODE = 0o644
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One thing to put. `path` None is standard input, which may be the archive of a `folder`."""
+    """One thing to put. A `path` of None is standard input, which is a tar archive if `folder` is set."""
 
     path: Path | None
     kind: str
@@ -36,18 +37,12 @@ class Source:
     folder: bool = False
 
     @property
-    def is_folder(self) -> bool:
-        """Whether it is one artifact of many files. A link to a folder is not followed."""
-        return self.folder if self.path is None else self.path.is_dir() and not self.path.is_symlink()
-
-    @property
-    def stated_path(self) -> str:
-        """The absolute path, percent-encoded, for the meta field `source`; "" for standard input."""
+    def encoded_path(self) -> str:
+        """The value of the metadata field `source`, or "" for standard input."""
         if self.path is None:
             return ""
         path = self.path.absolute()
-        stated = quote(os.fsencode(_real_directory(path.parent) / path.name))
-        return stated if len(stated) <= STATED_PATH_MAX else f"...{stated[-STATED_PATH_MAX:]}"
+        return encode_source_path(_real_directory(path.parent) / path.name)
 
     def __str__(self) -> str:
         return "standard input" if self.path is None else str(self.path)
@@ -58,155 +53,137 @@ def _real_directory(directory: Path) -> Path:
     return Path(os.path.realpath(directory))
 
 
-class SourceFailed(CommandError):
-    """A file that cannot be put; the others can."""
-
-
-class SourceChanged(SourceFailed):
-    """The file changed while its bytes were on their way: what was sent is not what it holds."""
-
-    def __init__(self, source: Source) -> None:
-        super().__init__(f"{source} changed while it was read; put it once its writer is done")
+class SourceError(CommandError):
+    """One source cannot be put. The command continues with the others."""
 
 
 @dataclass(slots=True)
 class Opened:
-    """An open source: its size and mode, and its bytes. `database`: the path of one at rest, which must stay so;
-    `snapshot`: the bytes are a copy of one in use."""
+    """An open source. A small one is already read into `inline`. `blocks` raises SourceError."""
 
-    source: Source
-    descriptor: int
     size: int
     mode: int
-    _found: os.stat_result
-    database: Path | None = None
+    mtime_ns: int
+    read: Callable[[], Iterator[bytes]]
+    inline: bytes | None = None
+    folder: bool = False
     snapshot: bool = False
 
-    @property
-    def mtime_ns(self) -> int:
-        """When it was last modified."""
-        return self._found.st_mtime_ns
-
-    def whole(self) -> bytes:
-        """The content of a small file."""
-        for _ in range(READS_MAX):
-            content = self._read_all()
-            if content is not None:
-                return content
-            self._found = os.fstat(self.descriptor)
-            self.size = self._found.st_size
-            if self.size > INLINE_BYTES_MAX:
-                break
-        raise SourceChanged(self.source)
-
-    def _read_all(self) -> bytes | None:
-        content = os.pread(self.descriptor, self.size + 1, 0)
-        return content if len(content) == self.size and not self._changed() else None
-
-    def blocks(self) -> Iterator[memoryview]:
-        """The content in blocks. The last one is held back until the file is known to have stood still."""
-        buffer = bytearray(BLOCK_BYTES)
-        view = memoryview(buffer)
-        offset = 0
-        while offset < self.size:
-            count = os.preadv(self.descriptor, [view[: min(BLOCK_BYTES, self.size - offset)]], offset)
-            offset += count
-            if count == 0 or (offset == self.size and self._changed()):
-                raise SourceChanged(self.source)
-            yield view[:count]
-
-    def _changed(self) -> bool:
-        now = os.fstat(self.descriptor)
-        if (now.st_size, now.st_mtime_ns) != (self._found.st_size, self._found.st_mtime_ns):
-            return True
-        if self.database is None:
-            return False
-        from node.workflows.put.databases import is_whole
-
-        return not is_whole(self.descriptor, self.database)
+    def blocks(self) -> Iterator[bytes]:
+        try:
+            yield from self.read()
+        except (FileError, OSError) as error:
+            raise _source_error(error, EXIT_NOT_ACHIEVED) from error
 
 
 @contextmanager
 def opened(source: Source) -> Iterator[Opened]:
-    """Open a source that is no folder. Raises SourceFailed."""
-    if source.path is None:
-        with _standard_input(source) as kept:
-            yield kept
-        return
-    try:
-        # O_NONBLOCK: a named pipe must be refused, not waited for. On regular files it means nothing.
-        descriptor = os.open(source.path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-    except OSError as error:
-        raise SourceFailed(
-            f"{source} cannot be read ({error.strerror}); check its name and rights", EXIT_USAGE
-        ) from error
-    try:
-        found = os.fstat(descriptor)
-        if not stat.S_ISREG(found.st_mode):
-            raise SourceFailed(_no_file(source, found), EXIT_USAGE)
-        with _settled(source, descriptor, source.path, found) as ready:
-            yield ready
-    finally:
-        os.close(descriptor)
-
-
-@contextmanager
-def _settled(source: Source, descriptor: int, path: Path, found: os.stat_result) -> Iterator[Opened]:
-    """The file itself or, of a database that is in use, a copy of all that was committed."""
-    if os.pread(descriptor, len(DATABASE_MAGIC), 0) != DATABASE_MAGIC:
-        yield Opened(source, descriptor, found.st_size, found.st_mode & 0o777, found)
-        return
-    from node.workflows.put.databases import SnapshotError, is_whole, snapshot
-
-    if is_whole(descriptor, path):
-        yield Opened(source, descriptor, found.st_size, found.st_mode & 0o777, found, database=path)
-        return
-    with ExitStack() as copies:
+    """Open a source. A symlink to a directory is not followed. Raises SourceError."""
+    with ExitStack() as stack:
         try:
-            copy = copies.enter_context(snapshot(path))
-        except (SnapshotError, OSError) as error:
-            raise SourceFailed(f"{source} is a database in use, and cannot be copied: {error}") from error
-        made = os.fstat(copy)
-        yield Opened(source, copy, made.st_size, found.st_mode & 0o777, made, snapshot=True)
+            if source.path is None:
+                found = _open_standard_input(source, stack)
+            elif source.path.is_dir() and not source.path.is_symlink():
+                found = _open_folder(source.path)
+            else:
+                found = _open_path(source, source.path, stack)
+        except (FileError, OSError) as error:
+            raise _source_error(error, EXIT_NOT_ACHIEVED if isinstance(error, DamagedError) else EXIT_USAGE) from error
+        yield found
 
 
-def _no_file(source: Source, found: os.stat_result) -> str:
-    if stat.S_ISDIR(found.st_mode):
-        return f"{source} is a link to a folder, which is not followed; put that folder itself"
-    return f"{source} is no regular file; pipe it into `spore put - --kind KIND --name NAME`"
+def _source_error(error: FileError | OSError, exit_code: int) -> SourceError:
+    if isinstance(error, FileError):
+        return SourceError(str(error), exit_code, code=Code(error.code))
+    message = f"{error.filename or 'it'} cannot be read ({error.strerror}); check its name and permissions"
+    return SourceError(message, exit_code, code=code_of(error))
 
 
-@contextmanager
-def _standard_input(source: Source) -> Iterator[Opened]:
-    """Standard input: the file it is redirected from, or what comes through the pipe, kept in a nameless file."""
+def _open_folder(path: Path) -> Opened:
+    archive = Archive(path)
+    inline = b"".join(archive.blocks()) if archive.size <= INLINE_BYTES_MAX else None
+    return Opened(archive.size, archive.mode, archive.mtime_ns or time.time_ns(), archive.blocks, inline, folder=True)
+
+
+def _open_path(source: Source, path: Path, stack: ExitStack) -> Opened:
+    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # O_NONBLOCK: reject a named pipe without waiting for it
+    stack.callback(os.close, descriptor)
+    status = os.fstat(descriptor)
+    if stat.S_ISREG(status.st_mode):
+        return _open_file(source, descriptor, path, status, stack)
+    if stat.S_ISDIR(status.st_mode):
+        problem = "is a symlink to a directory; put that directory itself"
+    else:
+        problem = "is not a regular file; pipe it into `spore put - --kind KIND --name NAME`"
+    raise SourceError(f"{source} {problem}", EXIT_USAGE, code=Code.UNSUPPORTED_FILE)
+
+
+def _open_file(source: Source, descriptor: int, path: Path, status: os.stat_result, stack: ExitStack) -> Opened:
+    """Return the file itself or, for a database in use, a snapshot of its committed transactions."""
+    mode = status.st_mode & 0o777
+    if os.pread(descriptor, len(SQLITE_MAGIC), 0) != SQLITE_MAGIC:
+        return _content(source, descriptor, status, mode)
+    from node.workflows.put.databases import SnapshotError, is_closed, snapshot
+
+    if is_closed(descriptor, path):
+        return _content(source, descriptor, status, mode, lambda: is_closed(descriptor, path))
+    try:
+        copy = stack.enter_context(snapshot(path))
+    except (SnapshotError, OSError) as error:
+        message = f"{source} is a database in use, and cannot be copied: {error}"
+        raise SourceError(message, code=code_of(error)) from error
+    found = _content(source, copy, os.fstat(copy), mode)
+    found.snapshot = True
+    return found
+
+
+def _content(
+    source: Source, descriptor: int, status: os.stat_result, mode: int, is_valid: Callable[[], bool] = lambda: True
+) -> Opened:
+    """Prepare to stream a large file. Read a small one now, and again if it changed."""
+    for _ in range(READS_MAX):
+        read = partial(file_blocks, descriptor, signature(status), source, is_valid)
+        if status.st_size > INLINE_BYTES_MAX:
+            return Opened(status.st_size, mode, status.st_mtime_ns, read)
+        inline = os.pread(descriptor, status.st_size + 1, 0)
+        before, status = status, os.fstat(descriptor)
+        if len(inline) == status.st_size and signature(before) == signature(status) and is_valid():
+            return Opened(status.st_size, mode, status.st_mtime_ns, read, inline)
+        if status.st_size > INLINE_BYTES_MAX:
+            break
+    raise changed_error(source)
+
+
+def _open_standard_input(source: Source, stack: ExitStack) -> Opened:
+    """Open the file that standard input is redirected from, or buffer the input in the temp directory."""
     stream = sys.stdin.buffer
-    found = os.fstat(stream.fileno())
-    if stat.S_ISREG(found.st_mode) and os.lseek(stream.fileno(), 0, os.SEEK_CUR) == 0:
-        with _settled(source, stream.fileno(), _path_of(stream.fileno()), found) as ready:
-            yield ready
-        return
+    if not source.folder:
+        status = os.fstat(descriptor := stream.fileno())
+        if stat.S_ISREG(status.st_mode) and os.lseek(descriptor, 0, os.SEEK_CUR) == 0:
+            return _open_file(source, descriptor, _path_of(descriptor), status, stack)
+    import shutil
     import tempfile
 
-    with tempfile.TemporaryFile() as kept:
-        _copy(stream, kept, source)
-        found = os.fstat(kept.fileno())
-        yield Opened(source, kept.fileno(), found.st_size, DEFAULT_MODE, found)
+    from storage.portable.extract import extract_stream
+
+    try:
+        if source.folder:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="spore-put-")))
+            extract_stream(stream, folder)
+        else:
+            file = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115 - the stack closes it
+            shutil.copyfileobj(stream, file, BLOCK_BYTES)
+            file.flush()
+    except OSError as error:
+        message = f"{source} cannot be stored in the temp directory ({error.strerror}); free space there, or set TMPDIR"
+        raise SourceError(message, code=code_of(error)) from error
+    return (
+        _open_folder(folder) if source.folder else _content(source, file.fileno(), os.fstat(file.fileno()), PIPED_MODE)
+    )
 
 
 def _path_of(descriptor: int) -> Path:
-    """Where the file lies that standard input was redirected from."""
     try:
         return Path(os.readlink(f"/proc/self/fd/{descriptor}"))
     except OSError:
         return Path("/dev/stdin")
-
-
-def _copy(stream: BinaryIO, kept: BinaryIO, source: Source) -> None:
-    try:
-        while block := stream.read(BLOCK_BYTES):
-            kept.write(block)
-        kept.flush()
-    except OSError as error:
-        raise SourceFailed(
-            f"{source} cannot be kept in the temporary folder ({error.strerror}); make room there, or set TMPDIR"
-        ) from error

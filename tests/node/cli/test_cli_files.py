@@ -17,6 +17,8 @@ from node.workflows.put.sources import Source
 from protocol.chunks import digest_of
 from tests.support.command_line import (
     Agent,
+    agent_fixture,  # noqa: F401 - fixture
+    directory_fixture,  # noqa: F401 - fixture
     on_a_terminal,
     printed,
     process,
@@ -94,9 +96,9 @@ def test_files_that_cannot_be_put_are_named_and_the_others_are_put(agent: Agent)
     assert result.exit_code == 2
     assert [answer["name"] for answer in json.loads(result.stdout)] == ["model/a", "model/z"]
     assert result.stderr.splitlines() == [
-        "spore: none cannot be read (No such file or directory); check its name and rights",
-        "spore: folder is a link to a folder, which is not followed; put that folder itself",
-        "spore: pipe is no regular file; pipe it into `spore put - --kind KIND --name NAME`",
+        "spore: none cannot be read (No such file or directory); check its name and permissions",
+        "spore: folder is a symlink to a directory; put that directory itself",
+        "spore: pipe is not a regular file; pipe it into `spore put - --kind KIND --name NAME`",
     ]
 
 
@@ -233,7 +235,7 @@ def test_get_replaces_a_file_and_refuses_a_folder(agent: Agent) -> None:
         result = spore("get", name, "-o", target)
         assert (result.exit_code, result.stderr) == (
             2,
-            f"spore: {target} is a folder; name the file to write with -o\n",
+            f"spore: {target} is a directory; name the file to write with -o\n",
         )
     result = spore("get", name, "-o", "none/a")
     assert result.exit_code == 2
@@ -246,7 +248,7 @@ def test_get_never_replaces_what_is_no_regular_file(agent: Agent) -> None:
     os.mkfifo("pipe")
     result = spore("get", name, "-o", "pipe")
     assert result.exit_code == 2
-    assert result.stderr == "spore: pipe is no regular file and is not replaced; use -o - and redirect that\n"
+    assert result.stderr == "spore: pipe is not a regular file; name another file with -o, or redirect the output of -o -\n"
     assert Path("pipe").is_fifo()
 
 

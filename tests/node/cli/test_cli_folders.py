@@ -67,7 +67,7 @@ def test_a_folder_that_cannot_be_had_whole_is_not_there_at_all(agent: Agent, tro
 def test_many_files_do_not_go_to_standard_output(agent: Agent) -> None:
     saved(agent)
     result = spore("get", "model/run/step-500/", "-o", "-")
-    assert (result.exit_code, "is many files: -o names a new folder" in result.stderr) == (2, True)
+    assert (result.exit_code, "is many files; name a new directory" in result.stderr) == (2, True)
 
 
 def test_who_forgets_the_slash_is_told(agent: Agent) -> None:
@@ -166,13 +166,13 @@ def test_an_archive_is_put_as_the_folder_that_it_holds(agent: Agent) -> None:
     [
         (archive(("../a", b"1")), "does not stay in the folder"),
         (archive(("/etc/a", b"1")), "does not stay in the folder"),
-        (archive(("a", b""), type=tarfile.CHRTYPE), "is no file, folder or link"),
+        (archive(("a", b""), type=tarfile.CHRTYPE), "is not a file, directory or link"),
         (archive(("a", b""), type=tarfile.SYMTYPE, linkname="../../x"), "is a link out of the folder"),
-        (archive(("a", b"1"), ("a", b"2")), "stands twice"),
-        (archive(("a", os.urandom(100_000)))[:50_000], "is no whole tar archive"),
-        (b"no archive", "is no whole tar archive"),
-        (gzip.decompress(archive(("a", b"1"), ("b", b"2")))[:1024], "is no whole tar archive"),
-        (gzip.decompress(archive(("a", b"1")))[:1024] + b"x" * 1024, "is no whole tar archive"),
+        (archive(("a", b"1"), ("a", b"2")), "appears twice"),
+        (archive(("a", os.urandom(100_000)))[:50_000], "is not a complete tar archive"),
+        (b"no archive", "is not a complete tar archive"),
+        (gzip.decompress(archive(("a", b"1"), ("b", b"2")))[:1024], "is not a complete tar archive"),
+        (gzip.decompress(archive(("a", b"1")))[:1024] + b"x" * 1024, "is not a complete tar archive"),
         (archive(("a", b""), type=tarfile.LNKTYPE, linkname=__file__), "is a link out of the folder"),
     ],
     ids=[

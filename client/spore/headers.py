@@ -1,1 +1,0 @@
-../../storage/archive/headers.py

@@ -1,1 +1,0 @@
-../../storage/archive/link_targets.py

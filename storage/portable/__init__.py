@@ -1,0 +1,12 @@
+"""File handling that the agent, the command line and the Python client share.
+
+The client ships this package as `spore.portable` through a symlink. Its modules therefore use relative imports, run on
+Python 3.9, and need only the standard library.
+
+    headers, tar_format   the bytes of a directory artifact's archive
+    scan, link_targets    list a directory, and resolve the symlinks that lead out of it
+    sources               read a file or directory for `put`, and detect concurrent changes
+    destination, extract  verify a download for `get`, and write it atomically
+    sqlite_files          recognize and copy the files of an SQLite database
+    errors                exceptions, which the command line and the client convert to their own types
+"""

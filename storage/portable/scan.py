@@ -1,0 +1,90 @@
+"""Lists a directory tree as the entries of its archive."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable
+
+from .headers import Entry
+from .link_targets import DANGLING, LINK_OUT, WEIGHTS, LinkError, LinkTarget, resolve
+from .tar_format import stays_inside
+
+MODE_MASK = 0o777  # setuid, setgid and sticky bits are never replicated
+LEFT_OUT_MAX = 1_000  # bounds the memory for paths that cannot be archived
+NO_FILE = "is no file"
+
+Scanned = tuple[Entry, int, int]  # with inode and mtime in nanoseconds, both 0 unless the entry is a regular file
+
+
+def scan(top: str) -> tuple[list[Scanned], dict[str, str]]:
+    """Return the unsorted entries below `top`, and the reason for each path that cannot be archived.
+
+    Follows no symlink, and skips files that are deleted during the scan. Raises OSError.
+    """
+    found: list[Scanned] = []
+    left_out: dict[str, str] = {}
+    waiting = [""]
+    while waiting:
+        above = waiting.pop()
+        try:
+            count = _scan_one(top, above, found, waiting, left_out)
+            if not count and above:
+                mode = os.stat(f"{top}/{above}").st_mode & MODE_MASK
+                found.append((Entry(above[:-1], mode, 0, "folder"), 0, 0))
+        except FileNotFoundError:
+            if not above:
+                raise
+    return found, left_out
+
+
+def _scan_one(top: str, above: str, found: list[Scanned], waiting: list[str], left_out: dict[str, str]) -> int:
+    """Add the direct children of one directory and return their number. This loop runs for thousands of files."""
+    count = 0
+    with os.scandir(f"{top}/{above}") as names:
+        for name in names:
+            path, count = above + name.name, count + 1
+            if name.is_dir(follow_symlinks=False):
+                waiting.append(f"{path}/")
+                continue
+            try:
+                status = name.stat(follow_symlinks=False)
+                if stat.S_ISREG(status.st_mode):
+                    entry = Entry(path, status.st_mode & MODE_MASK, status.st_size)
+                    found.append((entry, status.st_ino, status.st_mtime_ns))
+                elif stat.S_ISLNK(status.st_mode) and stays_inside(path, target := os.readlink(name.path)):
+                    found.append((Entry(path, MODE_MASK, 0, "link", target), 0, 0))
+                elif len(left_out) < LEFT_OUT_MAX:
+                    left_out[path] = LINK_OUT if stat.S_ISLNK(status.st_mode) else NO_FILE
+            except FileNotFoundError:
+                continue
+    return count
+
+
+def resolve_links(top: str, entries: Iterable[Entry], left_out: dict[str, str]) -> dict[str, LinkTarget]:
+    """Return the targets of the symlinks that lead out of the directory, and update `left_out`.
+
+    Afterwards `left_out` has only the symlinks that cannot be followed, including dangling ones to weights.
+    """
+    linked = {}
+    for path in [path for path, why in left_out.items() if why == LINK_OUT and len(left_out) < LEFT_OUT_MAX]:
+        try:
+            linked[path] = resolve(f"{top}/{path}")
+            del left_out[path]
+        except LinkError as error:
+            left_out[path] = str(error)
+    for entry in entries:
+        if entry.type == "link" and entry.path.endswith(WEIGHTS) and not os.path.exists(f"{top}/{entry.path}"):
+            left_out[entry.path] = DANGLING
+    return linked
+
+
+def in_archive_order(found: list[Scanned], linked: dict[str, LinkTarget]) -> list[Scanned]:
+    """Return the entries, with the link targets as regular files, sorted by the bytes of their paths."""
+    found = found + [
+        (Entry(path, mode, status.st_size), status.st_ino, status.st_mtime_ns)
+        for path, (_, status, mode, _) in linked.items()
+    ]
+    if all(each[0].path.isascii() for each in found):
+        return sorted(found, key=lambda each: each[0].path)  # the same order, without encoding each path
+    return sorted(found, key=lambda each: os.fsencode(each[0].path))

@@ -1,0 +1,118 @@
+"""Reads a file or directory for `put`, and fails if it changes meanwhile.
+
+The last block is yielded only after the source was found unchanged. The agent discards an incomplete upload, so it
+never stores a mix of two versions.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from urllib.parse import quote
+
+from .errors import DamagedError, FileError
+from .headers import BLOCK, ZEROS, header, padding
+from .link_targets import LinkTarget
+from .scan import MODE_MASK, Scanned, in_archive_order, resolve_links, scan
+from .sqlite_files import SIDECARS
+from .tar_format import ENTRIES_MAX, offsets, trailer
+
+READ_BYTES = 1 << 20
+BATCH_BYTES = 256 << 10  # headers and small files are joined into blocks of about this size, to save system calls
+SOURCE_PATH_MAX = 1_800  # characters; an agent rejects a put with more than 2,048 bytes of metadata
+
+
+def encode_source_path(path: Path) -> str:
+    """Percent-encode an absolute path for the metadata field `source`, which distinguishes files of the same name."""
+    encoded = quote(os.fsencode(path))
+    return encoded if len(encoded) <= SOURCE_PATH_MAX else f"...{encoded[-SOURCE_PATH_MAX:]}"
+
+
+def changed_error(source: object) -> DamagedError:
+    return DamagedError(f"{source} changed while it was read; put it once its writer is done", "file_changing")
+
+
+def signature(status: os.stat_result) -> tuple[int, int, int]:
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+def file_blocks(
+    descriptor: int, expected: tuple[int, int, int], source: object, is_valid: Callable[[], bool] = lambda: True
+) -> Iterator[bytes]:
+    """Yield a file's content. Raises DamagedError unless it still has the `expected` signature and `is_valid()`."""
+    offset, size = 0, expected[1]
+    while offset < size:
+        block = os.pread(descriptor, min(READ_BYTES, size - offset), offset)
+        offset += len(block)
+        if not block or (offset == size and not (signature(os.fstat(descriptor)) == expected and is_valid())):
+            raise changed_error(source)
+        yield block
+
+
+class Archive:
+    """The tar archive of a directory. Raises FileError if the directory cannot be one artifact, and OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._found, self._linked, left_out = _scan(folder)
+        entries = [entry for entry, _, _ in self._found]
+        _require_complete(folder, {entry.path for entry in entries}, left_out)
+        self.mode = folder.stat().st_mode & MODE_MASK
+        times = [*(mtime_ns for _, _, mtime_ns in self._found), *(each.linked_ns for each in self._linked.values())]
+        self.mtime_ns = max(times, default=0)
+        self._begins, self._contents = offsets(entries)
+        self._trailer = trailer(entries, self.mode, self._begins[-1])
+        self.size = self._begins[-1] + len(self._trailer)
+
+    def blocks(self) -> Iterator[bytes]:
+        """Yield the archive. Raises DamagedError if anything in the directory changes, and OSError."""
+        batch, size = [], 0
+        try:
+            for piece in self._pieces():
+                batch.append(piece)
+                size += len(piece)
+                if size >= BATCH_BYTES:
+                    yield b"".join(batch)  # does not copy a single piece
+                    batch, size = [], 0
+            found, _, left_out = _scan(self._folder)
+        except (FileNotFoundError, NotADirectoryError):
+            raise changed_error(self._folder) from None
+        if found != self._found or left_out:
+            raise changed_error(self._folder)
+        yield b"".join([*batch, self._trailer])
+
+    def _pieces(self) -> Iterator[bytes]:
+        for index, (entry, inode, mtime_ns) in enumerate(self._found):
+            head = header(entry)
+            yield padding(self._contents[index] - self._begins[index] - len(head)) + head
+            if entry.size:
+                target, flags = self._linked.get(entry.path), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+                descriptor = target.open() if target else os.open(f"{self._folder}/{entry.path}", flags)
+                try:
+                    yield from file_blocks(descriptor, (inode, entry.size, mtime_ns), self._folder)
+                finally:
+                    os.close(descriptor)
+                yield ZEROS[: -entry.size % BLOCK]
+
+
+def _scan(folder: Path) -> tuple[list[Scanned], dict[str, LinkTarget], dict[str, str]]:
+    found, left_out = scan(str(folder))
+    linked = resolve_links(str(folder), (entry for entry, _, _ in found), left_out)
+    return in_archive_order(found, linked), linked, left_out
+
+
+def _require_complete(folder: Path, paths: set[str], left_out: dict[str, str]) -> None:
+    if left_out:
+        path, why = next(iter(left_out.items()))
+        others = f" (and {len(left_out) - 1} more)" if len(left_out) > 1 else ""
+        message = f"{path!r} in {folder} {why}{others}; a folder is put whole, so move it out"
+        raise FileError(message, "unsupported_file")
+    if len(paths) > ENTRIES_MAX:
+        raise FileError(f"{folder} has more than {ENTRIES_MAX:,} entries; split it", "limit_exceeded")
+    if databases := [path for path in paths if any(path + suffix in paths for suffix in SIDECARS)]:
+        raise FileError(
+            f"{min(databases)!r} in {folder} is a database in use, or a killed program left its log; end its program, "
+            "or read it once with sqlite3, or put it alone",
+            "file_in_use",
+        )
