@@ -7,11 +7,13 @@ import itertools
 import time
 from dataclasses import dataclass, field
 
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.values import Record, RecordKey
 
 LARGE_BYTES = 16 << 20  # above, an upload takes long enough to tell others of it, and has several streams itself
 ITEMS_MAX = 20_000  # some 20 MB; what finds no room is found again in the manifest
 
+QUEUED = Reason(Code.QUEUED, "it is queued for upload")
 Lane = tuple[bool, bool]  # whether somebody waits for it, and whether it is large: neither holds up the other kind
 
 
@@ -26,7 +28,7 @@ class Item:
     waiters: int = 0
     looks: int = 0
     failures: int = 0
-    why: str = ""  # it is not there yet
+    why: Reason = NO_REASON  # it is not there yet
     url: str = ""  # it is there
     replaced: bool = False  # it was deleted, or has made room for a newer version
     ticket: int = 0  # of its place in a lane; earlier ones are void

@@ -11,9 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
+from node.backup.backlog import QUEUED, Item
 from node.backup.outputs import prepare
 from node.backup.verified_cache import Ledger
 from protocol.effects import Entry, Report
+from protocol.errors import NO_REASON, Reason
 from protocol.events import BackupVerified
 from protocol.fleet import ExternalStorage
 from protocol.maintenance.recommendations import ROWS_MAX, Advice, upload
@@ -21,7 +23,6 @@ from protocol.placement.backup import key_of
 from protocol.values import OPEN_MARK, Batch, Record, State
 
 if TYPE_CHECKING:
-    from node.backup.backlog import Item
     from node.backup.uploads import Uploads
     from node.runtime.context import AgentContext
 
@@ -35,7 +36,7 @@ class Fate(NamedTuple):
     record: Record
     bucket: str
     url: str = ""
-    why: str = ""
+    why: Reason = NO_REASON
 
 
 class Buckets:
@@ -83,7 +84,7 @@ class Buckets:
         for why in (await self.astray()).values():
             self._context.report(Report("error", "external_link", why))
 
-    async def astray(self) -> dict[str, str]:
+    async def astray(self) -> dict[str, Reason]:
         """By each `link` that does not lead to its folder, why not: what a job writes there goes nowhere."""
         context, routing = self._context, self._context.fleet.routing_for(self._context.node)
         with_folders = [storage for storage in self.each if storage.folder]
@@ -179,7 +180,7 @@ async def bring(
                     left += [newest] * (newest.state is State.LIVE and newest.key not in seen)
                     seen.add(newest.key)
         if waiting:
-            why = uploads.trouble or "it waits for its turn"
+            why = uploads.trouble or QUEUED
             return fates + [Fate(record, uploads.storage.url, why=why) for record in left]
     return fates
 

@@ -9,10 +9,11 @@ from pathlib import Path
 
 from node.mirror.endpoint.access import Access
 from node.mirror.permissions import workspace_of
+from protocol.errors import NO_REASON, Reason, code_of
 from protocol.fleet import ExternalStorage, Routing
 
 
-def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: Path) -> str:
+def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: Path) -> Reason:
     """Make what is missing of both; a sentence where that cannot be done. Only an empty folder gives way to a link."""
     folder = os.path.abspath(root / storage.folder)
     link = Access(workspace_of(routing, directory), {}).spelled_out(storage.link).rstrip("/")
@@ -27,8 +28,9 @@ def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: P
             os.symlink(folder, link)
     except OSError as error:
         if not os.path.isdir(folder):
-            return f"{folder} cannot be made, whose files are to go to {storage.url}: {error.strerror}"
+            return Reason(code_of(error), f"cannot create {folder}, the directory for {storage.url}: {error.strerror}")
         first = "move it away, then " * os.path.lexists(link)
         command = shlex.join(["ln", "-s", folder, link])
-        return f"what is written in {link} does not reach {storage.url} ({error.strerror}): {first}run `{command}`"
-    return ""
+        text = f"output in {link} does not reach {storage.url} ({error.strerror}): {first}run `{command}`"
+        return Reason(code_of(error), text)
+    return NO_REASON

@@ -12,16 +12,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.backup.buckets import Buckets, bring
-from node.backup.ssh_copy import ExternalCopy, Item, Outcome, missing_programs
+from node.backup.ssh_copy import ExternalCopy, Item, Outcome
 from node.backup.uploaders import price_of
 from node.bulk.client import Job
 from node.bulk.stream import StreamBrokenError, sentence_of
 from node.config.cron import last_due, next_due
 from node.ipc.interface import JsonObject
 from node.transports.ssh import Reach, reach
-from node.transports.subprocesses import ProgramFailedError
+from node.transports.subprocesses import ProgramFailedError, lacking
 from protocol import events as e
 from protocol.effects import Report
+from protocol.errors import Code, Reason
 from protocol.fleet import LIVE, RESERVED_KIND, ExternalStorage, Host
 from protocol.names import is_folder
 from protocol.placement.backup import DONE, FAILED, RUNNING, Attempt, attempt_of, key_of, record_name, runner
@@ -77,7 +78,8 @@ class External:
         """Nodes that are there, are not excluded, last (if any does), and may use this storage."""
         context = self.context
         members = [*context.core.members.alive.values(), context.core.members.own]
-        able = [m for m in members if not m.excluded and storage in _storages_of(context, m.node)]
+        allowed = (m for m in members if storage in context.fleet.routing_for(m.node).allowed_external_storage)
+        able = [member for member in allowed if not member.excluded]
         lasting = [member for member in able if not member.ephemeral]
         return sorted(member.node for member in lasting or able)
 
@@ -116,8 +118,7 @@ class External:
         if storage.url:
             uploads = self.buckets.each.get(storage)
             return await self._copy_to_bucket(uploads, outcome) if uploads else ("the hosts file has changed", 0)
-        why = missing_programs()
-        if why:
+        if why := lacking("rsync", "ssh"):
             return why, 0
         self.job = job = Job()
         limit = self.context.core.ctx.egress_bytes_per_second
@@ -237,14 +238,15 @@ class External:
                     "next_at": int(now) if live else next_due(storage.schedule, now),
                     "runner": None if live else self.runner(storage, last_due(storage.schedule, now)),
                     "done_for": done or None,
-                    "last": _attempt_facts(attempts[-1]) if attempts else None,
+                    "last": _attempt_facts(attempts[-1], storage) if attempts else None,
                     **(uploads.facts() if uploads else {}),
                 }
             )
         return rows
 
 
-def _attempt_facts(attempt: Attempt) -> JsonObject:
+def _attempt_facts(attempt: Attempt, storage: ExternalStorage) -> JsonObject:
+    usual = Code.BUCKET_ERROR if storage.url else Code.TRANSFER_FAILED  # another node's record has only the text
     return {
         "node": attempt.node,
         "for": attempt.occurrence,
@@ -253,13 +255,9 @@ def _attempt_facts(attempt: Attempt) -> JsonObject:
         "files": attempt.files,
         "bytes": attempt.size_bytes,
         "left": attempt.left,
-        "why": attempt.why,
+        "why": Reason(getattr(attempt.why, "code", usual), attempt.why),
     }
 
 
 def _follow(outcome: Outcome, so_far: Outcome) -> None:
     outcome.files, outcome.size_bytes = so_far.files, so_far.size_bytes
-
-
-def _storages_of(context: AgentContext, node: NodeId) -> tuple[ExternalStorage, ...]:
-    return context.fleet.routing_for(node).allowed_external_storage

@@ -21,7 +21,7 @@ from blake3 import blake3
 from node.backup.ssh_index import FILE, Notes, note, remote_name, summed
 from node.bulk.client import Job
 from node.transports.ssh import ALIAS, CONFIG, RSYNC_ENVIRONMENT, Reach, configure, remote
-from node.transports.subprocesses import Program, ProgramFailedError, lacking
+from node.transports.subprocesses import Program, ProgramFailedError
 from protocol.values import Record
 
 BATCH_FILES_MAX = 200
@@ -141,7 +141,8 @@ class ExternalCopy:
         return frozenset(
             items[number].name
             for number, function, digest in HASHED.findall(said)
-            if number in items and digest == (_plain if function == "blake3" else _sha256)(items[number])
+            if number in items
+            and digest == (items[number].record.blake3.hex() if function == "blake3" else _sha256(items[number]))
         )
 
     def _remote(self, command: str, seconds: float) -> bytes:
@@ -149,14 +150,6 @@ class ExternalCopy:
             configure(self._reach, Path(folder))
             with Program(["ssh", "-F", CONFIG, ALIAS, "--", command], self._job, Path(folder)) as program:
                 return program.wait(seconds)
-
-
-def missing_programs() -> str:
-    return lacking("rsync", "ssh")
-
-
-def _plain(item: Item) -> str:
-    return item.record.blake3.hex()
 
 
 def _sha256(item: Item) -> str:

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from node.backup.backlog import Backlog, Item, Lane
+from node.backup.backlog import QUEUED, Backlog, Item, Lane
 from node.backup.objects import is_aside
 from node.backup.sending import NoBytesError, Sending
 from node.backup.uploaders import TELL_SECONDS, Company
@@ -21,6 +21,7 @@ from node.backup.verified_cache import LAST, Ledger
 from node.ipc.interface import JsonObject
 from node.objectstore.values import BucketDeniedError, BucketError, BucketUnusableError, Unavailable
 from protocol.effects import Report
+from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.events import BackupLost, BackupVerified
 from protocol.fleet import LIVE, ExternalStorage
 from protocol.names import called
@@ -56,7 +57,7 @@ class Uploads:
         self.backlog = Backlog()
         self.sending = Sending(context, storage, lambda: self._awaited > 0)
         self.company = Company(context, storage, self.sending.site)
-        self.trouble = ""
+        self.trouble = NO_REASON
         self.refuses = False  # and waiting will not help: there is no such bucket, or no right to it
         self.refused = False  # the same as of the last probe, even while the next one is awaited
         self.files = self.size_bytes = 0  # sent by this life
@@ -77,7 +78,7 @@ class Uploads:
                 for work in (*workers, *map(self.context.persist, watchers)):
                     group.create_task(work)
         finally:
-            self.trouble, self.refuses = "its entry in the hosts file has changed; ask again", True
+            self.trouble, self.refuses = Reason(Code.CANCELLED, "its hosts-file entry has changed; try again"), True
             self.backlog.clear()
             self.sending.close()
 
@@ -138,12 +139,12 @@ class Uploads:
                 if not (item.waiters or item.url) and self.has(item.record):
                     self.backlog.drop(item)
 
-    def why_not(self, item: Item) -> str:
+    def why_not(self, item: Item) -> Reason:
         """Why a version is not there yet."""
         if item.url:
-            return ""
+            return NO_REASON
         said = self.trouble or self.sending.control.trouble or item.why
-        return said or ("it is being uploaded" if item.running else "it waits for its turn")
+        return said or (Reason(Code.IN_PROGRESS, "it is being uploaded") if item.running else QUEUED)
 
     async def pages(self) -> AsyncIterator[list[Record]]:
         """All versions that the bucket takes and is not known to have. The ledger forgets on the way what is gone."""
@@ -268,12 +269,14 @@ class Uploads:
         step = backup.step(node, due, self.company.attempts, int(time.time()))
         if step is Step.LOOK:
             sending = (each.node for each in self.company.attempts.values() if due.mark in each.sending)
-            item.why = f"it is the turn of {next(sending, uploaders[0] if uploaders else node)}"
+            item.why = Reason(
+                Code.BACKUP_PENDING, f"{next(sending, uploaders[0] if uploaders else node)} will upload it"
+            )
         return step
 
     async def _send(self, item: Item, is_newest: bool) -> str:
         record = item.record
-        self._under_way[item.path], item.why = item, ""
+        self._under_way[item.path], item.why = item, NO_REASON
         try:
             self._tell()
             url = await self.sending.put(record, item.path, is_newest)
@@ -291,7 +294,7 @@ class Uploads:
         return url
 
     def _failed(self, item: Item, problem: Exception) -> float | None:
-        item.failures, item.why = item.failures + 1, str(problem)
+        item.failures, item.why = item.failures + 1, reason_of(problem)
         name, url = called(item.record.name), self.storage.url
         if isinstance(problem, Unavailable | BucketUnusableError):
             self._away(problem)
@@ -346,13 +349,13 @@ class Uploads:
     def _away(self, problem: Exception) -> None:
         if not self.trouble:
             self.context.report(Report("error", "external_failed", f"{problem}; it is tried again and again"))
-        self.trouble = str(problem)
+        self.trouble = reason_of(problem)
         self._usable.clear()
 
     def _back(self) -> None:
         if self.trouble:
             self.context.report(Report("info", "external_back", f"{self.storage.url} can be used again"))
-            self.trouble, self.refuses, self.refused = "", False, False
+            self.trouble, self.refuses, self.refused = NO_REASON, False, False
             self.backlog.wake()
             self._unsurveyed.set()
         self._usable.set()

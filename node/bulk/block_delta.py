@@ -49,9 +49,7 @@ class NoDeltaError(SporeError):
 def hints_length(size: int, first: int, count: int) -> int:
     """Bytes of the hints of `count` chunks from `first` on. Raises BadHeadError when there are no such chunks."""
     if not 0 < count <= HINTS_CHUNKS_MAX or first + count > chunk_count(size):
-        raise BadHeadError(
-            f"there are no chunks {first} to {first + count - 1}, or more than {HINTS_CHUNKS_MAX} of them"
-        )
+        raise BadHeadError(f"chunks {first} to {first + count - 1} are out of range or more than {HINTS_CHUNKS_MAX}")
     return HINT_BYTES * sum(block_count(chunk_length(size, index)) for index in range(first, first + count))
 
 
@@ -66,12 +64,8 @@ def read_runs(stream: Stream, length: int, size: int) -> list[BlockRun]:
     """The runs in a request's body. Raises BadHeadError unless they are runs of this artifact, in order, without
     overlap."""
     if length > RUNS_BYTES_MAX or length % _RUN.size or not length:
-        raise BadHeadError(
-            f"a list of block runs has {_RUN.size} bytes each and {RUNS_BYTES_MAX} at most, not {length}"
-        )
-    packed = bytearray(length)
-    stream.read_into(memoryview(packed))
-    runs = list(_RUN.iter_unpack(packed))
+        raise BadHeadError(f"block runs take {_RUN.size} bytes each and {RUNS_BYTES_MAX} in all at most, not {length}")
+    runs = list(_RUN.iter_unpack(stream.read(length)))
     reached = 0
     for first, count in runs:
         if not count or first < reached:
@@ -160,12 +154,8 @@ class Delta:
         if head.status != 200:
             raise NoDeltaError(self._connection.read_sentence(head))
         if head.length != length:
-            raise StreamBrokenError(
-                f"{self._connection.peer} announces {head.length} bytes of hints instead of {length}"
-            )
-        theirs = bytearray(length)
-        self._connection.stream.read_into(memoryview(theirs))
-        return bytes(theirs)
+            raise StreamBrokenError(f"{self._connection.peer} announces {head.length} bytes of hints, not {length}")
+        return self._connection.stream.read(length)
 
     def _older_hints(self, index: int, buffer: memoryview) -> bytes:
         """Of whole blocks: what stands behind the end of the older version equals nothing."""

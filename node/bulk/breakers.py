@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from random import Random, SystemRandom
 
+from node.bulk.stream import reason_for
 from protocol.links.breakers import Breakers, Phase
 from protocol.values import NodeId
 
@@ -46,9 +47,9 @@ class CircuitBreakers:
         with self._lock:
             self._breakers.on_success(peer, transport)
 
-    def failed(self, peer: NodeId, transport: str, why: str) -> None:
+    def failed(self, peer: NodeId, transport: str, why: Exception | str) -> None:
         with self._lock:
-            self._breakers.on_failure(peer, transport, why, self._now_ms(), self._chance)
+            self._breakers.on_failure(peer, transport, reason_for(why), self._now_ms(), self._chance)
 
     def on_sign_of_life(self, peer: NodeId) -> None:
         """A session with the peer came up: whatever was broken may be tried at once."""

@@ -125,9 +125,7 @@ class Connection:
             length = head.length
             if length > SENTENCE_BYTES_MAX:
                 raise StreamBrokenError(f"{self.peer} answered {head.status} with {length} bytes")
-            body = bytearray(length)
-            self.stream.read_into(memoryview(body))
-            return f"{self.peer}: {sentence_of(json.loads(body)['error'])}"
+            return f"{self.peer}: {sentence_of(json.loads(self.stream.read(length))['error'])}"
         except (BadHeadError, ValueError, KeyError, TypeError):
             return f"{self.peer} answered {head.status}"
 
@@ -195,7 +193,7 @@ class Connections:
         """The way to this peer works, whatever it answered."""
         self.guards.succeeded(peer, P2P_HTTP)
 
-    def failed(self, peer: NodeId, why: str) -> None:
+    def failed(self, peer: NodeId, why: Exception | str) -> None:
         self.guards.failed(peer, P2P_HTTP, why)
 
     def drop(self, connection: Connection, job: Job) -> None:

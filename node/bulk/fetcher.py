@@ -11,22 +11,21 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 
 from node.bulk.client import Avoided, Connection, Connections, Job
 from node.bulk.progress import CONNECTING, DISK, NETWORK, Meter
-from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, require
+from node.bulk.range_reader import RUN_CHUNKS, BadDataError, RunReader, SourceFailed, get_leaves, require
 from node.bulk.store import BulkBlobStore
 from node.bulk.stream import StreamBrokenError, sentence_of
 from protocol.chunks import (
     CHUNK_BYTES,
-    LIST_PAGE_CHUNKS,
     chunk_count,
     chunk_digest,
     list_matches,
     overlap,
-    split_leaves,
 )
-from protocol.values import DIGEST_BYTES, ChunkRange, Digest, NodeId, Record
+from protocol.values import ChunkRange, Digest, NodeId, Record
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError, WrongBytesError
 
@@ -70,9 +69,7 @@ class Fetcher:
             if chunk_count(self._record.size) <= 1:
                 return self._fetch_small()
             return self._fetch_large()
-        except (StoreError, OSError) as error:
-            return sentence_of(error)
-        except StreamBrokenError as error:  # cancelled
+        except (StoreError, OSError, StreamBrokenError) as error:  # the last one means that it was cancelled
             return sentence_of(error)
 
     # One source at a time
@@ -86,7 +83,8 @@ class Fetcher:
     def _get_small(self, connection: Connection) -> None:
         record = self._record
         content = memoryview(bytearray(record.size))
-        self._get(connection, f"/v1/blob/{record.digest.hex()}", self._headers, content)
+        require(connection, record, connection.get(f"/v1/blob/{record.digest.hex()}", self._headers), record.size, None)
+        connection.stream.read_into(content)
         if not list_matches(record.digest, record.size, [chunk_digest(content)] if record.size else []):
             raise WrongBytesError(f"{connection.peer} sent wrong bytes for {record.name}; they were dropped")
         self._meter.enter(DISK)
@@ -95,22 +93,16 @@ class Fetcher:
         self._meter.moved(record.size)
 
     def _get_leaves(self, connection: Connection, partial: Partial) -> None:
-        total = chunk_count(self._record.size)
-        packed = memoryview(bytearray(total * DIGEST_BYTES))
-        for first in range(0, total, LIST_PAGE_CHUNKS):
-            count = min(LIST_PAGE_CHUNKS, total - first)
-            path = f"/v1/chunks/{self._record.digest.hex()}?from={first}&count={count}"
-            self._get(connection, path, {}, packed[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES])
+        leaves = get_leaves(connection, self._record)
         try:
-            partial.set_leaves(split_leaves(bytes(packed)))
+            partial.set_leaves(leaves)
         except WrongBytesError as error:
             raise WrongBytesError(f"{connection.peer} sent a wrong chunk list: {error}") from error
 
     # Several streams at a time
 
     def _fetch_large(self) -> str:
-        partial = self._blobstore.partial(self._record)
-        try:
+        with closing(self._blobstore.partial(self._record)) as partial:
             if why := self._learn(partial):
                 return why
             self._meter.enter(DISK)
@@ -120,19 +112,14 @@ class Fetcher:
             while self._runs and self._sources and not self._disk_problem:
                 self._round(partial)
             return "" if partial.complete else self._disk_problem or self._why_not()
-        finally:
-            partial.close()
 
     def learn_list(self) -> str:
         """Fetch the chunk list alone, for bytes that come by another way; "" when it is known, else why not."""
         if chunk_count(self._record.size) <= 1:
             return ""
         try:
-            partial = self._blobstore.partial(self._record)
-            try:
+            with closing(self._blobstore.partial(self._record)) as partial:
                 return self._learn(partial)
-            finally:
-                partial.close()
         except (StoreError, OSError) as error:
             return sentence_of(error)
 
@@ -211,7 +198,7 @@ class Fetcher:
                 return True
             except (WrongBytesError, BadDataError) as error:
                 self._blame(source, sentence_of(error))
-                self._connections.failed(source, sentence_of(error))
+                self._connections.failed(source, error)
                 return False
             except (SourceFailed, Avoided) as error:
                 self._note(sentence_of(error))
@@ -222,16 +209,12 @@ class Fetcher:
                 self._job.go_on()
                 if fresh or connection is None or not connection.reused:
                     self._note(sentence_of(error))
-                    self._connections.failed(source, sentence_of(error))
+                    self._connections.failed(source, error)
                     return False
             finally:
                 if connection is not None:
                     (self._connections.give_back if kept else self._connections.drop)(connection, self._job)
         return False
-
-    def _get(self, connection: Connection, path: str, headers: dict[str, str], into: memoryview) -> None:
-        require(connection, self._record, connection.get(path, headers), len(into), None)
-        connection.stream.read_into(into)
 
     def _blame(self, source: NodeId, message: str) -> None:
         self._on_wrong_bytes(source, self._record.digest, message)

@@ -6,8 +6,8 @@ bounds raises `BadHeadError` (answer 400 and close) or breaks the stream.
 
 from __future__ import annotations
 
-import json
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 
@@ -33,9 +33,13 @@ class BadHeadError(SporeError):
 
 
 class UnsatisfiableRangeError(SporeError):
-    """A range that lies outside the artifact, or more than one range."""
+    """The requested range is outside the artifact."""
 
     code = Code.PROTOCOL_ERROR
+
+
+class MalformedRangeError(UnsatisfiableRangeError):
+    """A Range header is invalid or has several ranges. RFC 9110 lets a server ignore or reject it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,17 +84,15 @@ def read_head(stream: Stream) -> Head:
 
 
 def answer_head(status: int, headers: dict[str, str | int]) -> bytes:
-    lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", *(f"{name}: {value}" for name, value in headers.items())]
-    return "\r\n".join((*lines, "", "")).encode("latin-1")
+    return _head(f"HTTP/1.1 {status} {HTTPStatus(status).phrase}", headers)
 
 
 def request_head(method: str, path: str, headers: dict[str, str]) -> bytes:
-    lines = [f"{method} {path} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
-    return "\r\n".join((*lines, "", "")).encode("latin-1")
+    return _head(f"{method} {path} HTTP/1.1", headers)
 
 
-def json_body(content: object) -> bytes:
-    return json.dumps(content, separators=(",", ":")).encode()
+def _head(line: str, headers: Mapping[str, object]) -> bytes:
+    return "\r\n".join((line, *(f"{name}: {value}" for name, value in headers.items()), "", "")).encode("latin-1")
 
 
 def byte_range(header: str | None, size: int) -> tuple[int, int] | None:
@@ -101,8 +103,8 @@ def byte_range(header: str | None, size: int) -> tuple[int, int] | None:
     if header is None:
         return None
     match = _RANGE.fullmatch(header.replace(" ", ""))
-    if not match or not (match[1] or match[2]):
-        raise UnsatisfiableRangeError
+    if not match or not (match[1] or match[2]) or (match[1] and match[2] and int(match[2]) < int(match[1])):
+        raise MalformedRangeError
     if not match[1]:
         first, end = max(0, size - int(match[2])), size
     else:

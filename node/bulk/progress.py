@@ -12,6 +12,7 @@ import time
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from protocol.errors import Code, Reason
 from protocol.transfers.outbound import RECEIPT_MS_MAX, UPLOAD_BYTES_PER_SECOND_MIN
 
 QUEUED, CONNECTING, DISK, LIMIT, CPU = "a free thread", "connecting", "disk", "bandwidth limit", "CPU"
@@ -38,9 +39,13 @@ class Progress:
     def overdue(self) -> str:
         """Why it should be given up now, in a sentence; "" while it may go on."""
         if self.left_seconds < 0:
-            return f"not done within the {self.running_seconds:.0f} s that {self.bytes_total} bytes may take"
+            return Reason(
+                Code.TIMEOUT, f"not done within the {self.running_seconds:.0f} s limit for {self.bytes_total} bytes"
+            )
         if self.waits_for in (CONNECTING, NETWORK, LINK, PEER) and self.still_seconds > STALLED_SECONDS:
-            return f"stalled: no byte for {self.still_seconds:.0f} s, waiting for {self.waits_for}"
+            return Reason(
+                Code.TIMEOUT, f"stalled: no byte for {self.still_seconds:.0f} s, waiting for {self.waits_for}"
+            )
         return ""
 
     def message(self, name: str) -> str:

@@ -193,7 +193,7 @@ class Puller:
                 return Pulled(number, missing=missing)
             except (WrongBytesError, BadDataError) as error:
                 self._on_wrong_bytes(source, task.effect.record.digest, sentence_of(error))
-                self._connections.failed(source, sentence_of(error))
+                self._connections.failed(source, error)
                 return Pulled(number, sentence_of(error), lied=True)
             except SourceFailed as error:
                 kept = True
@@ -204,7 +204,7 @@ class Puller:
             except StreamBrokenError as error:
                 if fresh or connection is None or not connection.reused or task.job.cancelled:
                     if not task.job.cancelled:
-                        self._connections.failed(source, sentence_of(error))
+                        self._connections.failed(source, error)
                     return Pulled(number, sentence_of(error), unreached=isinstance(error, UnreachableError))
             finally:
                 if connection is not None:

@@ -99,6 +99,6 @@ class Elsewhere:
         if isinstance(problem, SourceFailed) and not isinstance(problem, BadDataError):
             self._connections.succeeded(source)
         elif not isinstance(problem, Avoided):
-            self._connections.failed(source, self._why)
+            self._connections.failed(source, problem)
         self._sources.popleft()
         self._fresh = False

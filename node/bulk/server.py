@@ -16,6 +16,7 @@ what was read is sent: a changed file ends the connection, it never becomes wron
 
 from __future__ import annotations
 
+import json
 import re
 import socket
 import threading
@@ -35,7 +36,6 @@ from node.bulk.http1 import (
     UnsatisfiableRangeError,
     answer_head,
     byte_range,
-    json_body,
     read_head,
 )
 from node.bulk.inbox import Expected, Inbox
@@ -231,10 +231,7 @@ class _Connection:
             refusal = self._server.tunnel(self._stream, head)
             return bool(refusal) and self._refuse(503, refusal, keep=False)
         if (method, path) == ("POST", GUESS_PATH) and self._server.guesses:
-            body = json_body(self._server.guesses(self._stream, head))
-            self._head(200, len(body), "application/json", keep)
-            self._stream.send(body)
-            return keep
+            return self._json(200, self._server.guesses(self._stream, head), keep)
         if method == "POST":
             push = _PUSH.fullmatch(path)
             return self._push(int(push[1]), head, keep) if push else self._refuse(404, "no such resource", keep=False)
@@ -361,10 +358,7 @@ class _Connection:
         status, answer = (relay_server.finish if done else relay_server.ask)(self._stream.peer, digest)
         if status != 200:
             return self._refuse(status, str(answer["error"]), keep=keep)
-        body = json_body(answer)
-        self._head(200, len(body), "application/json", keep)
-        self._stream.send(body)
-        return keep
+        return self._json(200, answer, keep)
 
     # What comes in
 
@@ -379,10 +373,7 @@ class _Connection:
         if not self._receive(expected, waits):
             return False
         failed = [(record.digest.hex(), why) for record, why in expected.failed[:FAILED_TOLD_MAX]]
-        body = json_body({"complete": len(expected.complete), "failed": failed})
-        self._head(200, len(body), "application/json", keep)
-        self._stream.send(body)
-        return keep
+        return self._json(200, {"complete": len(expected.complete), "failed": failed}, keep)
 
     def _receive(self, expected: Expected, waits: bool) -> bool:
         """Take the upload in; it ends as `Arrived`, once, however it ends. Whether the stream came to its end."""
@@ -421,7 +412,10 @@ class _Connection:
         self._stream.send(answer_head(status, headers))
 
     def _refuse(self, status: int, message: str, keep: bool, more: dict[str, str | int] | None = None) -> bool:
-        body = json_body({"error": message})
+        return self._json(status, {"error": message}, keep, more)
+
+    def _json(self, status: int, content: object, keep: bool, more: dict[str, str | int] | None = None) -> bool:
+        body = json.dumps(content, separators=(",", ":")).encode()
         self._head(status, len(body), "application/json", keep, more)
         self._stream.send(body)
         return keep

@@ -178,9 +178,7 @@ def _answer(connection: Connection) -> tuple[list[int], bool, bool]:
     try:
         if head.status != 200 or head.length > SENTENCE_BYTES_MAX:
             return [], False, False
-        body = bytearray(head.length)
-        connection.stream.read_into(memoryview(body))
-        answer = json.loads(body)
+        answer = json.loads(connection.stream.read(head.length))
         return [int(number) for number in answer["kept"]], bool(answer["wait"]), not head.closes
     except (BadHeadError, ValueError, KeyError, TypeError) as error:
         raise StreamBrokenError(f"{connection.peer} answered a guess in a way that is not understood") from error

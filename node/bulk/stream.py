@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from node.bulk.tls_socket import RECORD_BYTES, SENT_BYTES, TlsSocket
-from protocol.errors import Code, SporeError
+from protocol.errors import Code, Reason, SporeError, code_of
 
 PIECE_BYTES = 256 << 10  # what is sent at once, where no limit asks for less
 _BUFFER_BYTES = 64 << 10  # four TLS records: heads and small parcels are cut out of it; longer reads go past it
@@ -28,6 +28,12 @@ def sentence_of(problem: object) -> str:
     """A reason as one bounded, printable line that is never empty: an empty one would stand for success."""
     text = str(problem) or repr(problem)
     return "".join(c if c.isprintable() else " " for c in text[:SENTENCE_CHARACTERS_MAX])
+
+
+def reason_for(problem: Exception | str) -> Reason:
+    """Return `sentence_of` with the code of the exception or the `Reason`."""
+    code = getattr(problem, "code", Code.TRANSFER_FAILED) if isinstance(problem, str) else code_of(problem)
+    return Reason(code, sentence_of(problem))
 
 
 class StreamBrokenError(SporeError):
@@ -142,6 +148,11 @@ class Stream:
             view[at : at + taken] = self._buffer[self._start : self._start + taken]
             self._start += taken
             at += taken
+
+    def read(self, count: int) -> bytes:
+        content = bytearray(count)
+        self.read_into(memoryview(content))
+        return bytes(content)
 
     def arrived(self, readable: bool) -> Iterator[memoryview]:
         """All that has come, without waiting, for a caller that polls. Raises OSError, too."""

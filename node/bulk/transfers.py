@@ -204,7 +204,7 @@ class Transfers:
             raise
         except StreamBrokenError as error:
             if not task.job.cancelled:
-                self._connections.failed(effect.peer, sentence_of(error))
+                self._connections.failed(effect.peer, error)
             raise
 
     def _push(self, task: _Task, effect: Upload) -> str:

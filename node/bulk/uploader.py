@@ -45,7 +45,7 @@ def end_push(connection: Connection) -> bool:
         raise StreamBrokenError(connection.read_sentence(head))
     if head.length > _ANSWER_BYTES_MAX:
         raise StreamBrokenError(f"{connection.peer} answered with {head.length} bytes")
-    connection.stream.read_into(memoryview(bytearray(head.length)))
+    connection.stream.read(head.length)
     return not head.closes
 
 

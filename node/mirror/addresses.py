@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
+from node.mirror.errors import MirrorError
 from node.mirror.endpoint.channel import Refused
 
 if TYPE_CHECKING:
@@ -37,10 +38,10 @@ def unescaped(path: str) -> str:
 def read_address(text: str, ssh: tuple[str, ...] = ("ssh",)) -> Address:
     """Raises Refused."""
     if re.match(r"\w+://", text):
-        raise Refused(f"{text} is a bucket or a URL; only nodes and machines with SSH can be reached")
+        raise MirrorError(f"{text} is a bucket or a URL; only nodes and machines with SSH can be reached")
     if login := _LOGIN.fullmatch(text):
         host = login[2].strip("[]")
         return Address(f"{login[1]}@{host}" if login[1] else host, unescaped(login[3]), ssh)
     if nodes := _NODES.fullmatch(text):
         return Address(nodes[1].lower(), unescaped(nodes[2]))
-    raise Refused(f"{text} is no place on another machine; write NODE:PATH or USER@HOST:PATH")
+    raise MirrorError(f"{text} is no place on another machine; write NODE:PATH or USER@HOST:PATH")

@@ -19,7 +19,9 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.mirror import endpoint
 from node.mirror.addresses import Address
-from node.mirror.endpoint.channel import Broken, Channel, Refused, reason
+from node.mirror.endpoint.channel import Broken, Channel, reason
+from node.mirror.errors import MirrorError
+from protocol.errors import Code
 
 Pace = Callable[[int], int]
 # Of an option that is given twice the first counts (ssh_config(5)), so the user's own command goes before these.
@@ -62,9 +64,10 @@ def _through_agent(node: str, directory: Path, pace: Pace) -> Iterator[Channel]:
             client.ask("tunnel", node=node)
             sock = client.sock.dup()
     except CommandError as error:
-        if error.message.startswith("there is no command"):
-            raise Refused("the agent of this machine is a release without mirrors; upgrade it") from None
-        raise (Refused if error.exit_code == EXIT_USAGE else Broken)(error.message) from None
+        if error.code is Code.UNSUPPORTED_REQUEST:
+            raise MirrorError("the local agent is a release without mirrors; upgrade it", error.code) from None
+        usage = error.exit_code == EXIT_USAGE
+        raise (MirrorError(error.message, error.code) if usage else Broken(error.message)) from None
     with sock:
         yield Channel(sock.fileno(), sock.fileno(), pace)
 
@@ -85,7 +88,7 @@ def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
             where = scratch if address.pinned else None
             process = subprocess.Popen(command, stdin=far.fileno(), stdout=far.fileno(), stderr=said, cwd=where)
         except OSError as error:
-            raise Refused(f"{command[0]} cannot be run: {reason(error)}") from None
+            raise MirrorError(f"{command[0]} cannot be run: {reason(error)}", Code.PROGRAM_FAILED) from None
         far.close()
         try:
             try:
@@ -100,7 +103,9 @@ def _over_ssh(address: Address, pace: Pace) -> Iterator[Channel]:
                 process.wait()
         except Broken:
             if process.returncode == NOT_FOUND:
-                raise Refused(f"{address.host} has no python3; install Python 3.8 or later there") from None
+                raise MirrorError(
+                    f"{address.host} has no python3; install Python 3.8 or later there", Code.PROGRAM_FAILED
+                ) from None
             said.seek(0)
             if process.returncode > 0 and (lines := said.read().decode(errors="replace").strip().splitlines()):
                 raise Broken(lines[-1][:400]) from None

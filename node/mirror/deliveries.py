@@ -19,6 +19,7 @@ from node.ingest.checkpoints.frameworks import SILENT_SECONDS
 from node.ipc.interface import JsonObject
 from protocol.clock import stamp_ms
 from protocol.effects import Report
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND, Target
 from protocol.names import is_incomplete
@@ -34,6 +35,9 @@ SETTLED_INTERVALS = 2  # of gossip after the start: by then it is known who is a
 BATCH = 200  # artifacts for one courier
 PAGE = 100  # records looked at in one turn of the event loop
 EGRESS_SHARE = 2  # over SSH a courier takes at most one part in two of this node's egress
+
+
+WORKER_FAILED = Reason(Code.PROGRAM_FAILED, "the delivery worker failed; see the agent's log")
 
 
 def receipt_name(target: Target, record: Record) -> str:
@@ -66,7 +70,7 @@ class Deliveries:
             target = context.fleet.targets[name]
             due, seen = await self._due(target, kinds)
             facts.update(pending=len(due), pending_bytes=sum(record.size for record in due))
-            why = ""
+            why = NO_REASON
             for at in range(0, len(due), BATCH):
                 refusal, away = await self._send(name, target, due[at : at + BATCH])
                 why = refusal or why
@@ -105,7 +109,7 @@ class Deliveries:
         holders = {holding.node for holding in context.manifest.holdings(record.digest)}
         return context.node in holders and not any(node < context.node and members.is_alive(node) for node in holders)
 
-    async def _send(self, name: str, target: Target, records: list[Record]) -> tuple[str, bool]:
+    async def _send(self, name: str, target: Target, records: list[Record]) -> tuple[Reason, bool]:
         """Why some were not sent, and whether that concerns all."""
         from node.host.interpreter import python_running
 
@@ -124,18 +128,20 @@ class Deliveries:
             *python_running("node.workflows.delivery_worker"), stdin=pipe, stdout=pipe
         )
         assert courier.stdin and courier.stdout  # noqa: PT018 - for the type checker
-        why = ""
+        why = NO_REASON
         try:
             courier.stdin.write(json.dumps(order).encode())
             courier.stdin.close()
             async for line in courier.stdout:
                 number, refusal, kept = json.loads(line)
                 if refusal:
-                    why = sentence_of(refusal)
+                    why = Reason(
+                        Code.PEER_UNREACHABLE if number is None else Code.TRANSFER_FAILED, sentence_of(refusal)
+                    )
                 else:
                     await self._sent(name, target, records[number], kept)
             failed = bool(await courier.wait())
-            return why or "the courier failed; the agent's log says how" * failed, failed
+            return why or (WORKER_FAILED if failed else NO_REASON), failed
         finally:
             with suppress(ProcessLookupError):
                 courier.kill()

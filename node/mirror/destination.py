@@ -12,13 +12,15 @@ from typing import Any
 from node.mirror.addresses import Address
 from node.mirror.connection import this_login
 from node.mirror.endpoint.access import is_within
-from node.mirror.endpoint.channel import Broken, Channel, Refused, reason
+from node.mirror.endpoint.channel import Broken, Channel, Refused
 from node.mirror.endpoint.destination import owner_of
 from node.mirror.endpoint.sender import Manner, Outcome, Sender
 from node.mirror.endpoint.service import shape_of
 from node.mirror.endpoint.source_file import BEING_WRITTEN
 from node.mirror.endpoint.staging import DAMAGED
 from node.mirror.endpoint.tree import Tree
+from node.mirror.errors import MirrorError, mirror_reason, skip_reason
+from protocol.errors import NO_REASON, Code, Reason
 
 AGAIN_SECONDS = 0.25  # after a failure; doubled with each further one
 AGAIN_SECONDS_MAX = 5.0  # to a node that is away
@@ -39,7 +41,7 @@ class Lane:
         self.tree, self.address = tree, address
         self._typed, self._manner, self._connect = typed, manner, connect
         self.path = address.path  # as the far end has resolved it, once it has
-        self.state, self.why = "connecting", ""
+        self.state, self.why = "connecting", NO_REASON
         self.outcome = Outcome({}, {}, {})  # of all bursts together; a live mirror keeps no `changes`
         self.sender: Sender | None = None
         self.looked = threading.Event()  # the tree has been; a lane may connect before that
@@ -112,16 +114,16 @@ class Lane:
                 opened = channel.open(request | self._manner._asdict())
                 self.path = opened["path"]
                 if is_within(self.path, self.tree.path) and owner_of(self.path) == opened["owner"]:
-                    raise Refused(f"{self.path} over there is the source itself, or lies in it")
+                    raise MirrorError(f"{self.path} over there is the source itself, or lies in it")
                 self._manner = self._manner._replace(take_over=False)  # or two would take it from each other for ever
-                self.sender, self._everything, self.why = Sender(channel, self.tree, self._manner), True, ""
+                self.sender, self._everything, self.why = Sender(channel, self.tree, self._manner), True, NO_REASON
                 self.state = "connecting"
                 self.looked.wait()
                 work(self.sender)
         except (Broken, Refused, OSError) as error:
-            self.state, self.why = "refused" if isinstance(error, Refused) else "away", reason(error)
+            self.state, self.why = "refused" if isinstance(error, Refused) else "away", mirror_reason(error)
         except Exception as error:  # a fault of ours, or an answer without sense: it shows, and is tried again
-            self.state, self.why = "refused", f"this failed unexpectedly ({error!r})"
+            self.state, self.why = "refused", Reason(Code.INTERNAL_ERROR, f"this failed unexpectedly ({error!r})")
         self.sender, self._past_bytes = None, self._moved_bytes()
 
     def _follow(self, sender: Sender, tell: Callable[[Lane, Outcome | None], None]) -> None:
@@ -171,9 +173,12 @@ class Lane:
     def facts(self, named_max: int | None = NAMED_MAX) -> JsonObject:
         left, state, why = {**self.tree.left, **self.outcome.left}, self.state, self.why
         if state == "equal" and (left or self._pending):
-            state, why = "behind", next((f"{path or '.'}: {said}" for path, said in left.items()), "")
+            state, why = (
+                "behind",
+                next((skip_reason(text, f"{path or '.'}: ") for path, text in left.items()), NO_REASON),
+            )
         elif state == "equal" and not self.tree.entries:
-            state, why = "behind", "the source is empty, or all in it is ignored"
+            state, why = "behind", Reason(Code.IGNORED, "the source is empty, or all its files are ignored")
         return {
             "source": self.tree.path,
             "host": self.address.host,
@@ -192,10 +197,11 @@ class Lane:
 
 def listed(outcome: Outcome, named_max: int | None = None) -> JsonObject:
     """As `--json` has it."""
+    skipped = islice(outcome.left.items(), named_max)
     return {
         "changes": [
             {"path": path, "change": how, "size": size} for path, (how, size) in sorted(outcome.changes.items())
         ],
         "conflicts": [{"path": path, "kept": kept} for path, kept in islice(outcome.kept.items(), named_max)],
-        "left_out": [{"path": path or ".", "why": why} for path, why in islice(outcome.left.items(), named_max)],
+        "left_out": [{"path": path or ".", "why": skip_reason(text)} for path, text in skipped],
     }

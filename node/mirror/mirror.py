@@ -21,9 +21,11 @@ from node.mirror.endpoint.access import is_ours
 from node.mirror.endpoint.channel import Refused
 from node.mirror.endpoint.sender import Manner, Outcome
 from node.mirror.endpoint.tree import SIDECARS, RecentChanges, Tree
+from node.mirror.errors import MirrorError, mirror_reason
 from node.mirror.ignore_rules import Rules, is_rule
 from node.mirror.inotify import Notifications
 from node.mirror.plans import Plan
+from protocol.errors import NO_REASON, Code
 
 RECONCILE_SECONDS = 60.0
 RECONCILE_SHARE = 400  # times what a look costs passes until the next, so that an idle mirror of any size is cheap
@@ -61,7 +63,7 @@ class Source:
         self.tree.entering = self._enter
         self.lanes: dict[Address, Lane] = {}
         self.looked = threading.Event()
-        self.trouble = ""
+        self.trouble = NO_REASON
         self.notifications: Notifications | None = None
 
     def _enter(self, folder: str) -> None:
@@ -108,14 +110,14 @@ class Source:
         """What was `heard` of is offered even with the same stat: it may have been closed, or written in one tick."""
         try:
             if "" in paths and (now := os.path.realpath(self.typed)) != self.tree.path:
-                raise Refused(f"{self.typed} leads to {now} now; stop the mirror, and begin it anew with --take-over")
+                raise MirrorError(f"{self.typed} now points to {now}; stop the mirror and restart it with --take-over")
             changed = self.tree.look(paths) | {path for path in heard if path in self.tree.entries}
         except Refused as error:
-            self.trouble = str(error)
+            self.trouble = mirror_reason(error)
             return
         for lane in list(self.lanes.values()):
             lane.offer(changed, reconcile, everything=bool(self.trouble))
-        self.trouble = ""
+        self.trouble = NO_REASON
         self.looked.set()
 
 
@@ -144,7 +146,9 @@ class Mirror:
             dict.fromkeys(one for each in source.addresses for one in self._matching(each)) for source in self.sources
         ]
         if sum(map(len, wanted)) > LANES_MAX:
-            raise Refused(f"a mirror has {LANES_MAX} destinations at most; `spore broadcast` reaches any number")
+            raise MirrorError(
+                f"a mirror has {LANES_MAX} destinations at most; use `spore broadcast`", Code.LIMIT_EXCEEDED
+            )
         made = []
         for source, addresses in zip(self.sources, wanted, strict=True):
             source.tree.recent = (source.tree.recent or RecentChanges()) if len(addresses) > 1 else None

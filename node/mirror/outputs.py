@@ -15,8 +15,11 @@ from node.mirror.endpoint.destination import beside
 from node.mirror.endpoint.folder import Folder, descend
 from node.mirror.endpoint.generations import EARLIER, identity
 from node.mirror.endpoint.index import Ledger
+from protocol.errors import Code, Reason
 
-WHY = "no mirror brought it; move it below the root, or fetch it and say --ignore 'workspace/*'"
+WHY = Reason(
+    Code.NO_MATCHING_KIND, "no mirror sent it; move it under the root, or fetch it and pass --ignore 'workspace/*'"
+)
 MADE_AGAIN = ("/__pycache__", "/.git/index")
 
 WasSent = Callable[[str, os.stat_result], bool]

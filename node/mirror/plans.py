@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from node.mirror.addresses import unescaped
-from node.mirror.endpoint.channel import Refused
+from node.mirror.errors import MirrorError
+from protocol.errors import Code
 
 
 class Plan(NamedTuple):
@@ -37,7 +38,7 @@ def source_path(typed: str) -> str:
     path = local_path(typed)
     if not typed or not os.path.exists(path):
         back = "; `spore fetch` brings files from another machine" * (":" in typed.replace("\\:", "").split("/")[0])
-        raise Refused(f"there is no folder or file {typed!r} here{back}")
+        raise MirrorError(f"there is no folder or file {typed!r} here{back}", Code.FILE_MISSING)
     if not os.access(path, os.R_OK):
-        raise Refused(f"{path} cannot be read: Permission denied")
+        raise MirrorError(f"{path} cannot be read: Permission denied", Code.PERMISSION_DENIED)
     return path

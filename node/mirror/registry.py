@@ -17,9 +17,12 @@ from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
+from node.host.atomic_files import replace_file
 from node.host.interpreter import python_running
 from node.mirror.endpoint.channel import Refused
+from node.mirror.errors import MirrorError
 from node.mirror.plans import Plan
+from protocol.errors import Code, with_codes
 
 FOLDER = "mirrors"
 LOCK_TRIES, LOCK_SECONDS = 4, 0.05  # whoever only asks whether a mirror runs holds its lock for a moment
@@ -45,7 +48,9 @@ class Registered:
                 **{key: value for key, value in json.loads(self.file.read_bytes()).items() if key in Plan._fields}
             )
         except (OSError, ValueError, TypeError, AttributeError):
-            raise Refused(f"{self.file} cannot be read; `spore mirrors stop {self.name}`, and begin it anew") from None
+            raise MirrorError(
+                f"{self.file} cannot be read; run `spore mirrors stop {self.name}` and start it again"
+            ) from None
 
     def lock(self, tries: int = LOCK_TRIES) -> IO[bytes] | None:
         """Held for as long as any process has it open; None if one does."""
@@ -71,7 +76,9 @@ class Registered:
 
     def write_status(self, status: dict[str, Any]) -> None:
         with suppress(OSError):  # a full disk here is no reason to stop
-            _replace(self.file.with_suffix(".status"), status, durable=False)
+            temp_file = self.file.with_suffix(".new")  # not synced: the status is rewritten twice a second
+            temp_file.write_text(json.dumps(with_codes(status)))
+            temp_file.replace(self.file.with_suffix(".status"))
 
     def start(self, lock: IO[bytes], take_over: bool = False) -> None:
         """In the background, as nobody's child. The lock goes along."""
@@ -98,7 +105,7 @@ def register(plan: Plan) -> tuple[Registered, IO[bytes]]:
     for other in registered(*folders):
         if other.plan().pairs == plan.pairs:
             if other.is_running():
-                raise Refused(f"this mirror runs already; `spore mirrors stop {other.name}` ends it")
+                raise MirrorError(f"this mirror runs already; `spore mirrors stop {other.name}` ends it", Code.CONFLICT)
             other.remove()
     word = re.sub(r"[^\w-]+", "-", Path(next(iter(plan.pairs))).name)[:40].strip("-") or "mirror"
     taken, numbers = {other.name for other in registered(*folders)}, count(2)
@@ -106,7 +113,7 @@ def register(plan: Plan) -> tuple[Registered, IO[bytes]]:
     while made.name in taken or (lock := made.lock()) is None:
         made = Registered(folders[0] / f"{word}-{next(numbers)}.json")
     made.remove()
-    _replace(made.file, plan._asdict(), durable=True)
+    replace_file(made.file, json.dumps(plan._asdict()).encode())
     return made, lock
 
 
@@ -116,12 +123,3 @@ def resume_all(directory: Path) -> None:
         with suppress(Refused, OSError):  # `spore mirrors` shows it as not running
             if mirror.file.stat().st_uid == os.geteuid() and mirror.plan().background and (lock := mirror.lock()):
                 mirror.start(lock)
-
-
-def _replace(file: Path, content: dict[str, Any], durable: bool) -> None:
-    with file.with_suffix(".new").open("w") as temp_file:
-        json.dump(content, temp_file)
-        temp_file.flush()
-        if durable:
-            os.fsync(temp_file.fileno())
-    os.replace(temp_file.name, file)

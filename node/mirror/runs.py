@@ -15,10 +15,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.ingest.checkpoints.formats import log_records
-from node.mirror.endpoint.channel import Refused
 from node.mirror.endpoint.folder import joined
 from node.mirror.endpoint.tree import Tree
+from node.mirror.errors import MirrorError
 from node.mirror.plans import local_path
+from protocol.replication.series import WHOLE_SHARE
 
 SWEEPS, WANDB = "sweeps/outputs", "wandb"
 RUN = re.compile(r"(?:offline-)?run-\d{8}_\d{6}-.+")
@@ -47,7 +48,7 @@ def loads_of(words: Sequence[str], project: Path) -> dict[Load, set[str]]:
         found = [] if "/" in word or word in ("", ".", "..") else list(_sweep(word, project))
         path = Path(local_path(word))
         if found and path.exists() and path.resolve() != found[0][0].resolve():
-            raise Refused(
+            raise MirrorError(
                 f"{word!r} is a sweep and a path here; write ./{word} for the path, or move it to send the sweep"
             )
         if not found and word and path.exists():
@@ -55,12 +56,12 @@ def loads_of(words: Sequence[str], project: Path) -> dict[Load, set[str]]:
             there = path.parent.relative_to(project).as_posix() if inside else ""
             found = [(path, WANDB if RUN.fullmatch(path.resolve().name) else there, False)]
         if not found:
-            raise Refused(
+            raise MirrorError(
                 f"{word!r} is no path, no sweep in {project / SWEEPS}, and the group of no run in {project / WANDB}"
             )
         for path, there, is_metadata in found:
             if (other := taken.setdefault((there, path.resolve().name), path.resolve())) != path.resolve():
-                raise Refused(f"{other} and {path} would be one folder over there; send them to different places")
+                raise MirrorError(f"{other} and {path} would be one folder over there; send them to different places")
             loads.setdefault(Load(path.resolve().parent, there, is_metadata), set()).add(path.resolve().name)
     return loads
 
@@ -141,7 +142,7 @@ def outgrown(names: Iterable[str], series: re.Pattern[str], size_of: Callable[[s
         largest = -1
         for _, name in sorted(each, reverse=True):
             size = size_of(name)
-            if 2 * largest >= size:
+            if WHOLE_SHARE * largest >= size:
                 older.add(name)
             else:
                 largest = size

@@ -9,9 +9,10 @@ from typing import NamedTuple
 
 from node.config import HOSTS_FILE_NAME, ConfigError, load_fleet
 from node.mirror.addresses import Address, read_address
-from node.mirror.endpoint.channel import Refused
+from node.mirror.errors import MirrorError
 from node.mirror.task_files import documents, flag, number, section
 from node.transports.ssh import reach
+from protocol.errors import Code
 from protocol.fleet import Host, Target
 
 HSM_FILES = (".hsm/sync_config.yaml", "sweeps/sync_config.yaml")
@@ -45,7 +46,7 @@ def recipient_of(name: str, target: Target, directory: Path, command: tuple[str,
         try:
             pinned = reach(Host(name, ssh=ssh), directory.absolute())
         except ValueError as error:
-            raise Refused(f"the target {name} cannot be reached: {error}") from None
+            raise MirrorError(f"the target {name} cannot be reached: {error}", Code.INVALID_CONFIG) from None
         return Recipient(name, Address(login, target.path, command, pinned), target.paths)
     port = ("-p", str(ssh.port)) if ssh.port != 22 else ()
     key = ("-i", str(directory / Path(ssh.key).expanduser())) if ssh.key else ()
@@ -60,21 +61,21 @@ def recipients(names: Sequence[str], directory: Path, project: Path, ssh: tuple[
     try:
         fleets = load_fleet(directory).targets if os.path.exists(directory / HOSTS_FILE_NAME) else {}
     except ConfigError as error:
-        raise Refused(str(error)) from None
+        raise MirrorError(str(error), error.code) from None
     found = []
     for typed in dict.fromkeys(names or [str(hsm.get("default_target") or "")]):
         name = typed.strip().lower()
         if ":" in typed:
             found.append(Recipient(typed, read_address(typed, ssh), {}))
             if found[-1].address.is_glob:
-                raise Refused(f"{typed} may be several nodes; name each with a --to of its own")
+                raise MirrorError(f"{typed} may be several nodes; name each with a --to of its own")
         elif file and name in own:
             found.append(_of_hsm(name, own[name], file, ssh))
         elif name in fleets:
             found.append(recipient_of(name, fleets[name], directory, ssh))
         else:
             known = ", ".join(sorted({*own, *fleets})) or "none; add `targets` to the hosts file"
-            raise Refused(f"{f'there is no target {typed}' if typed else 'say --to TARGET'}; known are {known}")
+            raise MirrorError(f"{f'there is no target {typed}' if typed else 'say --to TARGET'}; known are {known}")
     return found
 
 
@@ -83,7 +84,7 @@ def _of_hsm(name: str, content: object, file: Path, ssh: tuple[str, ...]) -> Rec
     paths = {key: str(path).strip() for key, path in section(entry.get("paths"), f"{file}, paths").items() if path}
     options = section(entry.get("options"), f"{file}, options")
     if not (entry.get("host") and "sweeps" in paths and "wandb" in paths):
-        raise Refused(f"{file}: the target {name} needs `host`, and `sweeps` and `wandb` under `paths`")
+        raise MirrorError(f"{file}: the target {name} needs `host`, and `sweeps` and `wandb` under `paths`")
     root = paths.pop("project_root", os.path.dirname(paths["sweeps"].rstrip("/")))
     address = read_address(f"{str(entry.get('user') or '').strip()}@{str(entry['host']).strip()}:{root}", ssh)
     metadata, runs, latest = (

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from node.config import foreign_documents
+from node.mirror.errors import MirrorError
 from node.mirror.endpoint.channel import Refused, reason
 from node.mirror.plans import Plan, source_path
 from node.objectstore.locations import is_url, read_location
@@ -34,19 +35,19 @@ def documents(file: Path) -> list[dict[str, Any]]:
     try:
         return [section(each, str(file)) for each in foreign_documents(file)]
     except (OSError, ValueError) as error:
-        raise Refused(f"{file} cannot be read: {reason(error)}") from None
+        raise MirrorError(f"{file} cannot be read: {reason(error)}") from None
 
 
 def section(content: object, where: str, lower: bool = True) -> dict[str, Any]:
     if not isinstance(content, dict | None):
-        raise Refused(f"{where}: `key: value` lines belong here")
+        raise MirrorError(f"{where}: `key: value` lines belong here")
     return {str(key).strip().lower() if lower else str(key): value for key, value in (content or {}).items()}
 
 
 def number(settings: dict[str, Any], key: str, file: Path, default: float = 0) -> float:
     text = str(default if settings.get(key) is None else settings[key]).strip()
     if not re.fullmatch(r"\d{1,12}(\.\d+)?", text):
-        raise Refused(f"{file}: {key} must be a plain number, and is {text[:40]!r}")
+        raise MirrorError(f"{file}: {key} must be a plain number, and is {text[:40]!r}")
     return float(text)
 
 
@@ -54,7 +55,7 @@ def flag(settings: dict[str, Any], key: str, file: Path) -> bool:
     """True unless stated."""
     text = str(settings.get(key, True)).strip().lower()
     if text not in ("true", "yes", "on", "1", "false", "no", "off", "0"):
-        raise Refused(f"{file}: {key} must be true or false, and is {text[:40]!r}")
+        raise MirrorError(f"{file}: {key} must be true or false, and is {text[:40]!r}")
     return text in ("true", "yes", "on", "1")
 
 
@@ -64,7 +65,7 @@ def sky_pairs(
     """The pairs of a plan, and a sentence for each mount that is left out. `from_bucket`: `BucketMounts.source`."""
     mounts = _mounts(file)
     if not mounts:
-        raise Refused(f"{file} has no `workdir` and no `file_mounts`")
+        raise MirrorError(f"{file} has no `workdir` and no `file_mounts`")
     pairs: dict[str, list[str]] = {}
     left = []
     for there, here in mounts.items():
@@ -80,7 +81,7 @@ def sky_pairs(
             source = source_path(path).rstrip("/")
             pairs.setdefault(source + "/" * os.path.isdir(source), []).extend(f"{host}:{place}" for host in hosts)
     if left and len(left) == len(mounts):
-        raise Refused(f"nothing of {file} can be mirrored; {left[0]}")
+        raise MirrorError(f"nothing of {file} can be mirrored; {left[0]}")
     return pairs, left
 
 
@@ -92,7 +93,7 @@ def _mounts(file: Path) -> dict[str, str | BucketMount | None]:
         for there, here in (stated | section(task.get("file_mounts"), f"{file}, file_mounts", lower=False)).items():
             source = read_mount(here, partial(_filled, task=task), f"{file}, {there}")
             if mounts.setdefault(_filled(there, task), source) != source:
-                raise Refused(f"{file} has tasks with different sources for {there}; put one into a file of its own")
+                raise MirrorError(f"{file} has tasks with different sources for {there}; put one into a file of its own")
     return mounts
 
 
@@ -108,9 +109,9 @@ def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:
     for key in ("plugins_config", "rsync"):
         settings = section(settings.get(key, settings), f"{file}, {key}")
     if not settings.keys() & {"enabled", "allowed_paths", *OSMO_LIMITS, *OSMO_TIMES}:
-        raise Refused(f"{file} has none of OSMO's rsync settings, such as daemon_debounce_delay")
+        raise MirrorError(f"{file} has none of OSMO's rsync settings, such as daemon_debounce_delay")
     if not flag(settings, "enabled", file):
-        raise Refused(f"{file} says `enabled: false`; change that, or leave --osmo out")
+        raise MirrorError(f"{file} says `enabled: false`; change that, or leave --osmo out")
     stated: dict[str, Any] = {ours: number(settings, key, file) for key, ours in OSMO_TIMES.items() if key in settings}
     limit = min(filter(None, (int(number(settings, key, file)) for key in OSMO_LIMITS)), default=None)
     pairs = {source: [OSMO_WORKSPACE.sub("~", text, 1) for text in texts] for source, texts in plan.pairs.items()}
@@ -142,7 +143,7 @@ def read_mount(said: object, filled: Callable[[str], str], where: str) -> str | 
     if isinstance(entry.get("source"), list) or (store and store.lower() not in SCHEME_OF_STORE):
         return None
     if mode and mode.upper() not in MODES:
-        raise Refused(f"{where}: the mode is one of {', '.join(MODES)}, not {mode[:40]!r}")
+        raise MirrorError(f"{where}: the mode is one of {', '.join(MODES)}, not {mode[:40]!r}")
     if is_url(source):
         with suppress(ValueError):
             return BucketMount(str(read_location(source)), mode.upper() or MODES[0])

@@ -24,10 +24,11 @@ from urllib.parse import quote, unquote
 
 from node.bulk.client import Job
 from node.bulk.http1 import MIRROR_PATH, Head, answer_head
-from node.bulk.stream import PIECE_BYTES, Stream, StreamBrokenError, sentence_of
+from node.bulk.stream import PIECE_BYTES, Stream, StreamBrokenError, reason_for, sentence_of
 from node.ipc.address import peer_user, user_name
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.effects import Report
+from protocol.errors import Code
 from protocol.events import Declare
 from protocol.fleet import RESERVED_KIND
 
@@ -62,7 +63,8 @@ class Tunnels:
         context, members = self._context, self._context.core.members
         asker = {USER: quote(user_name(peer_user(sock))), GUEST: str(int(guest))}
         if node not in (context.node, *context.fleet.hosts, *members.peers):
-            raise ApiError(f"no node {node} is known here (see `spore peers`); over SSH it is USER@{node}", EXIT_USAGE)
+            message = f"no node {node} is known here (see `spore peers`); for SSH, write USER@{node}"
+            raise ApiError(message, EXIT_USAGE, code=Code.UNKNOWN_NODE)
         if guest and node in (context.node, *context.fleet.nfs_members(context.node), *members.root_peers()):
             raise ApiError(f"the files of {node} are on this machine; copy them with your own rights", EXIT_USAGE)
         if node != context.node and not context.address_of(node):
@@ -70,7 +72,7 @@ class Tunnels:
                 await self._call(node, asker, sock)
             return
         if not self._opened.acquire(blocking=False):
-            raise ApiError(f"this node carries {OPENED_MAX} mirrors already")
+            raise ApiError(f"this node already has {OPENED_MAX} mirror tunnels open", code=Code.LIMIT_EXCEEDED)
         standing: Future[None] = Future()
         standing.set_running_or_notify_cancel()
         _in_thread(self._lead, node, asker, sock.dup(), standing)
@@ -87,7 +89,7 @@ class Tunnels:
                     standing.set_result(None)
                     self._carry(stream, sock)
         except (ApiError, StreamBrokenError, OSError) as error:
-            standing.set_exception(error if isinstance(error, ApiError) else ApiError(sentence_of(error)))
+            standing.set_exception(error if isinstance(error, ApiError) else ApiError(reason_for(error)))
         finally:
             self._opened.release()
 
@@ -97,9 +99,9 @@ class Tunnels:
             connection.send_request("POST", MIRROR_PATH, headers)
             head = connection.read_answer(connection.stream.patience.stall_seconds)
             if head.status == 404:
-                raise ApiError(f"{node} runs a release of spore without mirrors; upgrade it", EXIT_USAGE)
+                raise ApiError(f"{node} runs a release without mirrors; upgrade it", EXIT_USAGE, code=Code.PEER_TOO_OLD)
             if head.status != 200:
-                raise ApiError(connection.read_sentence(head))
+                raise ApiError(connection.read_sentence(head), code=Code.PEER_REJECTED)
         except BaseException:
             connection.stream.close()
             raise
@@ -108,7 +110,7 @@ class Tunnels:
     async def _call(self, node: str, asker: dict[str, str], sock: socket.socket) -> None:
         context = self._context
         if not context.core.members.is_alive(node):
-            raise ApiError(f"{node} is away")
+            raise ApiError(f"{node} is down", code=Code.PEER_UNREACHABLE)
         if not context.core.members.own.address:
             raise ApiError(f"neither {context.node} nor {node} has an address that the other could dial", EXIT_USAGE)
         word, answered = os.urandom(8).hex(), Future[None]()
@@ -118,7 +120,8 @@ class Tunnels:
         try:
             await asyncio.wait_for(asyncio.wrap_future(answered), CALL_SECONDS)
         except TimeoutError:
-            raise ApiError(f"{node} did not call back: it is away, or runs a release without mirrors") from None
+            message = f"{node} did not call back: it is down, or runs a release without mirrors"
+            raise ApiError(message, code=Code.PEER_UNREACHABLE) from None
         finally:
             if unanswered := self._calls.pop((node, word), None):
                 unanswered[0].close()

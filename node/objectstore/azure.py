@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import base64
 import binascii
-import hashlib
 from collections.abc import Mapping
 from email.utils import formatdate
 from urllib.parse import quote, unquote
 from xml.etree.ElementTree import Element
 
 from node.objectstore.bucket import LABEL_BYTES, MD5, Bucket, Part, document_of, hex_of, vouched
+from node.objectstore.comparison import summed
 from node.objectstore.session import Body, Request, seconds_of
 from node.objectstore.signatures import sign_shared_key
 from node.objectstore.values import BucketDeniedError, BucketError, Info, Missing, Replaces
@@ -104,11 +104,10 @@ class Azure(Bucket):
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
     ) -> None:
-        md5s = b"".join(_decoded(part.tag)[LABEL_BYTES + NUMBER_BYTES :] for part in parts)
-        summed = f"{hashlib.md5(md5s, usedforsecurity=False).hexdigest()}-{len(parts)}"
+        md5 = summed([_decoded(part.tag)[LABEL_BYTES + NUMBER_BYTES :] for part in parts])
         rows = "".join(f"<Latest>{part.tag}</Latest>" for part in parts)
         body = document_of(f'<?xml version="1.0" encoding="utf-8"?><BlockList>{rows}</BlockList>')
-        headers = self._metadata({**metadata, MD5: summed}) | self._condition(replaces)
+        headers = self._metadata({**metadata, MD5: md5}) | self._condition(replaces)
         self._ask("PUT", key, {"comp": "blocklist"}, headers | {"content-type": "application/xml"}, body)
 
     def drop_uploads(self, key: str) -> None:

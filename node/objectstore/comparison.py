@@ -9,18 +9,8 @@ from node.objectstore.session import PIECE_BYTES, Body
 from node.objectstore.uploads import VERSION, part_bytes
 from node.objectstore.values import Info, Source
 
-USUAL_PART_MIB = (
-    8,
-    5,
-    16,
-    50,
-    64,
-    100,
-    15,
-    10,
-    32,
-    128,
-)  # that other tools cut by; only those of the right count are read
+# The part sizes of other tools. Only the sizes that give the object's part count are tried.
+USUAL_PART_MIB = (8, 5, 16, 50, 64, 100, 15, 10, 32, 128)
 
 
 def is_same(bucket: Bucket, listed: Info, source: Source, version: str) -> bool:

@@ -151,7 +151,7 @@ class S3(Bucket):
         try:
             self._document(self._ask("POST", key, {"uploadId": upload}, headers, body), "Complete")
         except Unavailable as error:
-            if "ConditionalRequestConflict" in str(error):  # such an upload has to be begun anew
+            if error.store_code == "ConditionalRequestConflict":  # such an upload has to be begun anew
                 self._ask("DELETE", key, {"uploadId": upload})
             raise
 

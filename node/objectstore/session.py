@@ -33,6 +33,7 @@ from node.objectstore.values import (
     Source,
     Unavailable,
 )
+from protocol.errors import NO_REASON, Code, Reason
 
 PIECE_BYTES = 1 << 20  # read, hashed and sent at once: it stays in the processor's cache
 ANSWER_BYTES_MAX = 32 << 20  # 5,000 names of 1 KiB, escaped, with their properties
@@ -154,21 +155,20 @@ class Session:
     def ask(self, request: Request) -> Answer:
         """A good answer. Raises BucketError, and what the request's source or `receive` raises."""
         control, failing_since, failures, mendings, damages = self._control, 0.0, 0, 0, 0
+        bucket = self._dialect.named("")
         while True:
-            skew_seconds, asked_seconds, headers = self._skew_seconds, 0.0, request.headers
+            skew_seconds, asked_seconds, headers, store_code = self._skew_seconds, 0.0, request.headers, ""
             try:
                 answer = self._attempt(request)
             except _CallersFault as fault:
                 raise fault.args[0] from None
             except ssl.SSLCertVerificationError as error:
-                raise BucketUnusableError(
-                    f"{self._dialect.named('')}: its server is not trusted: {error.verify_message}"
-                ) from None
+                raise BucketUnusableError(f"{bucket}: its server is not trusted: {error.verify_message}") from None
             except (OSError, HTTPException, Unavailable) as error:
                 why = str(getattr(error, "strerror", "") or error) or type(error).__name__
             else:
                 if answer.is_good:
-                    control.trouble = ""
+                    control.trouble = NO_REASON
                     return answer
                 if mendings < MENDINGS_MAX and (self._set_clock(answer, skew_seconds) or self._dialect.mend(answer)):
                     mendings += 1
@@ -177,15 +177,21 @@ class Session:
                 damages += answer.code in DAMAGE_CODES
                 if not _passes(answer) or damages >= DAMAGES_MAX:
                     raise self._refusal(request, answer)
-                why, asked_seconds = _said(answer), _number(answer.headers.get("retry-after", ""))
+                why, store_code, asked_seconds = (
+                    _said(answer),
+                    answer.code,
+                    _number(answer.headers.get("retry-after", "")),
+                )
             control.check()
             if not failures or request.headers is not headers:  # a download that has moved on begins anew
                 failing_since, failures = time.monotonic(), 0
             failures += 1
             left_seconds = failing_since + control.patience_seconds - time.monotonic()
-            control.trouble = _printable(f"{self._dialect.named('')} is not available: {why}")
+            control.trouble = Reason(Code.BUCKET_UNAVAILABLE, _printable(f"{bucket} is not available: {why}"))
             if left_seconds <= 0:
-                raise Unavailable(f"{control.trouble} (tried {failures} times)")
+                failure = Unavailable(f"{control.trouble} (tried {failures} times)")
+                failure.store_code = store_code
+                raise failure
             control.count(retries=1)
             pause_seconds = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(failures, 16)) * random.uniform(0.5, 1)
             control.stopped.wait(min(left_seconds, max(asked_seconds, pause_seconds)))

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 
-from protocol.errors import Code, SporeError
+from protocol.errors import NO_REASON, Code, SporeError
 
 PATIENCE_SECONDS = 60.0  # of trying again without success: a store's restart fits, and a wrong endpoint is told soon
 ANYTHING: Final = "anything"
@@ -45,6 +45,7 @@ class Unavailable(BucketError):
     """The store did not answer, or asked for patience, for as long as it was tried. Later it may work."""
 
     code = Code.BUCKET_UNAVAILABLE
+    store_code = ""  # the error code in the last response, such as `SlowDown`
 
 
 class Stopped(BucketError):
@@ -114,7 +115,7 @@ class Control:
         self.pace = pace
         self.patience_seconds = patience_seconds
         self.sent_bytes = self.received_bytes = self.retries = 0  # of objects' contents, with what went twice
-        self.trouble = ""  # why the last request is being tried again; empty once one has succeeded
+        self.trouble = NO_REASON  # why the last request is being tried again; empty once one has succeeded
         self.stopped = threading.Event()
         self._lock = threading.Lock()
         self._cuts: set[Callable[[], None]] = set()  # bounded by the threads

@@ -19,6 +19,7 @@ from node.transfer.file_copy import Down, Move, Up
 from node.transfer.jobs import NODE_MARK, SHARED, Order, Refusal
 from node.transfer.partition import Entry
 from node.transfer.rpc_client import ArtifactSource, Line
+from protocol.errors import Code, code_of
 
 ASKED_MAX = 32  # so few files are asked for one by one: the list of their prefix may have millions
 
@@ -64,7 +65,7 @@ class FromFolder(Way):
         super().__init__(order, bucket)
         self._access, self._path = access, access.resolve(order.path, READ)
         if not os.path.exists(self._path):
-            raise Refusal(f"there is no {self._path}")
+            raise Refusal(f"there is no {self._path}", Code.FILE_MISSING)
         self._single = not os.path.isdir(self._path)
         self.view = upload_dir.view_of(self._path)
 
@@ -111,7 +112,7 @@ class FromArtifacts(Way):
             archives.update([name] * name.endswith(".tar"))
             yield Entry(name, size, problem=problem, digest=digest, record=record, holders=tuple(holders))
         if not found:
-            raise Refusal(f"no artifact matches {self.order.source}; `spore ls` shows what there is")
+            raise Refusal(f"no artifact matches {self.order.source}; `spore ls` lists them", Code.NOT_FOUND)
 
     def open(self, entry: Entry) -> Move:
         source = ArtifactSource(self._line.directory, entry.record, entry.digest, entry.size)
@@ -131,7 +132,7 @@ class ToFolder(Way):
             if not order.dry:
                 os.makedirs(self._root, exist_ok=True)
         except OSError as error:
-            raise Refusal(f"{self._root} cannot be made a folder: {error.strerror}") from None
+            raise Refusal(f"{self._root} cannot be created: {error.strerror}", code_of(error)) from None
         self.view = upload_dir.view_of(self._root)
 
     def _one_object(self) -> Info | None:
@@ -147,7 +148,7 @@ class ToFolder(Way):
             return None
         if one is None:
             hint = "; a * means nothing there: name the prefix, and choose with --match" * ("*" in location.prefix)
-            raise denied or Refusal(f"there is nothing at {location}{hint}")
+            raise denied or Refusal(f"there is nothing at {location}{hint}", Code.NOT_FOUND)
         return one
 
     def _all(self) -> Iterator[Entry]:

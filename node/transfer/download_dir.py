@@ -15,12 +15,13 @@ from itertools import count
 
 from node.mirror.endpoint.access import WRITE, Access, is_ours
 from node.mirror.endpoint.disk import SQLITE_LOGS
+from node.mirror.endpoint.folder import LISTING, READING, descend
 from node.objectstore.session import PIECE_BYTES
 from node.objectstore.values import Info
 from node.transfer.jobs import Refusal
 from node.transfer.upload_dir import PARTIAL, is_database_in_use
+from protocol.errors import Code
 
-FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 NAME_BYTES_MAX = 255
 
 
@@ -49,26 +50,19 @@ class Spot:
         self.path = f"{root}/{name}"
         self._access = access
         if access.who and access.right(self.path) < WRITE:
-            raise Refusal(f"{self.path} may not be written: see `allowed_paths` in the hosts file")
-        *folders, self.name = name.split("/")
-        self.folder = os.open(root, FOLDER_FLAGS)
+            raise Refusal(
+                f"{self.path} may not be written: see `allowed_paths` in the hosts file", Code.PERMISSION_DENIED
+            )
+        above, _, self.name = name.rpartition("/")
+        top = os.open(root, LISTING)
         try:
-            for word in folders:
-                self._enter(word, make)
-        except BaseException:
-            self.close()
-            raise
-
-    def _enter(self, word: str, make: bool) -> None:
-        if make:
-            with suppress(FileExistsError):
-                os.mkdir(word, dir_fd=self.folder)
-        try:
-            inner = os.open(word, FOLDER_FLAGS, dir_fd=self.folder)
-        except NotADirectoryError:
-            raise Refusal(f"{self.path} cannot be written: {word} is a file or a link, and no folder") from None
-        os.close(self.folder)
-        self.folder = inner
+            self.folder = descend(top, above, make)
+        except NotADirectoryError as error:
+            raise Refusal(
+                f"{self.path} cannot be written: {error.filename} is a file or a link, not a directory"
+            ) from None
+        finally:
+            os.close(top)
 
     def close(self) -> None:
         os.close(self.folder)
@@ -81,7 +75,7 @@ class Spot:
 
     def opened(self) -> int:
         """What has its name now, for reading."""
-        return os.open(self.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=self.folder)
+        return os.open(self.name, READING, dir_fd=self.folder)
 
     def require_space(self, size: int) -> None:
         access, disk = self._access, os.fstatvfs(self.folder)
@@ -89,11 +83,9 @@ class Spot:
             return
         left = disk.f_bavail * disk.f_frsize - size
         used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + size
-        capped = os.fstat(self.folder).st_dev == access.capped_device and 100 * used > access.cap_percent * (
-            used + left
-        )
-        if left < access.free_bytes_min or capped:
-            raise Refusal(f"{self.path} does not fit on its disk, of which a part is kept free")
+        over_cap = 100 * used > access.cap_percent * (used + left)
+        if left < access.free_bytes_min or (over_cap and os.fstat(self.folder).st_dev == access.capped_device):
+            raise Refusal(f"{self.path} does not fit on its disk without using the reserved space", Code.DISK_FULL)
 
     def temp_file(self) -> tuple[int, str]:
         """An empty file, and its name. Where the file system can, it has none, and so no death leaves it behind."""
@@ -106,7 +98,7 @@ class Spot:
     def publish(self, descriptor: int, folder: int, temp_file: str, info: Info, overwrite: bool) -> str:
         """Give a whole file its name. Returns the path at which what had that name is kept, if anything is."""
         if is_database_in_use(descriptor, self.path) and not self._logs_are_downloads():
-            raise Refusal(f"{self.path} is a database in use, whose log would damage the one that replaces it")
+            raise Refusal(f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE)
         os.utime(descriptor, ns=(time.time_ns(), stamp_ns(info)))
         os.fsync(descriptor)
         source = temp_file or f"/proc/self/fd/{descriptor}"
@@ -137,7 +129,7 @@ class Spot:
         """Whether what has the name need not be kept. Bytes decide: not every file system keeps our mtime."""
         with suppress(OSError), open(self.opened(), "rb") as old:
             if is_database_in_use(old.fileno(), self.path):
-                raise Refusal(f"{self.path} is a database in use, whose log would damage the one that replaces it")
+                raise Refusal(f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE)
             size = os.fstat(new).st_size
             if not overwrite and os.fstat(old.fileno()).st_size == size:
                 return all(

@@ -9,15 +9,17 @@ import stat
 from contextlib import closing, suppress
 from typing import Protocol
 
+from node.mirror.endpoint.folder import LISTING
 from node.objectstore.bucket import Bucket
 from node.objectstore.comparison import has_md5, is_same, summed
 from node.objectstore.session import PIECE_BYTES
 from node.objectstore.uploads import VERSION, PartedUpload, ranges, upload
 from node.objectstore.values import BucketDeniedError, Conflict, Info, Missing, Source
-from node.transfer.download_dir import FOLDER_FLAGS, Spot, stamp_ns
+from node.transfer.download_dir import Spot, stamp_ns
 from node.transfer.jobs import Refusal
 from node.transfer.partition import Entry
 from node.transfer.upload_dir import PARTIAL, FileSource
+from protocol.errors import Code
 
 
 class Opened(Source, Protocol):
@@ -83,8 +85,9 @@ class Up:
         self.replaces = self._there is not None
         if self.replaces and not self._may_replace:
             raise Refusal(
-                f"{self._bucket.named(self._key)} has other bytes, perhaps of another node's folder; write {{node}} "
-                "into the destination, or --overwrite"
+                f"{self._bucket.named(self._key)} has other content, perhaps from another node; put {{node}} "
+                "into the destination, or pass --overwrite",
+                Code.CONFLICT,
             )
         return False
 
@@ -166,7 +169,7 @@ class Down:
     def find(self) -> bool:
         self._leave()
         try:
-            self._folder = os.open(self._partial, FOLDER_FLAGS, dir_fd=self._spot.folder)
+            self._folder = os.open(self._partial, LISTING, dir_fd=self._spot.folder)
         except FileNotFoundError:
             return False
         self._noted = set(os.listdir(self._folder))
@@ -246,7 +249,9 @@ class Down:
         telling = there.md5 and ("-" not in there.md5 or cut_by_us)
         if file.size != self.size or (telling and not has_md5(file, there.md5)):
             self._drop()
-            raise Refusal(f"{self._bucket.named(there.key)} has arrived with other bytes than its MD5 says")
+            raise Refusal(
+                f"{self._bucket.named(there.key)} does not match its MD5 after the download", Code.CHECKSUM_MISMATCH
+            )
 
     def _described(self) -> Info:
         there = self._bucket.stat(self._info.key)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from node.mirror.endpoint.channel import Head
 from node.transfer.jobs import CLOSED, EVERYTHING, FAILED, MOVING, OVER, SENT, SHARED, STOPPED, Failure, Order, State
+from protocol.errors import Code, Reason
 
 ANSWER_SECONDS = 20.0  # for a node that is alive to say anything; one of an older release never does
 RETURN_SECONDS = 30.0  # for the only node that sees a folder to come back
@@ -77,18 +78,20 @@ class Standing:
         unfinished = {view for view in self.views() if self.last_word(view) is None}
         return any(state.view in unfinished and state.phase != FAILED for state in self.states.values())
 
-    def absent(self) -> dict[str, str]:
+    def absent(self) -> dict[str, Reason]:
         """The nodes that have not seen their part to its end, and why."""
         found = {}
         for node in self.order.nodes:
             state = self.states.get(node)
             last = state and self.last_word(state.view)
             if state is not None and state.phase == FAILED:
-                found[node] = state.trouble
+                found[node] = Reason(Code.TRANSFER_FAILED, state.trouble)
             elif node not in self.alive and not (last and node in last.team):
-                found[node] = "it is away"
+                found[node] = Reason(Code.PEER_UNREACHABLE, "the node is down")
             elif state is None:
-                found[node] = "it did not answer; it may run a release without transfers"
+                found[node] = Reason(
+                    Code.PEER_TOO_OLD, "the node did not answer; it may run a release without transfers"
+                )
         return found
 
     def failures(self) -> list[Failure]:

@@ -23,7 +23,9 @@ JOINED, READY, MOVING, SENT, CLOSED, OVER, FAILED = "joined", "ready", "moving",
 class Refusal(SporeError):
     """A file, or the whole transfer, cannot be moved; the sentence says why."""
 
-    code = Code.INVALID_REQUEST
+    def __init__(self, message: str, code: Code = Code.INVALID_REQUEST) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 class Failure(NamedTuple):

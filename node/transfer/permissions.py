@@ -10,6 +10,7 @@ from contextlib import suppress
 from node.objectstore.configured import configured_buckets, with_settings
 from node.objectstore.locations import Location, is_url, read_location
 from node.transfer.jobs import Refusal
+from protocol.errors import Code
 from protocol.fleet import Routing
 
 
@@ -27,7 +28,9 @@ def allowed(routing: Routing, url: str, writes: bool) -> Location:
     inside = any(wanted.holds(place) and not writable for place, writable in rights)
     if not around:
         example = f"{{path: {wanted}{', writable: true' * writes}}}"
-        raise Refusal(f"{wanted} is not among the `allowed_paths` of the hosts file; add NAME: {example}")
+        message = f"{wanted} is not among the `allowed_paths` of the hosts file; add NAME: {example}"
+        raise Refusal(message, Code.PERMISSION_DENIED)
     if writes and (max(around)[1] or inside):
-        raise Refusal(f"{wanted} may only be read, in whole or in part: it is not `writable` in `allowed_paths`")
+        message = f"{wanted} may only be read, in whole or in part: it is not `writable` in `allowed_paths`"
+        raise Refusal(message, Code.PERMISSION_DENIED)
     return with_settings(routing, wanted)

@@ -17,9 +17,8 @@ def states_of(context: AgentContext, place: str, order: Order) -> dict[str, Stat
     found = {}
     for node in order.nodes:
         with suppress(ValueError):
-            if (
-                state := State.read(job_records.read(context, f"{job_records.STATES}/{place}/{node}"))
-            ).run == order.run:
+            state = State.read(job_records.read(context, f"{job_records.STATES}/{place}/{node}"))
+            if state.run == order.run:
                 found[node] = state
     return found
 

@@ -21,6 +21,7 @@ from node.transfer.jobs import FAILED, OVER, Order, Refusal, State
 from node.transfer.permissions import allowed
 from node.transfer.state_records import states_of, tell
 from protocol.effects import Report
+from protocol.errors import Code
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
@@ -76,12 +77,12 @@ class JobSupervisor:
 
     async def _keep_working(self, place: str, order: Order) -> None:
         if self._workers > WORKERS_MAX:
-            raise Refusal(f"it takes part in {WORKERS_MAX} transfers already")
+            raise Refusal(f"the node already runs {WORKERS_MAX} transfers", Code.LIMIT_EXCEEDED)
         deaths = moved = 0
         while not await self._one_life(place, order):
             earlier, moved = moved, sum(chunk.size_bytes for chunk in self._own(place, order).chunks)
             if (deaths := 0 if moved > earlier else deaths + 1) >= LIVES_MAX:
-                raise Refusal(f"its worker has died {LIVES_MAX} times; see the log of its agent")
+                raise Refusal(f"its worker has died {LIVES_MAX} times; see the agent's log", Code.PROGRAM_FAILED)
 
     async def _one_life(self, place: str, order: Order) -> bool:
         """Whether it has ended by itself. When the hosts file changes its rights, it begins anew with those."""

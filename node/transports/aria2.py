@@ -7,7 +7,6 @@ whoever answers gets no secret from us, and what it sends counts only once it is
 
 from __future__ import annotations
 
-import contextlib
 import http.client
 import json
 import os
@@ -21,6 +20,7 @@ from node.bulk.fetcher import Fetcher
 from node.bulk.progress import CONNECTING, NETWORK
 from node.bulk.stream import sentence_of
 from node.bulk.throttle import PRIORITY_HEADER
+from node.host.http_request import http_request
 from node.transports.base import Order, TransportContext
 from node.transports.scratch import FILE, Scratch, ScratchRejectedError, absorb, scratch_for
 from node.transports.subprocesses import LOOK_SECONDS, Program, ProgramFailedError, lacking
@@ -31,6 +31,7 @@ START_SECONDS = 10.0  # until its RPC answers
 STALL_SECONDS = 60.0  # without a byte from any source
 SOURCES_MAX = 8  # connections in all: more would only move the bottleneck to our disk
 CONFIG = "aria2.conf"
+_JSON = {"Content-Type": "application/json"}
 
 
 class Aria2:
@@ -54,9 +55,7 @@ class Aria2:
             with scratch_for(kit, order) as scratch:
                 self._download(order, nodes, scratch)
                 return absorb(kit, order, scratch)
-        except ProgramFailedError as error:
-            return sentence_of(error)
-        except (ScratchRejectedError, StoreError, OSError) as error:
+        except (ProgramFailedError, ScratchRejectedError, StoreError, OSError) as error:
             return sentence_of(error)
 
     def _download(self, order: Order, nodes: tuple[NodeId, ...], scratch: Scratch) -> None:
@@ -135,9 +134,7 @@ class _Rpc:
         body = json.dumps({"jsonrpc": "2.0", "id": "spore", "method": f"aria2.{method}", "params": params})
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=START_SECONDS)
         try:
-            with contextlib.closing(connection):
-                connection.request("POST", "/jsonrpc", body, {"Content-Type": "application/json"})
-                answer = json.loads(connection.getresponse().read(1 << 20))
+            answer = json.loads(http_request(connection, "POST", "/jsonrpc", 1 << 20, _JSON, body).body)
             return answer["result"]
         except (OSError, ValueError, http.client.HTTPException) as error:
             raise ProgramFailedError(f"aria2c does not answer: {error}") from error

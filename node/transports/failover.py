@@ -10,17 +10,20 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, replace
 
 from node.bulk.client import Job
+from node.bulk.fetcher import missing_bytes
 from node.bulk.progress import Meter
 from node.bulk.stream import sentence_of
 from node.transports import ssh
 from node.transports.base import Order, Transport, TransportContext
 from node.transports.registry import TABLE
 from node.transports.selection import P2P_HTTP, Situation, Source, Way, ways
-from protocol.chunks import chunk_count, chunk_length
+from protocol.chunks import chunk_count
 from protocol.effects import Fetch, Report
+from protocol.errors import Code, Reason
 from protocol.values import Digest, NodeId, Record
 from storage.errors import StoreError
 
@@ -36,7 +39,7 @@ class Choice:
     transfer: int
     transport: str
     nodes: tuple[NodeId, ...]
-    why: str
+    why: Reason
     at_seconds: float
     outcome: str = UNDER_WAY  # or "arrived", or why it failed
 
@@ -71,7 +74,7 @@ class Failover:
 
     def pulled(self, record: Record, transfer: int, nodes: tuple[NodeId, ...], whole: bool) -> None:
         """A swarm has ended: its pieces came over our own protocol, from all that had some."""
-        why = "large: pulled piece by piece from all that are reached"
+        why = Reason(Code.SELECTED, "large: pulled piece by piece from all reachable holders")
         outcome = ARRIVED if whole else "it did not come whole; what came is kept"
         with self._lock:
             self._choices.append(Choice(record.digest, transfer, P2P_HTTP, nodes, why, time.time(), outcome))
@@ -136,11 +139,5 @@ class Failover:
             partial = self._kit.blobstore.partial(record)
         except (StoreError, OSError):
             return record.size
-        try:
-            return sum(
-                chunk_length(record.size, index)
-                for stripe in partial.missing()
-                for index in range(stripe.first, stripe.first + stripe.count)
-            )
-        finally:
-            partial.close()
+        with closing(partial):
+            return missing_bytes(record.size, partial.missing())

@@ -87,8 +87,7 @@ class Relay:
             kept = True
             raise
         finally:
-            give = self._kit.connections.give_back if kept else self._kit.connections.drop
-            give(connection, order.job)
+            (self._kit.connections.give_back if kept else self._kit.connections.drop)(connection, order.job)
 
 
 def _answer(connection: Connection, path: str) -> dict[str, object]:
@@ -98,10 +97,7 @@ def _answer(connection: Connection, path: str) -> dict[str, object]:
         raise RelayRejectedError(connection.read_sentence(head))
     if head.length > _ANSWER_BYTES_MAX:
         raise StreamBrokenError(f"{connection.peer} answered with {head.length} bytes")
-    body = bytearray(head.length)
-    connection.stream.read_into(memoryview(body))
     try:
-        told = json.loads(body)
-        return dict(told)
+        return dict(json.loads(connection.stream.read(head.length)))
     except (ValueError, TypeError) as error:
         raise StreamBrokenError(f"{connection.peer} answered in a way that is not understood: {error}") from error

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -117,11 +118,8 @@ class RelayServer:
         record = self._for(peer, digest)
         if record is None:
             return None
-        partial = self._blobstore.partial(record)
-        try:
+        with closing(self._blobstore.partial(record)) as partial:
             return partial.leaves()
-        finally:
-            partial.close()
 
     def tidy(self) -> None:
         """Drop what nobody asks after any more; to be called now and then."""
@@ -147,10 +145,7 @@ class RelayServer:
             if errand is None:
                 most = self._errands_max()
                 if len(self._errands) >= most:
-                    return (
-                        None,
-                        f"{self._node} carries {len(self._errands)} artifacts for others and {most} is its most",
-                    )
+                    return None, f"{self._node} already relays {len(self._errands)} artifacts; the limit is {most}"
                 errand = self._errands[digest] = Errand(digest, self._bring(digest))
                 self._report(
                     Report("info", "relay", f"{digest.hex()[:12]} is brought for {peer}, which cannot reach it")

@@ -21,7 +21,7 @@ from node.transports.selection import RSYNC
 from node.transports.ssh import ALIAS, CONFIG, RSYNC_ENVIRONMENT, configure, reach, remote
 from node.transports.subprocesses import Program, ProgramFailedError, lacking
 from protocol.chunks import CHUNK_BYTES, split_leaves
-from protocol.messages import WRONG_BYTES
+from protocol.errors import Code, Reason
 from protocol.values import NodeId
 from storage.errors import StoreError, WrongBytesError
 
@@ -61,14 +61,14 @@ class Rsync:
                 self._guards.succeeded(node, RSYNC)
                 return self._judged(order, node, absorb(self._kit, order, scratch))
         except (ProgramFailedError, ValueError) as error:
-            self._guards.failed(node, RSYNC, sentence_of(error))
+            self._guards.failed(node, RSYNC, error if isinstance(error, ProgramFailedError) else str(error))
             return f"{node} over rsync: {error}"
         except (ScratchRejectedError, StoreError, OSError) as error:
             return sentence_of(error)
 
-    def _judged(self, order: Order, node: NodeId, why: str) -> str:
+    def _judged(self, order: Order, node: NodeId, why: Reason) -> str:
         """What came and was not what its digest says is told of, as for every source."""
-        if WRONG_BYTES in why:
+        if why.code is Code.CHECKSUM_MISMATCH:
             self._kit.on_wrong_bytes(node, order.record.digest, f"{node} sent wrong bytes over rsync: {why}")
         return why
 

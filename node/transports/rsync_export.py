@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from node.bulk.throttle import Throttle
@@ -66,7 +66,7 @@ class RsyncExporter:
         blob = self._blobstore.open_blob(digest)
         if blob is None:
             raise NothingToExportError(f"{digest.hex()} is not held here")
-        try:
+        with closing(blob):
             self._folder.mkdir(exist_ok=True)
             path = self._folder / digest.hex()
             path.unlink(missing_ok=True)
@@ -79,8 +79,6 @@ class RsyncExporter:
                 with path.open("xb") as archive:
                     write_blob(blob, archive.fileno())
             return path, blob.size
-        finally:
-            blob.close()
 
     def _linked(self, original: Path, link: Path) -> Path:
         """The link; the file itself where the file system has no links, or lets us make none to another's file."""

@@ -17,15 +17,17 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
 
+from storage.hashing import list_matches
+
 from node.bulk.progress import DISK
-from node.bulk.stream import sentence_of
+from node.bulk.stream import reason_for
 from node.transports.base import Order, TransportContext
-from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS, chunk_count, chunk_digest, chunk_length
-from protocol.errors import Code, SporeError
+from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, chunk_length
+from protocol.errors import NO_REASON, Code, Reason, SporeError
 from protocol.values import ChunkRange, Digest
 from storage.blobstore.partials import ChunkedPartial, Partial
 from storage.blobstore.staged_bytes import StagedBytes
-from storage.errors import StoreError, WrongBytesError
+from storage.errors import StoreError
 from storage.files import FileLayer
 
 FILE = "content"
@@ -94,8 +96,7 @@ def _owned(folder: Path) -> Iterator[Scratch]:
 def prepare(kit: TransportContext, order: Order, path: Path) -> None:
     """Make a file of full size that holds what staging has verified already, for a program that resumes from it."""
     record = order.record
-    partial = kit.blobstore.partial(record)
-    try:
+    with contextlib.closing(kit.blobstore.partial(record)) as partial:
         if not isinstance(partial, ChunkedPartial) or not partial.leaves_known:
             return
         if partial.missing() == (ChunkRange(0, chunk_count(record.size)),):
@@ -105,8 +106,6 @@ def prepare(kit: TransportContext, order: Order, path: Path) -> None:
             target.truncate(record.size)
             for first, end in _present(record.size, partial.missing()):
                 _copy(partial.staged, target.fileno(), first, end)
-    finally:
-        partial.close()
 
 
 def _present(size: int, missing: tuple[ChunkRange, ...]) -> Iterator[tuple[int, int]]:
@@ -145,15 +144,13 @@ def scratch_key(digest: Digest) -> Digest:
     return blake2b(digest, digest_size=32, person=b"spore.scratch").digest()
 
 
-def absorb(kit: TransportContext, order: Order, scratch: Scratch) -> str:
+def absorb(kit: TransportContext, order: Order, scratch: Scratch) -> Reason:
     """Take what a program wrote into staging; "" when the artifact is complete now, else the reason in a sentence."""
     try:
         with _opened(scratch.file) as source:
-            return (
-                _absorb_small(kit, order, source) if order.record.size <= CHUNK_BYTES else _absorb(kit, order, source)
-            )
+            return (_absorb_small if order.record.size <= CHUNK_BYTES else _absorb)(kit, order, source)
     except (StoreError, OSError) as error:
-        return sentence_of(error)
+        return reason_for(error)
 
 
 @contextlib.contextmanager
@@ -161,32 +158,32 @@ def _opened(path: Path) -> Iterator[int]:
     source = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         if not stat.S_ISREG(os.fstat(source).st_mode):
-            raise WrongBytesError("what came is no regular file; it was dropped")
+            raise StoreError("the download is no regular file; it was dropped")
         yield source
     finally:
         os.close(source)
 
 
-def _absorb_small(kit: TransportContext, order: Order, source: int) -> str:
+def _absorb_small(kit: TransportContext, order: Order, source: int) -> Reason:
     record = order.record
     content = os.pread(source, record.size + 1, 0)
     if len(content) != record.size:
-        return f"what came of {record.name} has {len(content)} bytes instead of {record.size}; it was dropped"
-    return next((why for _, why in kit.blobstore.arrive_small([(record, content)])), "")
+        return reason_for(f"the download of {record.name} has {len(content)} bytes instead of {record.size}")
+    for _, why in kit.blobstore.arrive_small([(record, content)]):
+        intact = list_matches(record.digest, record.size, [chunk_digest(content)] if content else [])
+        return Reason(Code.IO_ERROR if intact else Code.CHECKSUM_MISMATCH, why)
+    return NO_REASON
 
 
-def _absorb(kit: TransportContext, order: Order, source: int) -> str:
-    partial = kit.blobstore.partial(order.record)
-    try:
+def _absorb(kit: TransportContext, order: Order, source: int) -> Reason:
+    with contextlib.closing(kit.blobstore.partial(order.record)) as partial:
         if not partial.leaves_known:
-            return f"the chunk list of {order.record.name} is not known, so nothing that came can be verified"
+            return reason_for(f"the chunk list of {order.record.name} is not known, so the download cannot be verified")
         wrong = sum(_wrong_chunks(order, partial, source))
         order.meter.enter(DISK)
         if partial.complete:
-            return ""
-        return f"{wrong} chunks of {order.record.name} did not come or have wrong bytes; they were dropped"
-    finally:
-        partial.close()
+            return NO_REASON
+        return Reason(Code.CHECKSUM_MISMATCH, f"{wrong} chunks of {order.record.name} are missing or have wrong bytes")
 
 
 def _wrong_chunks(order: Order, partial: Partial, source: int) -> Iterator[bool]:
@@ -200,9 +197,3 @@ def _wrong_chunks(order: Order, partial: Partial, source: int) -> Iterator[bool]
             if not wrong:
                 partial.write_chunk(index, chunk)
             yield wrong
-
-
-def pages(count: int) -> Iterator[tuple[int, int]]:
-    """(first, count) of the pages of a chunk list."""
-    for first in range(0, count, LIST_PAGE_CHUNKS):
-        yield first, min(LIST_PAGE_CHUNKS, count - first)

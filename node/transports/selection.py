@@ -6,9 +6,10 @@ picture.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
+from protocol.errors import Code, Reason
 from protocol.values import NodeId
 
 P2P_HTTP, ARIA2, RSYNC, RELAY = "p2p_http", "aria2", "rsync", "relay"
@@ -43,7 +44,7 @@ class Way:
 
     transport: str
     nodes: tuple[NodeId, ...]
-    why: str
+    why: Reason
 
 
 def ways(situation: Situation) -> tuple[Way, ...]:
@@ -53,27 +54,26 @@ def ways(situation: Situation) -> tuple[Way, ...]:
     reached = tuple(source.node for source in sources if not source.port)
     found: list[Way] = []
     if situation.wanted_bytes > ARIA2_BYTES_MIN and len(reached) >= ARIA2_SOURCES_MIN and ARIA2 not in missing:
-        found.append(
-            Way(ARIA2, reached, f"{situation.wanted_bytes} bytes lie on {len(reached)} nodes that are reached")
-        )
+        found.append(_selected(ARIA2, reached, f"{situation.wanted_bytes} bytes are on {len(reached)} reachable nodes"))
     if reached:
-        found.append(Way(P2P_HTTP, reached, f"the port of {_named(reached)} is reached"))
+        found.append(_selected(P2P_HTTP, reached, f"the port of {', '.join(reached)} is reachable"))
     if RSYNC not in missing:
-        found += [Way(RSYNC, (s.node,), _by_ssh(s)) for s in sources if not s.ssh]
+        found += [_selected(RSYNC, (s.node,), _by_ssh(s)) for s in sources if not s.ssh]
     if situation.relays and RELAY not in missing:
         carriers = tuple(node for node in situation.relays if node not in {s.node for s in sources})[:RELAYS_MAX]
-        found += [Way(RELAY, carriers, f"{_named(carriers)} may reach {_named(s.node for s in sources)}")] * bool(
-            carriers
-        )
+        if carriers:
+            holders = ", ".join(source.node for source in sources)
+            found.append(_selected(RELAY, carriers, f"{', '.join(carriers)} may reach {holders}"))
     unreached = tuple(source.node for source in sources if source.port)
     if unreached:  # last, and cheap while its breaker is open: the port may be back
-        found.append(Way(P2P_HTTP, unreached, "; ".join(s.port for s in sources if s.port)))
+        why = Reason(Code.PEER_UNREACHABLE, "; ".join(source.port for source in sources if source.port))
+        found.append(Way(P2P_HTTP, unreached, why))
     return tuple(found)
 
 
 def _by_ssh(source: Source) -> str:
-    return f"{source.node} is reached by SSH" + (f" ({source.port})" if source.port else ", should its port fail")
+    return f"{source.node} is reachable by SSH" + (f" ({source.port})" if source.port else ", in case its port fails")
 
 
-def _named(nodes: Iterable[NodeId]) -> str:
-    return ", ".join(nodes)
+def _selected(transport: str, nodes: tuple[NodeId, ...], why: str) -> Way:
+    return Way(transport, nodes, Reason(Code.SELECTED, why))

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from node.bulk.client import Job
 from node.bulk.stream import sentence_of
-from protocol.errors import Code, SporeError
+from protocol.errors import Code, Reason, SporeError
 
 OUTPUT_BYTES_MAX = 8 << 20  # of an answer that is read whole: chunk lists of 100 GB are 3.2 MB, 6.4 in hexadecimal
 KILL_SECONDS = 2.0  # between the polite signal and the other one
@@ -124,4 +124,4 @@ class Program:
 def lacking(*names: str) -> str:
     """Which of these programs are not installed, in a sentence; "" when all are."""
     absent = [name for name in names if shutil.which(name) is None]
-    return f"{' and '.join(absent)} not installed" if absent else ""
+    return Reason(Code.PROGRAM_FAILED, f"{' and '.join(absent)} not installed") if absent else ""

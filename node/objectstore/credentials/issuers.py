@@ -9,12 +9,12 @@ import shutil
 import subprocess
 import time
 from collections.abc import Mapping
-from contextlib import closing
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
+from node.host.http_request import http_request
 from node.objectstore.connections import Connections
 from node.objectstore.credentials.renewal import Credential
 from node.objectstore.values import BucketUnusableError, Unavailable
@@ -38,14 +38,13 @@ def ask(
 ) -> str:
     """No redirect is followed, and plain HTTP takes no proxy. Raises Unusable for a refusal, else Unavailable."""
     parts = urlsplit(url)
-    with closing(Connections(env).take(f"{parts.scheme}://{parts.netloc}").http) as http:
-        http.timeout = seconds
-        try:
-            http.request(method, (parts.path or "/") + (f"?{parts.query}" if parts.query else ""), body, dict(headers))
-            with http.getresponse() as response:
-                status, text = response.status, response.read(ANSWER_BYTES_MAX).decode(errors="replace")
-        except (OSError, HTTPException, ValueError) as error:
-            raise Unavailable(f"{parts.netloc} gives no credentials: {type(error).__name__}") from None
+    connection = Connections(env).take(f"{parts.scheme}://{parts.netloc}").http
+    connection.timeout, target = seconds, (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+    try:
+        status, _, content = http_request(connection, method, target, ANSWER_BYTES_MAX, headers, body)
+    except (OSError, HTTPException, ValueError) as error:
+        raise Unavailable(f"{parts.netloc} gives no credentials: {type(error).__name__}") from None
+    text = content.decode(errors="replace")
     if status != 200:
         said = re.search(r'(?:<Code>|"error" *: *")([\w .-]{1,80})', text)
         kind = Unavailable if status >= 500 or status == 429 else BucketUnusableError

@@ -63,10 +63,9 @@ class Credentials:
 
     def _found(self) -> Credential:
         try:
-            found = self._find()
+            return self._find()
         finally:
             self._searched_at = time.monotonic()
-        return found
 
 
 def _rested(since: float) -> bool:

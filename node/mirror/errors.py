@@ -1,0 +1,37 @@
+"""Error codes for mirrors. `endpoint` cannot import them, because it also runs on hosts without spore."""
+
+from __future__ import annotations
+
+from node.mirror.endpoint.channel import Broken, Refused, reason
+from node.mirror.endpoint.commit import DATABASE_IN_USE
+from node.mirror.endpoint.receiver import CHANGED_THERE
+from node.mirror.endpoint.source_file import BEING_WRITTEN, BUSY
+from node.mirror.endpoint.staging import DAMAGED
+from protocol.errors import Code, Reason, SporeError, code_of
+
+# The endpoint protocol carries only the text of the reason why a path was skipped.
+_SKIP_CODES = {
+    **dict.fromkeys((BEING_WRITTEN, DAMAGED), Code.FILE_CHANGING),
+    **dict.fromkeys((BUSY, DATABASE_IN_USE), Code.FILE_IN_USE),
+    CHANGED_THERE: Code.CONFLICT,
+}
+
+
+class MirrorError(SporeError, Refused):
+    """A mirror, fetch or send cannot work until the user changes something."""
+
+    def __init__(self, message: str, code: Code = Code.INVALID_REQUEST) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+def mirror_reason(error: Exception) -> Reason:
+    """Return the message of an error from an endpoint, or from the code around it, with its code."""
+    if isinstance(error, Broken | Refused) and not isinstance(error, SporeError):
+        return Reason(Code.PEER_UNREACHABLE if isinstance(error, Broken) else Code.PEER_REJECTED, reason(error))
+    return Reason(code_of(error), reason(error))
+
+
+def skip_reason(text: str, prefix: str = "") -> Reason:
+    """Attach a code to an endpoint's reason for skipping a path."""
+    return Reason(_SKIP_CODES.get(text, Code.TRANSFER_FAILED), prefix + text)
