@@ -20,6 +20,7 @@ from node.backup.uploaders import TELL_SECONDS, Company
 from node.backup.verified_cache import LAST, Ledger
 from node.ipc.interface import JsonObject
 from node.objectstore.values import BucketDeniedError, BucketError, BucketUnusableError, Unavailable
+from protocol.backoff import backoff
 from protocol.effects import Report
 from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.events import BackupLost, BackupVerified
@@ -311,9 +312,7 @@ class Uploads:
     def _pause(self, item: Item, count: int) -> float:
         """Its origin wants to know soon; for the other uploaders there is time until their turn."""
         first = SOON_SECONDS if item.asked_at or item.record.origin == self.context.node else 2 * TICK_SECONDS
-        return float(
-            min(first * 2 ** min(count, 16), AWAITED_PAUSE_SECONDS_MAX if item.asked_at else PAUSE_SECONDS_MAX)
-        )
+        return backoff(first, AWAITED_PAUSE_SECONDS_MAX if item.asked_at else PAUSE_SECONDS_MAX, count)
 
     def _distrust(self, record: Record) -> None:
         """What was verified there is gone: so may everything else be."""
@@ -339,9 +338,8 @@ class Uploads:
             except BucketError as error:
                 self._away(error)
                 self.refuses = self.refused = isinstance(error, BucketDeniedError | BucketUnusableError)
-                pause_seconds = min(
-                    2 * pause_seconds, AWAITED_PAUSE_SECONDS_MAX if self._awaited else PROBE_SECONDS_MAX
-                )
+                cap_seconds = AWAITED_PAUSE_SECONDS_MAX if self._awaited else PROBE_SECONDS_MAX
+                pause_seconds = min(2 * pause_seconds, cap_seconds)
             self._doubted.clear()
             await asyncio.sleep(TICK_SECONDS)
             await _within(self._doubted, None if self._usable.is_set() else pause_seconds)

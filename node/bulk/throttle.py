@@ -38,6 +38,7 @@ class Throttle:
         self._timing: threading.Condition | None = None  # of the one thread that wakes when time alone lets someone go
         self._urgent: dict[Digest, list[str]] = {}  # bounded by the requests of users: a page of 1,000 each
         self._closed = False
+        self.delayed_at: dict[NodeId, float] = {}  # by peer: when a rate limit last made a sender wait
         self.sent_bytes = 0  # of payload, since the start
         self.real_bytes = 0  # of those, what was no guess
 
@@ -94,6 +95,7 @@ class Throttle:
             turn = self._waiting[ticket] = threading.Condition(self._lock)
             try:
                 while self._grants(ticket):
+                    self.delayed_at[flow.peer] = time.monotonic()
                     self._sleep(turn)
             finally:
                 self._waiting.pop(ticket, None)

@@ -33,6 +33,7 @@ from node.objectstore.values import (
     Source,
     Unavailable,
 )
+from protocol.backoff import backoff
 from protocol.errors import NO_REASON, Code, Reason
 
 PIECE_BYTES = 1 << 20  # read, hashed and sent at once: it stays in the processor's cache
@@ -193,7 +194,7 @@ class Session:
                 failure.store_code = store_code
                 raise failure
             control.count(retries=1)
-            pause_seconds = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(failures, 16)) * random.uniform(0.5, 1)
+            pause_seconds = backoff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX, failures) * random.uniform(0.5, 1)
             control.stopped.wait(min(left_seconds, max(asked_seconds, pause_seconds)))
 
     def _attempt(self, request: Request) -> Answer:
