@@ -1,9 +1,9 @@
-"""Copies outside the fleet: when they are due, which node makes them, and how.
+"""Backups outside the cluster, to SSH hosts and to buckets.
 
-On a schedule: `schedules` reads cron's five fields, `copying` decides whether this node makes an occurrence, `run`
-makes it over SSH and `notes` says what it has verified.
+`scheduler` decides when a scheduled backup is due and whether this node runs it. `ssh_copy` copies over SSH and lists
+the verified files in the `ssh_index`.
 
-In buckets, begin with `buckets`, which has an `uploads` for each. That keeps a `backlog` of versions, knows from
-`company` who else uploads, and notes in the `ledger` what is there. `sending` brings the bytes to `bucket_copy`, which
-writes the `objects`. `outputs` makes the folder whose files go there.
+For buckets, start at `buckets`, which has one `uploads` per bucket. That keeps a `backlog` of versions, coordinates
+with the other `uploaders`, and records results in the `verified_cache`. `sending` passes the bytes to `bucket_copy`,
+which writes the `objects`. `outputs` creates a bucket's local directory, and `shutdown` runs the final uploads.
 """

@@ -1,4 +1,4 @@
-"""The versions that a node does not know to be in one bucket, and when each is looked at next."""
+"""The queue of versions that this node has not yet seen in one bucket."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from dataclasses import dataclass, field
 from protocol.errors import NO_REASON, Code, Reason
 from protocol.values import Record, RecordKey
 
-LARGE_BYTES = 16 << 20  # above, an upload takes long enough to tell others of it, and has several streams itself
-ITEMS_MAX = 20_000  # some 20 MB; what finds no room is found again in the manifest
+LARGE_BYTES = 16 << 20  # larger uploads are announced to other nodes and use several streams
+ITEMS_MAX = 20_000  # about 20 MB; a later scan of the manifest finds the versions that did not fit
 
 QUEUED = Reason(Code.QUEUED, "it is queued for upload")
-Lane = tuple[bool, bool]  # whether somebody waits for it, and whether it is large: neither holds up the other kind
+Lane = tuple[bool, bool]  # (awaited by a user, large): separate queues, so that neither blocks the other
 
 
 @dataclass(slots=True, eq=False)
 class Item:
-    """One version, from when it is heard of until it is there, or nobody's business here. Times are monotonic."""
+    """A version that is queued until it is in the bucket or no longer concerns this node. Times are monotonic."""
 
     record: Record
     path: str
     since: float = field(default_factory=time.monotonic)
-    asked_at: float | None = None  # since then it is wanted now
+    asked_at: float | None = None  # when an immediate upload was requested
     waiters: int = 0
     looks: int = 0
     failures: int = 0
-    why: Reason = NO_REASON  # it is not there yet
-    url: str = ""  # it is there
-    replaced: bool = False  # it was deleted, or has made room for a newer version
-    ticket: int = 0  # of its place in a lane; earlier ones are void
+    why: Reason = NO_REASON  # why it is not in the bucket yet
+    url: str = ""  # set once it is in the bucket
+    replaced: bool = False  # it was deleted, or superseded by a newer version
+    ticket: int = 0  # identifies its current queue entry; older entries are ignored
     running: bool = False
     timer: asyncio.TimerHandle | None = None
 
@@ -41,7 +41,7 @@ class Item:
 
 
 class Backlog:
-    """`next` gives each item to one worker at a time, who ends with `later` or `drop`."""
+    """`next` hands each item to one worker at a time. The worker must then call `later` or `drop`."""
 
     def __init__(self) -> None:
         self.items: dict[RecordKey, Item] = {}
@@ -66,7 +66,7 @@ class Backlog:
             self._lanes[item.waiters > 0, item.is_large].put_nowait((item.ticket, item))
 
     def wake(self) -> None:
-        """All that wait for their time: something has changed."""
+        """Requeue all delayed items now, because circumstances have changed."""
         for item in self.items.values():
             if item.timer is not None:
                 item.looks = 0

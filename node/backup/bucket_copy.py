@@ -1,8 +1,8 @@
-"""The copy of the fleet's artifacts in one bucket. Everything here blocks, and may run in many threads.
+"""Stores artifact versions in one bucket. All methods block and are thread-safe.
 
-The readable key of a name has the newest version that came. It is written on the condition that it still holds what
-was seen there, and only after that was copied to a key of its own: so an older version never replaces a newer one, and
-none is destroyed, however many nodes write.
+The readable key of a name holds its newest uploaded version. It is overwritten only by a conditional write, and only
+after the old object was copied to a versioned key. So with any number of writers, an older version never replaces a
+newer one and no version is lost.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from storage.archive.layout import read_listing
 from storage.blobstore.blobs import Blob
 from storage.errors import BlobChangedError
 
-RACES_MAX = 5  # lost in a row to other writers of one key; then the caller tries later
-STREAMS = 4  # of one large version: they fill a fast line, and a death costs 32 MiB
+RACES_MAX = 5  # consecutive races lost to other writers of a key; then the caller retries later
+STREAMS = 4  # per large version: enough for a fast link, and a crash loses only 32 MiB
 README = b"""Written by spore. Every object beside this folder is the newest version of its name; a folder is a tar.
 versions/ has the older ones, and may be emptied. `spore adopt` with the address of the folder above brings all back.
 """
 
 
 class CheckedBytes:
-    """A blob of which every chunk is compared with the record's before it is given out: a disk can rot."""
+    """A blob that verifies each chunk against the record before returning it, to detect bit rot."""
 
     def __init__(self, blob: Blob, leaves: Sequence[Digest]) -> None:
         self._blob, self._leaves = blob, leaves
@@ -49,7 +49,7 @@ class CheckedBytes:
         return count
 
     def check(self) -> None:
-        """What was read has been compared."""
+        """Do nothing: each chunk was verified when it was read."""
 
     def _chunk(self, index: int) -> memoryview:
         chunk = memoryview(bytearray(chunk_length(self.size, index)))
@@ -60,16 +60,18 @@ class CheckedBytes:
 
 
 class BucketCopy:
-    """`path` is what `protocol.placement.backup.path_in` calls a version; `is_newest`, whether the fleet knows no
-    newer one of its name. Raises BucketError, and StoreError for the bytes here."""
+    """Reads and writes versions. Raises BucketError, and StoreError for local data.
+
+    `path` comes from `protocol.placement.backup.path_in`. `is_newest` means that the cluster knows no newer version.
+    """
 
     def __init__(self, bucket: Bucket) -> None:
         self.bucket = bucket
         self.keys = Keys(bucket.location.prefix.rstrip("/"))
 
     def probe(self) -> bool:
-        """Raises unless the bucket can be written and asked. False where it writes in spite of a condition."""
-        self.bucket.stat(f"{self.keys.readme}.absent")  # S3 denies this to who may not list
+        """Raise unless the bucket is readable and writable. Return False if it ignores write conditions."""
+        self.bucket.stat(f"{self.keys.readme}.absent")  # S3 denies this without the list permission
         there = self.bucket.stat(self.keys.readme)
         with suppress(Conflict):
             self.bucket.put(self.keys.readme, README, metadata={"probe": secrets.token_hex(4)})
@@ -77,7 +79,7 @@ class BucketCopy:
         return True
 
     def find(self, record: Record, path: str, is_newest: bool) -> str | None:
-        """The URL of this very version, where it is there; or of a later one, of another run, with its bytes."""
+        """Return the URL of this version, or of a later one with the same content, or None if there is neither."""
         newest = self.keys.newest(path, record)
         if record.state is not State.LIVE:
             return self._url(self.bucket.stat(self.keys.removed(newest, record)), record)
@@ -89,7 +91,7 @@ class BucketCopy:
         return self._url(self.bucket.stat(self.keys.kept(newest, version_of(record))), record)
 
     def put(self, record: Record, path: str, is_newest: bool, source: Source) -> str:
-        """The URL of a version, once the store has verified all its bytes and describes it as that version."""
+        """Upload a version. Return its URL after the object store has verified it and reports it as that version."""
         newest = self.keys.newest(path, record)
         if not has_record(metadata_of(record)):
             self._create(self.keys.record(version_of(record)), note(record).encode())
@@ -104,7 +106,7 @@ class BucketCopy:
         raise BucketError(f"{self.bucket.named(newest)} cannot be written: {why}")
 
     def record_of(self, info: Info) -> Record | None:
-        """Of an object as `stat` describes it; None of what is no version."""
+        """Return the record of an object from `stat`, or None if the object is not a version."""
         version = version_in(info.metadata)
         if version is None or has_record(info.metadata):
             return record_in(info.metadata)
@@ -129,15 +131,17 @@ class BucketCopy:
             self._upload(newest, record, source, there)
 
     def _keep(self, there: Info) -> None:
-        """What is about to be replaced gets a key of its own."""
+        """Copy an object that is about to be replaced to a key of its own."""
         version = version_in(there.metadata)
         key = self.keys.kept(there.key, version) if version else self.keys.found(there.key, there.etag)
         kept = self.bucket.stat(key)
-        if kept is None or kept.size != there.size:  # a copy that was broken off may have left an empty object
+        if kept is None or kept.size != there.size:  # an interrupted copy may have left an empty object
             copy(self.bucket, there, key, kept)
 
     def _by_temp_file(self, key: str, record: Record, source: Source, replaces: Info | None) -> None:
-        """Google's uploads in parts take no condition (`node.objectstore.gcs`), but its copies do."""
+        """Upload to a temporary key and copy it, because GCS supports conditions on copies but not on multipart
+        uploads.
+        """
         temp_file = self._upload(self.keys.temp_file(version_of(record)), record, source)
         try:
             copy(self.bucket, temp_file, key, replaces)
@@ -149,7 +153,7 @@ class BucketCopy:
         return upload(self.bucket, key, source, record.digest.hex(), replaces, metadata_of(record), STREAMS)
 
     def _create(self, key: str, content: bytes) -> None:
-        """Its key says what is in it."""
+        """Write an object unless it exists. Its key determines its content."""
         with suppress(Conflict):
             self.bucket.put(key, content)
 
@@ -160,7 +164,7 @@ class BucketCopy:
 
 
 def _yields(there: Info | None, record: Record) -> bool:
-    """Whether what has the readable key is older than this version, or none of ours."""
+    """Return whether the readable key may be overwritten: it is absent, foreign, or not newer than this version."""
     version = version_in(there.metadata) if there else None
     return version is None or version <= version_of(record)
 
@@ -171,7 +175,7 @@ def _is_like(there: Info, record: Record) -> bool:
 
 
 def _listing(archive: Source) -> bytes:
-    """A line for each thing in a folder: its size, a tab, and its path as JSON writes a text."""
+    """List a directory artifact, one line per entry: size, a tab, and the path as a JSON string."""
 
     def read(size: int, offset: int) -> bytes:
         content = bytearray(size)

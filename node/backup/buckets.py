@@ -1,6 +1,6 @@
-"""All buckets of one agent: they follow the hosts file, hear of what is committed, and say what lies in them.
+"""Manages an agent's backup buckets: follows the hosts file, forwards new records, and reports what is backed up.
 
-An agent whose hosts file names none imports nothing of what talks to them.
+The object store client is imported only if the hosts file names a bucket.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
     from node.backup.uploads import Uploads
     from node.runtime.context import AgentContext
 
-POLL_SECONDS = 0.05  # between looks whether all has arrived
-AT_ONCE_MAX = 2_000  # versions that one question has under way in one bucket
+POLL_SECONDS = 0.05  # between checks whether the uploads have finished
+AT_ONCE_MAX = 2_000  # versions that one request queues at once per bucket
 
 
 class Fate(NamedTuple):
-    """What became of one version in one bucket: the `url` of its object, or `why` there is none."""
+    """The result for one version in one bucket: the `url` of its object, or `why` it has none."""
 
     record: Record
     bucket: str
@@ -40,7 +40,7 @@ class Fate(NamedTuple):
 
 
 class Buckets:
-    """`each` has those of the hosts file in force."""
+    """`each` maps the buckets in the current hosts file to their uploaders."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -69,7 +69,7 @@ class Buckets:
         context.spawn(self._prepare())
 
     def verified(self, pending: Sequence[Entry]) -> tuple[BackupVerified, ...]:
-        """Return the pending versions that the ledger lists, by bucket. The agent passes them to `Boot`."""
+        """Return, by bucket, the pending versions that are in the verified cache. The agent passes them to `Boot`."""
         context = self._context
         buckets = [
             key_of(each) for each in context.fleet.routing_for(context.node).allowed_external_storage if each.url
@@ -85,7 +85,7 @@ class Buckets:
             self._context.report(Report("error", "external_link", why))
 
     async def astray(self) -> dict[str, Reason]:
-        """By each `link` that does not lead to its folder, why not: what a job writes there goes nowhere."""
+        """Create each bucket's directory and `link`. Return the links that failed, whose output is not backed up."""
         context, routing = self._context, self._context.fleet.routing_for(self._context.node)
         with_folders = [storage for storage in self.each if storage.folder]
         found = [
@@ -95,17 +95,17 @@ class Buckets:
         return {link: why for link, why in found if why}
 
     def on_committed(self, batches: Sequence[Batch]) -> None:
-        """Nothing that goes wrong here reaches the committer."""
+        """Schedule the handling of new records, so that no exception from it reaches the committer."""
         if self.each:
             self._context.loop.call_soon(self._hear, batches)
 
     def on_many_records(self) -> None:
-        """More were committed than are told one by one."""
+        """Rescan the manifest, because too many records were committed to report them individually."""
         for uploads in self.each.values():
             uploads.survey_soon()
 
     def _hear(self, batches: Sequence[Batch]) -> None:
-        """New versions, and those whose bytes have come here: who holds one may be its uploader."""
+        """Queue new versions, and versions whose content has just arrived, since any holder may be the uploader."""
         context = self._context
         records = [record for batch in batches for record in batch.rows.records]
         held = [h.digest for batch in batches for h in batch.rows.holdings if h.present and h.node == context.node]
@@ -115,7 +115,7 @@ class Buckets:
                 uploads.on_record(record)
 
     async def recorded(self, seconds: float) -> bool:
-        """Wait until what was taken in just now is in the manifest, by which all here goes; whether it is."""
+        """Wait until newly ingested versions are in the manifest, which backups read. Return False on a timeout."""
         ctx, until = self._context.core.ctx, time.monotonic() + seconds
         coming = {*ctx.accepted_now()} if self.each else set()
         while coming := coming and coming.intersection(ctx.accepted_now()):
@@ -125,7 +125,7 @@ class Buckets:
         return True
 
     def having(self, record: Record) -> list[str]:
-        """The buckets in which this node has seen a version verified; of a file that was open, or a later state."""
+        """Return the buckets in which this version was verified. For an open file, a later version also counts."""
         if not self.each:
             return []
         versions = self._context.manifest.versions(record.name) if OPEN_MARK in record.meta else ()
@@ -136,7 +136,7 @@ class Buckets:
         return [uploads for uploads in self.each.values() if uploads.path_of(record) is not None]
 
     def advice(self, newest: Sequence[Record]) -> list[Advice]:
-        """What it costs to bring these to the live buckets."""
+        """Return advice on the cost of uploading these versions to the live buckets."""
         members, found = self._context.core.members, []
         for record in newest:
             holders = [h.node for h in self._context.manifest.holdings(record.digest) if members.is_alive(h.node)]
@@ -147,8 +147,10 @@ class Buckets:
         return found[:ROWS_MAX]
 
     async def bring(self, wanted: Mapping[Uploads, Sequence[Record]], until: float, patient: bool = True) -> list[Fate]:
-        """See to it that these are there, until a monotonic time. Unless `patient`, a bucket that is away is not waited
-        for; one that refuses this node never is."""
+        """Upload these versions, waiting until the monotonic time `until`.
+
+        An unreachable bucket is waited for only if `patient`. A bucket that denies access never is.
+        """
 
         def give_up(uploads: Uploads) -> bool:
             is_away = bool(uploads.trouble) and not uploads.refused
@@ -161,8 +163,10 @@ class Buckets:
 async def bring(
     uploads: Uploads, records: Sequence[Record], give_up: Callable[[Uploads], bool], urgent: bool = True
 ) -> list[Fate]:
-    """The small ones first. One that makes room for a newer version meanwhile is followed by that. Unless they are
-    `urgent`, each is tried once."""
+    """Upload records, smallest first. If one is superseded meanwhile, its successor is uploaded instead.
+
+    Unless `urgent`, each is tried only once.
+    """
     left, fates = sorted(records, key=lambda record: record.size), list[Fate]()
     seen = {record.key for record in left}
     while left:
@@ -190,5 +194,5 @@ def _is_open(uploads: Uploads, item: Item, urgent: bool) -> bool:
 
 
 async def _awaited(task: asyncio.Task[None]) -> None:
-    """So that the agent ends it with all its other tasks, and tells when it has ended by itself."""
+    """Wrap a task, so that the agent cancels it at shutdown and reports it if it ends early."""
     await task

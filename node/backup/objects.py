@@ -1,6 +1,6 @@
-"""What a version is called in a bucket, and what its object says of it. `docs/buckets.md` shows the layout.
+"""The keys and metadata of versions in a bucket.
 
-An object carries its whole record as metadata, so both appear in one step, and `spore adopt` needs nothing else.
+An object carries its whole record as metadata, so both appear atomically and `spore adopt` needs nothing else.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from protocol.names import is_folder
 from protocol.placement.backup import mark_of
 from protocol.values import Hlc, NodeId, Record
 
-OURS = ".spore"  # below the prefix; no name of an artifact begins so
-# Keys have 1,024 bytes at most, user metadata 2 KB: Amazon S3 Developer Guide, "Object Key and Metadata".
-# What is left of each here has room for what is put around it.
+OURS = ".spore"  # under the prefix; no artifact name starts with it
+# Keys are limited to 1,024 bytes and user metadata to 2 KB (Amazon S3 Developer Guide, "Object Key and Metadata").
+# These limits leave space for what spore adds to each.
 PREFIX_AND_PATH_BYTES_MAX = 880
 RECORD_CHARACTERS_MAX = 1_200
 _VERSION = re.compile(r"(\d{1,19})_([a-z0-9._-]{1,63})_([0-9a-f]{16})")
 _LISTING = re.compile(rf"\.tar\.[0-9a-f]{{{DIGEST_CHARACTERS}}}\.txt$")
-_VERSION_KEY, _RECORD_KEY = "sporestamp", "sporerecord"  # letters alone, which every store and proxy passes on
+_VERSION_KEY, _RECORD_KEY = "sporestamp", "sporerecord"  # letters only, which every store and proxy preserves
 _YEAR_9999_SECONDS = 253_402_300_799
 
 
 class Version(NamedTuple):
-    """Which version an object is; they sort as the fleet sorts them."""
+    """Identifies the version in an object. Versions sort in the same order as in the cluster."""
 
     hlc: Hlc
     origin: NodeId
@@ -42,13 +42,13 @@ def version_of(record: Record) -> Version:
 
 
 def version_in(metadata: Mapping[str, str]) -> Version | None:
-    """None of an object that another program wrote."""
+    """Return an object's version, or None if another program wrote the object."""
     found = _VERSION.fullmatch(metadata.get(_VERSION_KEY, ""))
     return Version(int(found[1]), found[2], found[3]) if found else None
 
 
 def metadata_of(record: Record) -> dict[str, str]:
-    """Without the record where that is too long: then it is an object of its own (`Keys.record`)."""
+    """Return the object metadata. A record that is too long is omitted, and stored at `Keys.record` instead."""
     said = {_VERSION_KEY: "_".join(map(str, version_of(record))), "blake3": record.blake3.hex()}
     encoded = base64.urlsafe_b64encode(note(record).encode()).decode()
     return said | ({_RECORD_KEY: encoded} if len(encoded) <= RECORD_CHARACTERS_MAX else {})
@@ -66,18 +66,18 @@ def record_in(metadata: Mapping[str, str]) -> Record | None:
 
 
 def is_aside(url: str) -> bool:
-    """Whether an object lies among the older versions, and not under the readable key of its name."""
+    """Return whether an object is under `versions/` rather than at the readable key of its name."""
     return f"/{OURS}/versions/" in url
 
 
 class Keys:
-    """The keys below one prefix."""
+    """Builds the keys under one prefix."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = f"{prefix}/" if prefix else ""
 
     def newest(self, path: str, record: Record) -> str:
-        """The readable key of a name. A path that is too long for it is cut, and told from others by a hash."""
+        """Return the readable key of a name. A path that is too long is truncated and made unique with a hash."""
         space = PREFIX_AND_PATH_BYTES_MAX - len(self.prefix.encode())
         if len(path.encode()) > space:
             mark = blake2b(path.encode(), digest_size=8).hexdigest()
@@ -85,21 +85,20 @@ class Keys:
         return self.prefix + path + ".tar" * is_folder(record.name)
 
     def kept(self, newest: str, version: Version) -> str:
-        """Where a version lies that is not the newest of that key."""
+        """Return the key of a version that is not the newest."""
         moment = time.gmtime(min(written_ms(version.hlc) // 1000, _YEAR_9999_SECONDS))
         return f"{self._versions(newest)}/{time.strftime('%Y%m%dT%H%M%SZ', moment)}-{version.origin}-{version.mark}"
 
     def found(self, newest: str, etag: str) -> str:
-        """Where the object of another program lies that had that key."""
+        """Return the key at which a foreign object is saved before it is replaced."""
         return f"{self._versions(newest)}/found-{blake2b(etag.encode(), digest_size=8).hexdigest()}"
 
     def removed(self, newest: str, record: Record) -> str:
-        """The empty object which says that a name was deleted in the fleet. Not among the versions, which owners let
-        expire: the name would come back."""
+        """Return the key of a tombstone. It is outside `versions/`, where a lifecycle rule could expire it."""
         return f"{self.prefix}{OURS}/removed/{newest.removeprefix(self.prefix)}/{mark_of(record)}"
 
     def listing(self, newest: str, record: Record) -> str:
-        """The text that says what is in the tar of a folder."""
+        """Return the key of the text file that lists a directory artifact's tar."""
         return f"{newest}.{record.digest.hex()[:DIGEST_CHARACTERS]}.txt"
 
     def record(self, version: Version) -> str:
@@ -113,7 +112,7 @@ class Keys:
         return f"{self.prefix}{OURS}/README.txt"
 
     def is_ours(self, key: str) -> bool:
-        """Whether an object that is no version was written by an agent all the same."""
+        """Return whether a key belongs to one of spore's auxiliary objects."""
         return f"/{OURS}/" in f"/{key}" or bool(_LISTING.search(key))
 
     def _versions(self, newest: str) -> str:

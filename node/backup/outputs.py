@@ -1,4 +1,4 @@
-"""The `folder` of a bucket on this node, and the `link` by which jobs find it."""
+"""Creates a bucket's local `folder`, and the `link` through which jobs write to it."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ from protocol.fleet import ExternalStorage, Routing
 
 
 def prepare(storage: ExternalStorage, routing: Routing, directory: Path, root: Path) -> Reason:
-    """Make what is missing of both; a sentence where that cannot be done. Only an empty folder gives way to a link."""
+    """Create the directory and the link if missing, and return any failure. The link replaces only an empty
+    directory.
+    """
     folder = os.path.abspath(root / storage.folder)
     link = Access(workspace_of(routing, directory), {}).spelled_out(storage.link).rstrip("/")
     try:
         if not os.path.isdir(folder):
             os.makedirs(folder)
-            os.chmod(folder, root.stat().st_mode & 0o7777)  # who may write in the root may write here
+            os.chmod(folder, root.stat().st_mode & 0o7777)  # the same users may write here as in the root
         if storage.link and os.path.realpath(link) != os.path.realpath(folder):
             os.makedirs(os.path.dirname(link), exist_ok=True)
             with suppress(FileNotFoundError):

@@ -1,6 +1,6 @@
-"""Scheduled copies outside the fleet: when they are due, whether this node makes them, and what is told of them.
+"""Runs scheduled backups and reports their status.
 
-`protocol.placement.backup` decides who; `node.backup.ssh_copy` does it over SSH, `node.backup.uploads` for a bucket.
+`protocol.placement.backup` chooses the node. `ssh_copy` copies over SSH, and `uploads` to a bucket.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ if TYPE_CHECKING:
     from node.backup.uploads import Uploads
     from node.runtime.context import AgentContext
 
-LOOK_SECONDS = 5.0  # between looks whether something is due: schedules are in minutes
-SETTLED_INTERVALS = 2  # of gossip after the start: what the others have done is heard of by then
-TELL_SECONDS = 60.0  # a running attempt says so this often
+LOOK_SECONDS = 5.0  # between checks for a due backup; schedules have a resolution of minutes
+SETTLED_INTERVALS = 2  # gossip intervals after startup until the other nodes' attempts are known
+TELL_SECONDS = 60.0  # between progress records of a running attempt
 PAGE = 1_000
-EGRESS_SHARE = 2  # a run takes at most one part in two of this node's egress
+EGRESS_SHARE = 2  # a backup uses at most half of this node's egress limit
 
 
 class External:
-    """The scheduled copies of one running agent."""
+    """The scheduled backups of one agent."""
 
     def __init__(self, context: AgentContext) -> None:
         self.context = context
@@ -59,8 +59,6 @@ class External:
                 if storage.schedule != LIVE:
                     await self._look_at(storage)
 
-    # --- who and when ---
-
     async def _look_at(self, storage: ExternalStorage) -> None:
         settled_seconds = SETTLED_INTERVALS * self.context.fleet.routing.gossip_interval_seconds
         if time.monotonic() - self.context.started < settled_seconds:
@@ -75,7 +73,7 @@ class External:
         return runner(key_of(storage), occurrence, int(time.time()), eligible, self.attempts(storage), prices)
 
     def eligible(self, storage: ExternalStorage) -> list[NodeId]:
-        """Nodes that are there, are not excluded, last (if any does), and may use this storage."""
+        """Return the live, non-excluded nodes that may use this storage. Ephemeral nodes count only if all are."""
         context = self.context
         members = [*context.core.members.alive.values(), context.core.members.own]
         allowed = (m for m in members if storage in context.fleet.routing_for(m.node).allowed_external_storage)
@@ -84,12 +82,10 @@ class External:
         return sorted(member.node for member in lasting or able)
 
     def attempts(self, storage: ExternalStorage) -> list[Attempt]:
-        """What each node says of its own."""
+        """Return the latest attempt that each eligible node has published."""
         names = [record_name(key_of(storage), node) for node in self.eligible(storage)]
         newest = [versions[0] for name in names if (versions := self.context.manifest.versions(name))]
         return [attempt for record in newest if (attempt := attempt_of(record)) is not None]
-
-    # --- a run ---
 
     async def _run(self, storage: ExternalStorage, occurrence: int) -> None:
         self.context.report(Report("info", "external_started", f"copies to {storage.name} begin"))
@@ -101,7 +97,7 @@ class External:
         finally:
             telling.cancel()
             if self.job is not None:
-                self.job.cancel("it has ended")  # a thread that still works, when the agent stops, ends soon
+                self.job.cancel("it has ended")  # stops a thread that is still running at shutdown
             self.job = None
         state = FAILED if why else DONE
         ended = Attempt(
@@ -114,7 +110,7 @@ class External:
         )
 
     async def _copy_all(self, storage: ExternalStorage, outcome: Outcome) -> tuple[str, int]:
-        """Why it ended early ("" when it did not), and how many artifacts could not be sent."""
+        """Run one backup. Return why it ended early (or ""), and the number of artifacts that were not sent."""
         if storage.url:
             uploads = self.buckets.each.get(storage)
             return await self._copy_to_bucket(uploads, outcome) if uploads else ("the hosts file has changed", 0)
@@ -135,7 +131,7 @@ class External:
             return sentence_of(error), 0
 
     async def _copy_to_bucket(self, uploads: Uploads, outcome: Outcome) -> tuple[str, int]:
-        """The newest version of every name, and which names were deleted."""
+        """Upload the newest version or the tombstone of every name."""
         files, size_bytes, left = uploads.files, uploads.size_bytes, 0
         async for page in uploads.pages():
             fates = await bring(uploads, [*filter(uploads.is_newest, page)], lambda _: bool(uploads.trouble), False)
@@ -146,7 +142,7 @@ class External:
         return "", left
 
     async def _copy(self, copy: ExternalCopy, wanted: list[Record], outcome: Outcome) -> int:
-        """Those that lie here first, many at once; the others are fetched, sent and forgotten one by one."""
+        """Send local files in batches, then fetch, send and discard the others one by one. Return the failure count."""
         here = [Item(record, path) for record in wanted if (path := await self._path(record)) is not None]
         sent = await asyncio.to_thread(copy.send, here, lambda so_far: _follow(outcome, so_far))
         base = Outcome(outcome.files, outcome.size_bytes)
@@ -161,7 +157,7 @@ class External:
         return left
 
     async def _fetch_and_send(self, copy: ExternalCopy, record: Record) -> Outcome:
-        """What is not here as a file: fetched for this, or a folder, which goes as its archive."""
+        """Send an artifact that has no local file: a remote one, or a directory artifact as its archive."""
         if is_folder(record.name):
             return await self._send_archive(copy, record)
         answer = await self.context.ask(lambda number: e.Want(number, record))
@@ -185,14 +181,14 @@ class External:
             archive.unlink()
 
     async def _records(self) -> list[Record]:
-        """The newest version of every name."""
+        """Return the newest version of every name."""
         records: list[Record] = []
         async for page in self.context.manifest.queries.all_artifacts():
             records += [listed.record for listed in page if listed.record.kind != RESERVED_KIND]
         return records
 
     async def _removed(self, names: Iterable[str]) -> list[Record]:
-        """The tombstones of these names. One that is unknown here may be another fleet's, or not heard of yet."""
+        """Return the tombstones of these names. An unknown name may belong to another cluster or not be synced yet."""
         found = []
         for number, name in enumerate(sorted(names)):
             if number % PAGE == 0:
@@ -205,10 +201,8 @@ class External:
         return await asyncio.to_thread(self.context.blobstore.path_of, record.digest)
 
     def _reach(self, storage: ExternalStorage) -> Reach:
-        """Raises ValueError with a sentence when SSH cannot be used."""
+        """Return the storage's SSH settings. Raises ValueError if they are unusable."""
         return reach(Host(storage.host, f"{storage.host}:22", ssh=storage.ssh), self.context.directory)
-
-    # --- what is told ---
 
     async def _go_on_telling(self, storage: ExternalStorage, occurrence: int, outcome: Outcome) -> None:
         while True:
@@ -222,7 +216,7 @@ class External:
         await self.context.ask(lambda number: e.Declare(number, name, attempt.meta))
 
     def facts(self) -> list[JsonObject]:
-        """For `spore status`: what is configured, what was done last, who does what is due."""
+        """Return, for `spore status`, each storage's settings, last attempt and current runner."""
         rows = []
         for storage in self.storages:
             uploads = self.buckets.each.get(storage)

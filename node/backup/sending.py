@@ -1,4 +1,4 @@
-"""The hands of one bucket in an agent: its threads, its share of the egress, and the bytes of versions."""
+"""Performs one bucket's I/O for the agent: runs requests in threads, applies the rate limit, and reads the blobs."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from storage.errors import BlobChangedError, StoreError
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-PATIENCE_SECONDS = 5.0  # with a store that does not answer; then another node is told, and what was sent stays there
-THREADS_MAX = 32  # more than `node.backup.uploads` has workers; they are made when they are needed
+PATIENCE_SECONDS = 5.0  # retrying an unresponsive store; then another node takes over, and uploaded parts are kept
+THREADS_MAX = 32  # more than `node.backup.uploads` has workers; created on demand
 
 T = TypeVar("T")
 
 
 class NoBytesError(StoreError):
-    """No node that can be reached has them."""
+    """No reachable node has the artifact's content."""
 
     code = Code.UNAVAILABLE
 
 
 class Sending:
-    """Its methods raise BucketError and StoreError. `is_awaited` says whether somebody waits for this bucket."""
+    """Methods raise BucketError and StoreError. `is_awaited` returns whether a user is waiting for this bucket."""
 
     def __init__(self, context: AgentContext, storage: ExternalStorage, is_awaited: Callable[[], bool]) -> None:
         self._context, self._storage, self._is_awaited = context, storage, is_awaited
@@ -55,7 +55,7 @@ class Sending:
             self._copy.bucket.close()
 
     async def probe(self) -> bool:
-        """See `BucketCopy.probe`. It comes before everything else."""
+        """Open the bucket and run `BucketCopy.probe`. Call it before the other methods."""
         self._copy = self._copy or await self._in_thread(self._open)
         return await self._in_thread(self._copy.probe)
 
@@ -64,7 +64,7 @@ class Sending:
         return await self._in_thread(partial(self._copy.find, record, path, is_newest))
 
     async def put(self, record: Record, path: str, is_newest: bool) -> str:
-        """What is not here is fetched for this, and not kept."""
+        """Upload a version. Content that is not local is fetched first and discarded afterwards."""
         context, send = self._context, partial(self._put, record, path, is_newest)
         if url := await self._in_thread(send):
             return url
@@ -79,7 +79,7 @@ class Sending:
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
-    # All below in threads.
+    # The methods below run in threads.
 
     def _open(self) -> BucketCopy:
         storage = self._storage
@@ -90,12 +90,12 @@ class Sending:
         return BucketCopy(open_bucket(location, self.control, self._context.env))
 
     def _pace(self, wanted_bytes: int) -> int:
-        """Copies within the fleet have the larger share, unless somebody waits."""
+        """Apply the egress limit. Replication has priority over backups, unless a user is waiting."""
         flow = Flow(self._storage.host, self.site.provider, "normal" if self._is_awaited() else "low")
         return self._context.throttle.allow(wanted_bytes, flow)
 
     def _put(self, record: Record, path: str, is_newest: bool) -> str | None:
-        """None where the bytes are not here."""
+        """Upload a version and return its URL, or None if its content is not local."""
         assert self._copy is not None
         if record.state is not State.LIVE:
             return self._copy.put(record, path, is_newest, InMemory(b""))
@@ -107,7 +107,8 @@ class Sending:
             try:
                 return self._copy.put(record, path, is_newest, CheckedBytes(blob, self._leaves(record, blob)))
             except BlobChangedError:
-                for place in self._context.manifest.places_of(record.digest):  # damage is set aside, and fetched anew
+                # a damaged copy is quarantined and fetched again
+                for place in self._context.manifest.places_of(record.digest):
                     blobstore.verify(place)
                 raise
 

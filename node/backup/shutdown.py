@@ -1,7 +1,8 @@
-"""What an agent that ends does for its buckets.
+"""The final bucket uploads during a graceful shutdown.
 
-Peers come first, for a node that has the bytes uploads them when this one is gone. What no peer takes goes to every
-bucket that takes it, whatever its schedule. Where the machine goes, so does all that a live bucket still lacks.
+Peers have priority, because a holder can upload a version after this node is gone. A version that no peer accepts is
+uploaded to every matching bucket, regardless of schedule. If the machine will be destroyed, so is all that a live
+bucket lacks.
 """
 
 from __future__ import annotations
@@ -24,23 +25,24 @@ if TYPE_CHECKING:
     from node.backup.uploads import Uploads
     from node.runtime.context import AgentContext
 
-BESIDE_BYTES_MAX = 1 << 20  # so small a version goes to a bucket while it goes to peers: it takes nothing from them
-QUICK_SECONDS, LOOK_SHARE = 0.01, 5  # where going through all that is owed takes longer, it has a fifth of the time
-NAMED_MAX = 1_000  # in the log
+# smaller versions are uploaded while they are sent to peers, since they cost little bandwidth
+BESIDE_BYTES_MAX = 1 << 20
+QUICK_SECONDS, LOOK_SHARE = 0.01, 5  # a scan of the backlog that takes longer is limited to a fifth of the time
+NAMED_MAX = 1_000  # missing versions that are logged by name
 
 
 class LastUploads:
-    """Without a bucket it does nothing."""
+    """Runs the final uploads. Without a bucket, it does nothing."""
 
     def __init__(self, context: AgentContext, buckets: Buckets) -> None:
         self._context, self._buckets = context, buckets
         self._asked: set[tuple[str, RecordKey]] = set()
         self._stack = ExitStack()
         self._samples: list[tuple[Uploads, Item]] = []
-        self._at_risk: tuple[float, list[Record]] = (0.0, [])  # and until when that is not worked out anew
+        self._at_risk: tuple[float, list[Record]] = (0.0, [])  # cache: expiry time and records
 
     def at_risk(self) -> list[Record]:
-        """Accepted here, and neither durable in the fleet nor in a bucket."""
+        """Return the versions ingested here that are neither durable in the cluster nor in a bucket."""
         began, (fresh_until, known) = time.monotonic(), self._at_risk
         if began >= fresh_until:
             known = [d.record for d in self._context.core.backlog.own_open() if not self._buckets.having(d.record)]
@@ -50,7 +52,7 @@ class LastUploads:
 
     @contextmanager
     def hurrying(self, machine_goes: bool) -> Iterator[None]:
-        """While this lasts, nothing that is owed waits for its turn."""
+        """Upload under-replicated versions immediately while the context is active."""
         task = asyncio.create_task(self._hurry(machine_goes))
         with self._stack:
             self._ask_again()
@@ -60,8 +62,10 @@ class LastUploads:
                 task.cancel()
 
     async def finish(self, until: float, machine_goes: bool) -> None:
-        """Wait until a loop time for what is owed, and name what is missing then. A bucket that is away is waited for
-        only where something would be lost."""
+        """Wait for the uploads until the loop time `until`, then log the versions that are still missing.
+
+        An unreachable bucket is waited for only if data would otherwise be lost.
+        """
         backlog = self._context.core.backlog
 
         def is_worth_waiting(uploads: Uploads, record: Record) -> bool:
@@ -83,7 +87,7 @@ class LastUploads:
                 self._name(uploads, record)
 
     def counted_in(self, result: Exit) -> Exit:
-        """Without what a bucket has."""
+        """Remove the versions that are in a bucket from the result's unsafe list."""
         saved = {record.key for record in result.unsafe if self._buckets.having(record)}
         if not saved:
             return result
@@ -92,7 +96,9 @@ class LastUploads:
         return replace(result, unsafe=tuple(r for r in result.unsafe if r.key not in saved), farewell=None)
 
     def _ask_again(self) -> None:
-        """For the first of what is safe only by a bucket's earlier word: if that is gone, none of its word counts."""
+        """Recheck one version per bucket that is safe only by the verified cache. If it is gone, the cache is
+        cleared.
+        """
         for uploads in self._buckets.each.values():
             relied = (
                 pending.record for pending in self._context.core.backlog.own_open() if uploads.has(pending.record)
@@ -125,7 +131,7 @@ class LastUploads:
         return unreplicated
 
     def _stands(self, uploads: Uploads, record: Record) -> bool:
-        """Not one that was asked for, and has made room for a newer version."""
+        """Return False for a version that was requested and has since left the backlog, for example when superseded."""
         return (uploads.key, record.key) not in self._asked or record.key in uploads.backlog.items
 
     def _name(self, uploads: Uploads, record: Record) -> None:

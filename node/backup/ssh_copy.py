@@ -1,8 +1,7 @@
-"""One run of copies to a storage outside the fleet: rsync over SSH, verified there by hash, nothing deleted there.
+"""Backs up to an SSH host with rsync, and verifies each file there by hash. It never deletes remote files.
 
-A file's name over there is the artifact's name and the beginning of its digest, so that no version replaces another.
-What was verified is noted over there (`node.backup.ssh_index`) and not sent again. Everything here blocks: it runs in a
-thread.
+A remote file name is the artifact's name plus a digest prefix, so no version replaces another. Verified files are
+listed in the `ssh_index` and not sent again. Everything here blocks.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ from node.transports.subprocesses import Program, ProgramFailedError
 from protocol.values import Record
 
 BATCH_FILES_MAX = 200
-BATCH_COMMAND_BYTES_MAX = 100_000  # a batch's names and notes stand in one command; Linux takes arguments of 128 KiB
-BATCH_BYTES_MAX = 4 << 30  # of contents between two verifications: what a failure sends again at most
-HASH_SECONDS = 3600.0  # to hash a batch over there: 4 GiB on the slowest disk, many times over
+BATCH_COMMAND_BYTES_MAX = 100_000  # a batch's names and index lines form one argument, which Linux limits to 128 KiB
+BATCH_BYTES_MAX = 4 << 30  # between verifications, which bounds what a failure sends again
+HASH_SECONDS = 3600.0  # to hash a batch remotely: many times what 4 GiB takes on a slow disk
 STALL_SECONDS = 120.0
-# Sets `sum` over there; `shasum` comes with Perl, for hosts without GNU's tools.
+# Defines the remote shell function `sum`. `shasum` comes with Perl, for hosts without GNU coreutils.
 CHOOSE_HASH = (
     "if command -v b3sum; then sum() { b3sum; }; hash=blake3; "
     "elif command -v sha256sum; then sum() { sha256sum; }; hash=sha256; "
@@ -41,7 +40,7 @@ HASHED = re.compile(r"hashed (\d+) (blake3|sha256) ([0-9a-f]{64})")
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """One artifact to copy, and the file that has its bytes here."""
+    """An artifact to copy, and its local file."""
 
     record: Record
     path: Path
@@ -53,7 +52,7 @@ class Item:
 
 @dataclass(slots=True)
 class Outcome:
-    """What a run has done so far."""
+    """The totals of a backup run so far."""
 
     files: int = 0
     size_bytes: int = 0
@@ -61,7 +60,7 @@ class Outcome:
 
 
 class ExternalCopy:
-    """Sends to one storage. Raises `ProgramFailedError`, `Cancelled`, `OSError`."""
+    """Sends to one storage. Raises ProgramFailedError, TransferCancelledError and OSError."""
 
     def __init__(self, reach: Reach, path: str, job: Job, rate_bytes_per_second: int | None) -> None:
         self._reach = reach
@@ -71,9 +70,9 @@ class ExternalCopy:
         self._rate = rate_bytes_per_second
 
     def notes(self) -> Notes:
-        """What earlier runs have noted over there. The folder is made, if it is not there yet."""
+        """Download the backup index, creating the remote directory if necessary."""
         quoted = shlex.quote(self._path)
-        ended = f'{{ [ -z "$(tail -c 1 {FILE})" ] || echo >> {FILE}; }}'  # a last line may have been cut short
+        ended = f'{{ [ -z "$(tail -c 1 {FILE})" ] || echo >> {FILE}; }}'  # the last line may be truncated
         self._remote(f"mkdir -p {quoted} && cd {quoted} && touch {FILE} && {ended}", STALL_SECONDS)
         with tempfile.TemporaryDirectory(prefix="spore-external-") as folder:
             self._rsync(Path(folder), remote(f"{self._path}/{FILE}"), FILE)
@@ -81,11 +80,11 @@ class ExternalCopy:
                 return summed(lines)
 
     def note_removed(self, removed: Sequence[Record]) -> None:
-        """So that `spore adopt` does not bring them back. Their files stay over there."""
+        """Add tombstones to the index, so that `spore adopt` does not restore the names. Their files are kept."""
         self._note(removed)
 
     def send(self, items: Sequence[Item], done: Callable[[Outcome], None]) -> Outcome:
-        """Copy these, batch by batch; `done` is told after each."""
+        """Copy the items in batches, calling `done` after each batch."""
         outcome = Outcome()
         for batch in _batches(items):
             self._send_batch(batch, outcome)
@@ -99,10 +98,10 @@ class ExternalCopy:
                 link = tree / item.name
                 link.parent.mkdir(parents=True, exist_ok=True)
                 link.symlink_to(item.path)
-            try:  # not the tree itself, whose mode the folder over there would get
+            try:  # pass the entries, because the remote directory would otherwise get the mode of `tree`
                 self._rsync(Path(folder), *map(str, sorted(tree.iterdir())), remote(f"{self._path}/"))
             except ProgramFailedError:
-                # Where a file has gone meanwhile, rsync sends the others and ends with 23 or 24: rsync(1), EXIT VALUES.
+                # If a file has vanished, rsync sends the others and exits with 23 or 24 (rsync(1), EXIT VALUES).
                 if all(item.path.exists() for item in batch):
                     raise
         equal = self._compare(batch)
@@ -118,7 +117,7 @@ class ExternalCopy:
             self._remote(f"cd {shlex.quote(self._path)} && printf '%s\\n' {words} >> {FILE}", STALL_SECONDS)
 
     def _rsync(self, folder: Path, *paths: str) -> None:
-        """To the last of the paths: contents of links, by checksum where a file is there already; nothing deletes."""
+        """Copy to the last path, following symlinks and comparing existing files by checksum."""
         configure(self._reach, folder)
         limit = [f"--bwlimit={max(1, self._rate // 1024)}"] if self._rate else []
         arguments = ["rsync", "-rLpt", "--checksum", "--partial", "--sparse", *limit, "-e", f"ssh -F {CONFIG}"]
@@ -126,10 +125,10 @@ class ExternalCopy:
             program.wait(STALL_SECONDS, lambda: program.process.poll() is None)
 
     def _compare(self, batch: Sequence[Item]) -> frozenset[str]:
-        """The names whose bytes over there have the hash that they should: BLAKE3 if `b3sum` is there, else SHA-256.
+        """Return the names whose remote files have the right hash: BLAKE3 if `b3sum` is installed, else SHA-256.
 
-        Both write names with backslashes in a way of their own. They read from standard input here, so that they write
-        none. Each file's line has its number, since a login may print anything besides.
+        The tools read standard input, because each escapes backslashes in file names differently. Each result line is
+        numbered, because a login script may print other text.
         """
         names = " ".join(shlex.quote(f"./{item.name}") for item in batch)
         command = (
@@ -153,7 +152,7 @@ class ExternalCopy:
 
 
 def _sha256(item: Item) -> str:
-    """Of what the file here has now: only after its BLAKE3, which the record tells, was seen to be right."""
+    """Return the SHA-256 of the local file, or "" if its BLAKE3 does not match the record."""
     plain, other = blake3(), hashlib.sha256()
     with suppress(FileNotFoundError), item.path.open("rb") as file:
         while block := file.read(1 << 20):
@@ -163,7 +162,7 @@ def _sha256(item: Item) -> str:
 
 
 def _arguments(lines: Iterable[str]) -> Iterator[str]:
-    """Lines as quoted words, as many at a time as one command takes."""
+    """Quote lines as shell words, and yield as many at a time as fit into one command."""
     words, size = list[str](), 0
     for word in map(shlex.quote, lines):
         if words and size + len(word.encode()) > BATCH_COMMAND_BYTES_MAX:

@@ -1,8 +1,8 @@
-"""What is noted beside the copies outside the fleet: a line for each artifact whose bytes were verified there.
+"""The index of an SSH backup: one JSON line per artifact that was verified on the backup host.
 
-A line is JSON and has all that its record has, so that `spore adopt` brings back the same version, and whoever has
-nothing but the copy can check it: `blake3` is what `b3sum` prints. A name that was removed from the fleet gets a line
-that says so, `removed`; its files stay. An older release skips such lines.
+A line has the whole record, so that `spore adopt` restores the same version. Its `blake3` is the output of `b3sum`, so
+the backup can be checked without spore. A deleted name gets a `removed` line, which older releases skip; its files are
+kept.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from protocol.names import called, is_folder
 from protocol.values import NO_DIGEST, Record, RecordKey, State
 
 FILE = ".spore-verified"
-DIGEST_CHARACTERS = 12  # enough to tell versions apart; the whole hash is compared anyway
+DIGEST_CHARACTERS = 12  # enough to distinguish versions; verification uses the whole hash
 NAME_BYTES_MAX = 255
 
 
 def remote_name(record: Record) -> str:
-    """Where an artifact lies below the storage's path: its name and the beginning of its digest. A folder is a tar."""
+    """Return an artifact's path in the backup: its name and a digest prefix, plus `.tar` for a directory."""
     suffix = f".{record.digest.hex()[:DIGEST_CHARACTERS]}" + ".tar" * is_folder(record.name)
     folder, _, last = called(record.name).rpartition("/")
     space = NAME_BYTES_MAX - len(suffix)
@@ -31,14 +31,14 @@ def remote_name(record: Record) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Notes:
-    """What a run has to know of all the lines at one place."""
+    """The summary of an index that a backup run needs."""
 
     noted: frozenset[RecordKey] = frozenset()
-    names: frozenset[str] = frozenset()  # those that were not removed since
+    names: frozenset[str] = frozenset()  # the names that are not deleted
 
 
 def summed(lines: Iterable[str]) -> Notes:
-    """The lines of a file, of which there may be a million."""
+    """Summarize an index, which may have a million lines."""
     keys: set[RecordKey] = set()
     newest: dict[str, tuple[tuple[int, str], bool]] = {}
     for record in map(noted, lines):
@@ -50,7 +50,7 @@ def summed(lines: Iterable[str]) -> Notes:
 
 
 def note(record: Record) -> str:
-    """The line of a record."""
+    """Format a record as an index line."""
     if record.state is not State.LIVE:
         gone = {"name": record.name, "hlc": record.hlc, "origin": record.origin, "removed": True}
         return json.dumps(gone, ensure_ascii=False, separators=(",", ":"))
@@ -68,7 +68,7 @@ def note(record: Record) -> str:
 
 
 def noted(line: str) -> Record | None:
-    """The record of a line; None of a line that is none, such as one whose writing was cut short."""
+    """Parse an index line. Return None if it is invalid, for example truncated."""
     try:
         facts = json.loads(line)
         if "removed" in facts:

@@ -1,4 +1,4 @@
-"""Who else sends to one bucket, as their records say; and the record in which this node says it of itself."""
+"""Tracks which nodes upload to one bucket from their status records, and publishes this node's record."""
 
 from __future__ import annotations
 
@@ -15,26 +15,28 @@ from protocol.values import NodeId, Record
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-TELL_SECONDS = 60.0  # between records that only count on: each goes to every node
+TELL_SECONDS = 60.0  # between records that only update counters, because each reaches every node
 
 
 class Company:
-    """Of one live bucket. `attempts` and `uploaders` are as of the last `refresh`."""
+    """The uploaders of one live bucket. `attempts` and `uploaders` are as of the last `refresh`."""
 
     def __init__(self, context: AgentContext, storage: ExternalStorage, site: Site) -> None:
         self._context, self._key, self._site = context, key_of(storage), site
         self.prefix = record_name(self._key, "")
-        self.attempts: dict[NodeId, Attempt] = {}  # of the others who are there
+        self.attempts: dict[NodeId, Attempt] = {}  # of the other live nodes
         self.uploaders = Uploaders(())
         self.able: list[Uploader] = []
-        self._said: dict[NodeId, Attempt | None] = {}  # bounded by the members
+        self._said: dict[NodeId, Attempt | None] = {}  # cache, bounded by the members
         self._told: Attempt | None = None
 
     def on_record(self, record: Record) -> None:
         self._said.pop(record.name.removeprefix(self.prefix), None)
 
     def refresh(self, reaches: bool) -> bool:
-        """`reaches`: this node does. Returns whether one that could upload can no more."""
+        """Recompute the uploaders, including this node if it `reaches` the bucket. Return whether another one was
+        lost.
+        """
         context, members = self._context, self._context.core.members
         self._said = {node: self._said[node] if node in self._said else self._read(node) for node in members.alive}
         self.attempts = {node: attempt for node, attempt in self._said.items() if attempt is not None}
@@ -50,12 +52,12 @@ class Company:
         return price_of(self._context, node, self._site)
 
     def uploaders_of(self, record: Record) -> list[NodeId]:
-        """What only its origin's log has is held by nobody yet."""
+        """Return a version's uploaders. A version that is only in its origin's WAL has no holders yet."""
         holders = [holding.node for holding in self._context.manifest.holdings(record.digest)]
         return self.uploaders.of(record, holders or [record.origin])
 
     def tell(self, attempt: Attempt) -> None:
-        """At once what others decide by; the rest now and then."""
+        """Publish this node's status: at once if it affects the others' decisions, else at most every TELL_SECONDS."""
         told = self._told
         if told is not None and (can_upload(told), told.sending) == (can_upload(attempt), attempt.sending):
             same = replace(told, at=attempt.at) == attempt and attempt.state != RUNNING
@@ -66,7 +68,7 @@ class Company:
         self._context.post(e.Declare(0, self.prefix + attempt.node, attempt.meta))
 
     def _read(self, node: NodeId) -> Attempt | None:
-        """Of a node whose hosts file has this bucket no more, the last record stays."""
+        """Return a node's status. Its record is ignored if the bucket is no longer in its hosts file."""
         listed = any(
             key_of(each) == self._key for each in self._context.fleet.routing_for(node).allowed_external_storage
         )
@@ -75,7 +77,7 @@ class Company:
 
 
 def price_of(context: AgentContext, node: NodeId, to: Site) -> float | None:
-    """Of a gigabyte."""
+    """Return the egress price per gigabyte from a node to a site."""
     return price(context.fleet, _host(context, node), to)
 
 
@@ -84,7 +86,7 @@ def price_between(context: AgentContext, source: NodeId, target: NodeId) -> floa
 
 
 def _host(context: AgentContext, node: NodeId) -> Host:
-    """Where the hosts file names no provider, the node's own word counts."""
+    """Return a node's host entry. If it names no provider, use the one that the node reports."""
     host, row = context.fleet.host(node), context.core.members.row(node)
     if host.provider or row is None:
         return host

@@ -1,7 +1,7 @@
-"""One bucket of a running agent: which versions it keeps an eye on, and the workers that ask for them or send them.
+"""Keeps one bucket up to date: tracks the pending versions, and runs the workers that check for them or upload them.
 
-`protocol.placement.backup.step` decides. A live bucket hears of every version; one with a schedule gets only what it
-is asked for. Nothing else in the agent waits for this.
+`protocol.placement.backup.step` makes the decisions. A live bucket gets every version; a scheduled bucket gets only
+those requested. Nothing else in the agent waits for this.
 """
 
 from __future__ import annotations
@@ -35,38 +35,38 @@ from storage.manifest.manifest import START
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-# Small uploads wait for round trips, large ones for the line.
+# Small uploads are bound by latency, large ones by bandwidth.
 WORKERS: dict[Lane, int] = {(False, False): 8, (False, True): 2, (True, False): 16, (True, True): 2}
 TICK_SECONDS = 1.0
-SOON_SECONDS = 0.2  # between looks at what somebody waits for, and the first one at what is fresh
-PAUSE_SECONDS_MAX, AWAITED_PAUSE_SECONDS_MAX = 300.0, 2.0  # pauses double up to these
-PROBE_SECONDS_MAX = 30.0  # between attempts at a bucket that is away
-FAILURES_MAX = 5  # of a version whose bytes nobody has; then the next survey finds it
-SURVEY_SECONDS, SURVEY_SECONDS_MIN = 3600.0, 60.0  # between looks at every record; the least, whatever happens
-START_SECONDS = 5.0  # before the first: who else is there is known by then
+SOON_SECONDS = 0.2  # between checks of an awaited version, and before the first check of a new one
+PAUSE_SECONDS_MAX, AWAITED_PAUSE_SECONDS_MAX = 300.0, 2.0  # backoff caps
+PROBE_SECONDS_MAX = 30.0  # backoff cap for an unreachable bucket
+FAILURES_MAX = 5  # for a version that no node can deliver; the next manifest scan retries it
+SURVEY_SECONDS, SURVEY_SECONDS_MIN = 3600.0, 60.0  # usual and minimum interval of manifest scans
+START_SECONDS = 5.0  # before the first scan, to learn which nodes are alive
 PAGE = 500
-NAMED_MAX = 10  # of the nodes that cannot reach it: one reason usually holds for all
+NAMED_MAX = 10  # failing nodes that are listed; they usually share one cause
 
 
 class Uploads:
-    """`run` is all its work. `trouble` says why the bucket cannot be used from here."""
+    """The uploader of one bucket. `run` does all the work. `trouble` says why this node cannot use the bucket."""
 
     def __init__(self, context: AgentContext, storage: ExternalStorage, ledger: Ledger) -> None:
         self.context, self.storage, self.ledger = context, storage, ledger
         self.key, self.live = backup.key_of(storage), storage.schedule == LIVE
-        self._aside_key = f"{self.key} aside"  # in the ledger
+        self._aside_key = f"{self.key} aside"  # a second key in the verified cache
         self.backlog = Backlog()
         self.sending = Sending(context, storage, lambda: self._awaited > 0)
         self.company = Company(context, storage, self.sending.site)
         self.trouble = NO_REASON
-        self.refuses = False  # and waiting will not help: there is no such bucket, or no right to it
-        self.refused = False  # the same as of the last probe, even while the next one is awaited
-        self.files = self.size_bytes = 0  # sent by this life
-        self.distrusts = 0  # how often the ledger was proved wrong
+        self.refuses = False  # the failure is permanent: the bucket is missing or access is denied
+        self.refused = False  # the same as of the last probe; stays set while the next probe is pending
+        self.files = self.size_bytes = 0  # uploaded since startup
+        self.distrusts = 0  # how often the verified cache proved wrong
         self._awaited = 0
         self._sent_at = -TELL_SECONDS
-        self._under_way: dict[str, Item] = {}  # by path: one version of it at a time
-        self._behind: dict[str, float] = {}  # by the path of an open file of ours: since when the bucket lags behind it
+        self._under_way: dict[str, Item] = {}  # by path; one version per path at a time
+        self._behind: dict[str, float] = {}  # by path of a local open file: since when the bucket has lagged behind
         self._usable, self._doubted, self._unsurveyed = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
@@ -83,23 +83,21 @@ class Uploads:
             self.backlog.clear()
             self.sending.close()
 
-    # --- what others say and ask ---
-
     def path_of(self, record: Record) -> str | None:
-        """None where this bucket does not take it."""
+        """Return the version's path in the bucket, or None if this bucket does not store it."""
         kind = self.context.fleet.kind(record.kind)
         return backup.path_in(self.storage, record, kind.namespace == "node") if kind else None
 
     def has(self, record: Record) -> bool:
-        """Whether this node has seen it verified there."""
+        """Return whether this node has verified the version in the bucket."""
         return self.ledger.has(self.key, record.key)
 
     def has_aside(self, record: Record) -> bool:
-        """Whether it was seen among the older versions there, though the fleet knew no newer one."""
+        """Return whether the version was stored under `versions/`, although the cluster knew no newer one."""
         return self.ledger.has(self._aside_key, record.key)
 
     def forget(self) -> None:
-        """All that was seen there."""
+        """Clear the verified cache of this bucket."""
         self.ledger.forget_all(self.key)
         self.ledger.forget_all(self._aside_key)
         self.context.post(BackupLost(self.key))
@@ -108,7 +106,7 @@ class Uploads:
         self._unsurveyed.set()
 
     def on_record(self, record: Record) -> None:
-        """It was committed here, or its bytes were."""
+        """Handle a record that was committed here, or whose content has arrived."""
         if record.name.startswith(self.company.prefix):
             self.company.on_record(record)
         elif self.live and (path := self.path_of(record)) is not None and not self.has(record):
@@ -119,15 +117,16 @@ class Uploads:
 
     @contextmanager
     def asking(self, records: Iterable[Record], urgent: bool = True) -> Iterator[list[Item]]:
-        """While this lasts, those that the bucket takes are looked for over there, whatever the ledger says, and sent
-        by this node if need be."""
+        """While the context is active, check these versions in the bucket, bypassing the cache, and upload missing
+        ones.
+        """
         items = [self.backlog.add(record, path) for record in records if (path := self.path_of(record)) is not None]
         for item in items:
             item.waiters += urgent
             item.asked_at, item.looks, item.failures = item.asked_at or time.monotonic(), 0, 0
             self.backlog.now(item)
         if items and self.trouble:
-            self.refuses = False  # that may have been mended since
+            self.refuses = False  # the cause may have been fixed
             self._doubted.set()
         self._awaited += urgent * len(items)
         try:
@@ -141,14 +140,14 @@ class Uploads:
                     self.backlog.drop(item)
 
     def why_not(self, item: Item) -> Reason:
-        """Why a version is not there yet."""
+        """Return why a version is not in the bucket yet."""
         if item.url:
             return NO_REASON
         said = self.trouble or self.sending.control.trouble or item.why
         return said or (Reason(Code.IN_PROGRESS, "it is being uploaded") if item.running else QUEUED)
 
     async def pages(self) -> AsyncIterator[list[Record]]:
-        """All versions that the bucket takes and is not known to have. The ledger forgets on the way what is gone."""
+        """Yield pages of versions that the bucket may lack. Also removes dropped versions from the verified cache."""
         after, last = RecordKey(*START), False
         while not last:
             began = time.monotonic()
@@ -160,13 +159,13 @@ class Uploads:
             self.context.post(BackupVerified(self.key, tuple(sorted(known))))
             rest_seconds, after = time.monotonic() - began, until
             yield [record for record, _ in page if record.key not in known and self.path_of(record) is not None]
-            await asyncio.sleep(rest_seconds)  # others have half of the time
+            await asyncio.sleep(rest_seconds)  # use at most half of the time
 
     def is_newest(self, record: Record) -> bool:
         return all(version.order <= record.order for version in self.context.manifest.versions(record.name)[:1])
 
     def facts(self) -> JsonObject:
-        """For `spore status`."""
+        """Return the bucket's fields for `spore status`."""
         waiting = [item.record.size for item in self.backlog.items.values()]
         failing = {node: each.why for node, each in sorted(self.company.attempts.items()) if each.state == FAILED}
         return {
@@ -180,22 +179,20 @@ class Uploads:
         }
 
     def standing(self) -> Attempt:
-        """For people: that this node cannot reach the bucket is no failure while another one does."""
+        """Return the status to display. An unreachable bucket is a failure only if no other node reaches it."""
         items = self.backlog.items.values()
         state = FAILED if self.trouble and not self.company.able else RUNNING if items and not self.trouble else DONE
         left = sum(item.failures >= FAILURES_MAX for item in items)
         return replace(self.attempt(), state=state, left=left)
 
     def attempt(self) -> Attempt:
-        """How this node's part stands."""
+        """Return this node's upload status, as published to the others."""
         working = self._under_way or time.monotonic() - self._sent_at < TELL_SECONDS
         return Attempt(
             *(self.context.node, AT_ONCE, FAILED if self.trouble else RUNNING if working else DONE, int(time.time())),
             *(self.files, self.size_bytes, 0, self.trouble),
             tuple(sorted(mark_of(item.record) for item in self._under_way.values() if item.is_large)),
         )
-
-    # --- one version ---
 
     async def _work(self, lane: Lane) -> None:
         while True:
@@ -211,10 +208,10 @@ class Uploads:
                     self.backlog.drop(item)
                 else:
                     self.backlog.later(item, pause_seconds)
-            await asyncio.sleep(0)  # thousands may need no request
+            await asyncio.sleep(0)  # yield, because thousands of items may need no request
 
     async def _attend(self, item: Item) -> float | None:
-        """The next step; how long until the one after it, None when there is none."""
+        """Take an item's next step. Return the delay until the following step, or None if the item is finished."""
         record = item.record
         if self.context.manifest.record(record.key) is None or (
             OPEN_MARK in record.meta and not self.is_newest(record)
@@ -248,7 +245,7 @@ class Uploads:
         return None
 
     async def _pass_over(self, item: Item) -> None:
-        """Retention waits for no bucket. Its origin says so of a version that was to go there and has not."""
+        """Skip a dropped version. Retention does not wait for backups, so the origin warns if it was never uploaded."""
         record, item.replaced = item.record, True
         unreplicated = self.live and record.origin == self.context.node and record.state is State.LIVE
         if unreplicated and OPEN_MARK not in record.meta and not await self.sending.find(record, item.path, False):
@@ -287,7 +284,8 @@ class Uploads:
         if is_newest and is_aside(url) and self.is_newest(record):
             said = f"{called(record.name)} lies at {url}: what has its name there ranks above it"
             self.context.report(Report("warning", "external_older", said))
-        if is_newest and not self.is_newest(record):  # S3 gives equal bytes one ETag, so a condition may have missed it
+        # S3 gives equal content the same ETag, so the condition may have missed a newer version
+        if is_newest and not self.is_newest(record):
             for newest in self.context.manifest.versions(record.name)[:1]:
                 self.ledger.forget(self.key, newest.key)
                 self.context.post(BackupLost(self.key, newest.key))
@@ -310,22 +308,20 @@ class Uploads:
         return None if given_up else self._pause(item, item.failures + 1)
 
     def _pause(self, item: Item, count: int) -> float:
-        """Its origin wants to know soon; for the other uploaders there is time until their turn."""
+        """Return the retry delay. It is short for the origin, and longer for uploaders whose turn comes later."""
         first = SOON_SECONDS if item.asked_at or item.record.origin == self.context.node else 2 * TICK_SECONDS
         return backoff(first, AWAITED_PAUSE_SECONDS_MAX if item.asked_at else PAUSE_SECONDS_MAX, count)
 
     def _distrust(self, record: Record) -> None:
-        """What was verified there is gone: so may everything else be."""
+        """Clear the cache and rescan: a verified object is missing, so others may be too."""
         self.distrusts += 1
         self.forget()
         self._unsurveyed.set()
         said = f"{called(record.name)} was in {self.storage.url} and is there no more; all is looked for again"
         self.context.report(Report("warning", "external_missing", said))
 
-    # --- the bucket as a whole ---
-
     async def _probe(self) -> None:
-        """Whenever a request has failed: is it that version, or the bucket?"""
+        """Probe the bucket after each failed request, to distinguish an outage from a problem with one version."""
         pause_seconds, warned = TICK_SECONDS, False
         while True:
             try:
@@ -372,7 +368,9 @@ class Uploads:
             self.company.tell(self.attempt())
 
     async def _survey(self) -> None:
-        """Finds what was there before this agent, what found no room, and what others have left undone."""
+        """Scan the manifest for versions from before startup, that did not fit the backlog, or that others left
+        undone.
+        """
         await asyncio.sleep(START_SECONDS)
         while True:
             await self._usable.wait()

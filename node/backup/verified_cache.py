@@ -1,7 +1,7 @@
-"""Which versions this node has seen verified in which bucket: `DIR/outside.db`.
+"""Caches in `DIR/outside.db` which versions this node has verified in which bucket.
 
-It only spares questions to the buckets. So it is never synced, and where it cannot be used it is begun anew, in memory
-if need be. It has no row for a version that the manifest has dropped, once `keep_only` has come by.
+The cache only saves requests, so it is never fsynced. If it is unusable, it is deleted and continued in memory.
+`keep_only` removes the rows of versions that the manifest has dropped.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 from protocol.values import RecordKey
 
 FILE = "outside.db"
-LAST = RecordKey("\U0010ffff", 0, "")  # sorts behind every version
+LAST = RecordKey("\U0010ffff", 0, "")  # sorts after every version
 _SETUP = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = OFF;
@@ -27,12 +27,12 @@ _BETWEEN = "place = ? AND (name, hlc, origin) > (?, ?, ?) AND (name, hlc, origin
 
 
 class Ledger:
-    """Used on the event loop: each call reads or writes a few pages. `place` is the key of a storage."""
+    """Used on the event loop, since each call touches only a few pages. `place` is a storage's key."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE
         try:
-            self._path.touch(0o600)  # it has names, as the manifest does
+            self._path.touch(0o600)  # private, because it contains artifact names
             self._connection = _opened(self._path)
         except (sqlite3.Error, OSError):
             self._connection = self._anew()
@@ -50,7 +50,7 @@ class Ledger:
         self._run("DELETE FROM verified WHERE place = ?", place)
 
     def keep_only(self, place: str, after: RecordKey, last: RecordKey, keys: Collection[RecordKey]) -> set[RecordKey]:
-        """Forget the versions after one key, up to another, that are not among these; those that it has."""
+        """Delete the rows in the range (`after`, `last`] that are not in `keys`. Return the remaining ones."""
         rows = self._run(f"SELECT name, hlc, origin FROM verified WHERE {_BETWEEN}", place, *after, *last)  # noqa: S608
         known = {RecordKey(*row) for row in rows}
         for key in known.difference(keys):
@@ -70,7 +70,7 @@ class Ledger:
             return self._connection.execute(statement, values).fetchall()
 
     def _anew(self) -> sqlite3.Connection:
-        """For this life; the next one finds no file."""
+        """Delete the file, and use an in-memory database until the agent restarts."""
         for ending in ("", "-wal", "-shm"):
             with suppress(OSError):
                 self._path.with_name(FILE + ending).unlink()

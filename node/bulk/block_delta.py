@@ -1,8 +1,7 @@
-"""Only the blocks that changed: what a holder answers, how a receiver puts a chunk together (see
-protocol/links/block_delta.py).
+"""Transfers only the blocks that changed. Both sides are here; protocol/links/block_delta.py has the algorithm.
 
-GET  /v1/blocks/{digest}?from=F&count=N      hints of the blocks of N chunks from F on, 8 bytes each
-POST /v1/blocks/{digest}                     the bytes of the runs of blocks in the body: first u64, count u32, each
+GET  /v1/blocks/{digest}?from=F&count=N      block checksums (8 bytes each) of N chunks starting at F
+POST /v1/blocks/{digest}                     the block runs listed in the body, each as first u64, count u32
 """
 
 from __future__ import annotations
@@ -34,20 +33,17 @@ from storage.errors import StoreError
 _RUN = struct.Struct("<QI")
 RUNS_BYTES_MAX = BLOCK_RUNS_MAX * _RUN.size
 
-BlockRun = tuple[int, int]  # first block of the artifact, count
+BlockRun = tuple[int, int]  # first block, block count
 
 
 class NoDeltaError(SporeError):
-    """This peer does not tell the blocks of this artifact: whole chunks, then."""
+    """The peer serves no block checksums for this artifact, so whole chunks must be fetched."""
 
     code = Code.TRANSFER_FAILED
 
 
-# What a holder answers
-
-
 def hints_length(size: int, first: int, count: int) -> int:
-    """Bytes of the hints of `count` chunks from `first` on. Raises BadHeadError when there are no such chunks."""
+    """Return the size of the block checksums of these chunks. Raises BadHeadError if they are out of range."""
     if not 0 < count <= HINTS_CHUNKS_MAX or first + count > chunk_count(size):
         raise BadHeadError(f"chunks {first} to {first + count - 1} are out of range or more than {HINTS_CHUNKS_MAX}")
     return HINT_BYTES * sum(block_count(chunk_length(size, index)) for index in range(first, first + count))
@@ -61,8 +57,7 @@ def send_hints(stream: Stream, blob: Blob, first: int, count: int, buffer: memor
 
 
 def read_runs(stream: Stream, length: int, size: int) -> list[BlockRun]:
-    """The runs in a request's body. Raises BadHeadError unless they are runs of this artifact, in order, without
-    overlap."""
+    """Read the runs in a request body. Raises BadHeadError unless they are in range, ordered and disjoint."""
     if length > RUNS_BYTES_MAX or length % _RUN.size or not length:
         raise BadHeadError(f"block runs take {_RUN.size} bytes each and {RUNS_BYTES_MAX} in all at most, not {length}")
     runs = list(_RUN.iter_unpack(stream.read(length)))
@@ -83,7 +78,7 @@ def runs_length(size: int, runs: Sequence[BlockRun]) -> int:
 def send_runs(
     stream: Stream, blob: Blob, runs: Sequence[BlockRun], buffer: memoryview, allow: Callable[[int], int]
 ) -> None:
-    """The bytes of the runs, gathered up to a buffer; what is in it is checked before it leaves."""
+    """Send the runs one buffer at a time. The blob is checked for changes before each buffer is sent."""
     filled = 0
     for first, count in runs:
         at, end = first * BLOCK_BYTES, min(blob.size, (first + count) * BLOCK_BYTES)
@@ -103,11 +98,8 @@ def _sent(stream: Stream, blob: Blob, view: memoryview, allow: Callable[[int], i
     return 0
 
 
-# What a receiver does
-
-
 class Delta:
-    """The blocks of one run of chunks that a peer has and our older version has not."""
+    """Downloads the blocks of a run of chunks that differ from the local delta base."""
 
     def __init__(self, connection: Connection, digest: Digest, size: int, older: Blob) -> None:
         self._connection = connection
@@ -117,9 +109,9 @@ class Delta:
         self.asked_bytes = 0
 
     def ask(self, run: ChunkRange, buffer: memoryview, headers: dict[str, str]) -> dict[int, list[BlockRun]]:
-        """Learn what differs in these chunks (64 at most) and ask for it: for each chunk its runs, within the chunk.
+        """Compare up to 64 chunks and request the differing blocks. Return each chunk's runs, relative to the chunk.
 
-        The bytes follow on the connection, chunk by chunk, in order. Raises NoDeltaError.
+        The bytes then arrive on the connection in chunk order. Raises NoDeltaError.
         """
         theirs = self._hints(run)
         runs: dict[int, list[BlockRun]] = {}
@@ -136,10 +128,9 @@ class Delta:
         return runs
 
     def put_together(self, index: int, runs: Sequence[BlockRun], view: memoryview) -> None:
-        """Fill `view`, of the chunk's length, with the older version's chunk and what differs.
+        """Fill `view` with one chunk, from the delta base and the received blocks.
 
-        An older version that was changed since makes a wrong chunk, which is found and fetched whole; what the peer
-        sends is read all the same.
+        A modified base yields a wrong chunk, which is detected and fetched whole. The peer's bytes are read regardless.
         """
         older_bytes = min(len(view), max(0, self._older.size - index * CHUNK_BYTES))
         if older_bytes:
@@ -158,7 +149,7 @@ class Delta:
         return self._connection.stream.read(length)
 
     def _older_hints(self, index: int, buffer: memoryview) -> bytes:
-        """Of whole blocks: what stands behind the end of the older version equals nothing."""
+        """Return the block checksums of a chunk of the delta base. Blocks beyond its end match nothing."""
         length = min(chunk_length(self._size, index), max(0, self._older.size - index * CHUNK_BYTES))
         view = buffer[:length]
         if length:

@@ -1,7 +1,7 @@
-"""The breakers of this node, for any thread: `protocol.links.breakers` with a clock, chance and a lock.
+"""Thread-safe circuit breakers: `protocol.links.breakers` with a clock, a random source and a lock.
 
-A transport asks `admits` before it dials a peer and tells afterwards how it went. A refusal by the peer is a success
-here: the way works.
+A transport calls `admits` before it dials and reports the result afterwards. A rejection by the peer counts as a
+success, because the transport worked.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from node.bulk.stream import reason_for
 from protocol.links.breakers import Breakers, Phase
 from protocol.values import NodeId
 
-P2P_HTTP = "p2p_http"  # our own bulk path
+P2P_HTTP = "p2p_http"  # spore's own bulk protocol
 
 
 class CircuitBreakers:
@@ -28,7 +28,7 @@ class CircuitBreakers:
         self._breakers = Breakers()
 
     def admits(self, peer: NodeId, transport: str) -> str:
-        """ "" when the way may be tried now, else a sentence why not and for how long. Report how a try ended."""
+        """Return "" if the transport may be tried now, else why not and for how long. Report the result of the try."""
         with self._lock:
             now_ms = self._now_ms()
             if self._breakers.admits(peer, transport, now_ms):
@@ -36,7 +36,7 @@ class CircuitBreakers:
             return self._refusal(peer, transport, now_ms)
 
     def shut(self, peer: NodeId, transport: str) -> str:
-        """As `admits`, for whoever only plans: takes no try."""
+        """Like `admits`, but for planning: it does not use up the trial of a half-open breaker."""
         with self._lock:
             now_ms = self._now_ms()
             if self._breakers.phase(peer, transport, now_ms) is not Phase.OPEN:
@@ -52,12 +52,12 @@ class CircuitBreakers:
             self._breakers.on_failure(peer, transport, reason_for(why), self._now_ms(), self._chance)
 
     def on_sign_of_life(self, peer: NodeId) -> None:
-        """A session with the peer came up: whatever was broken may be tried at once."""
+        """Allow an immediate retry of all transports, because a session with the peer was established."""
         with self._lock:
             self._breakers.on_sign_of_life(peer, self._now_ms())
 
     def facts(self) -> list[dict[str, str | int | float]]:
-        """Every way with a failure since its last success, for `status`."""
+        """Return, for `status`, every breaker with a failure since its last success."""
         with self._lock:
             now_ms = self._now_ms()
             known = self._breakers.all()

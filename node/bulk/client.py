@@ -1,7 +1,4 @@
-"""The dialling end of the bulk path: connections to peers, kept for reuse, and requests over them.
-
-A `Job` is one transfer's hold on its connections: `cancel` from any thread ends it at once, wherever it blocks.
-"""
+"""The client side of the bulk protocol: a pool of connections to peers, and cancellation of their requests."""
 
 from __future__ import annotations
 
@@ -24,41 +21,41 @@ from node.pki.tls import IdentityContexts
 from protocol.errors import Code
 from protocol.values import NodeId
 
-CONNECT_SECONDS = 5.0  # three SYNs; a host that does not answer them is for the membership to judge
-KEPT_PER_PEER_MAX = 4  # as many uploads as the core runs to one peer at once
-KEPT_MAX = 64  # sockets kept open for all peers together
-NEAR_SECONDS, FAR_SECONDS = 0.005, 0.03  # round trips: one stream fills a near link, two a farther one, four a far one
-KEPT_SECONDS_SPARE = 5.0  # a kept connection is not used in its last seconds: the peer may be closing it
+CONNECT_SECONDS = 5.0  # three SYNs; membership decides whether a silent host is down
+KEPT_PER_PEER_MAX = 4  # the number of concurrent uploads that the core runs to one peer
+KEPT_MAX = 64  # idle connections to all peers together
+NEAR_SECONDS, FAR_SECONDS = 0.005, 0.03  # round-trip times from which a link needs two and four streams
+KEPT_SECONDS_SPARE = 5.0  # an idle connection is not reused this close to the peer's idle timeout
 
 _ADDRESS = re.compile(r"\[?([^\[\]]+)\]?:(\d{1,5})")
 
 
 class Cancelled(StreamBrokenError):
-    """The transfer was given up on this side."""
+    """The transfer was cancelled locally."""
 
     code = Code.CANCELLED
 
 
 class UnreachableError(StreamBrokenError):
-    """No connection to the peer was had; it was never asked for anything."""
+    """No connection to the peer could be established, so no request was sent."""
 
     code = Code.PEER_UNREACHABLE
 
 
 class Avoided(UnreachableError):
-    """The peer's breaker is open: nothing was tried."""
+    """The peer's circuit breaker is open, so no connection was attempted."""
 
 
 class Held(Protocol):
-    """What a job holds: a connection, or a program that works for it."""
+    """A connection or subprocess that a job can abort."""
 
     def abort(self) -> None:
-        """End it, from any thread."""
+        """Abort it. Any thread may call this."""
         ...
 
 
 class Job:
-    """The connections and programs of one transfer, so that they can be cut from outside."""
+    """The connections and subprocesses of one transfer. `cancel`, from any thread, aborts them all at once."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -85,13 +82,13 @@ class Job:
             self._streams.discard(stream)
 
     def go_on(self) -> None:
-        """Raise Cancelled when the transfer was given up."""
+        """Raise TransferCancelledError if the job was cancelled."""
         if self.why:
             raise Cancelled(self.why)
 
 
 class Connection:
-    """One bulk connection to a peer whose certificate has been checked."""
+    """A bulk connection to an authenticated peer."""
 
     def __init__(self, peer: NodeId, stream: Stream) -> None:
         self.peer = peer
@@ -100,7 +97,7 @@ class Connection:
         self.idle_since = 0.0
 
     def send_request(self, method: str, path: str, headers: dict[str, str]) -> None:
-        self.stream.expect_acknowledged(CONNECT_SECONDS)  # a kept connection may lead nowhere by now
+        self.stream.expect_acknowledged(CONNECT_SECONDS)  # detects an idle connection whose path has died
         self.stream.send(request_head(method, path, {"Host": self.peer, **headers}))
 
     def read_answer(self, within_seconds: float) -> Head:
@@ -110,7 +107,7 @@ class Connection:
             if head.status < 100:
                 raise BadHeadError("the answer has no valid status")
             self.stream.flow()
-            self.stream.expect_acknowledged(0)  # a receiver whose disk is busy takes nothing for longer
+            self.stream.expect_acknowledged(0)  # a receiver with a busy disk may stall for longer
             return head
         except BadHeadError as error:
             raise StreamBrokenError(f"{self.peer} answered in a way that is not understood: {error}") from error
@@ -120,7 +117,7 @@ class Connection:
         return self.read_answer(self.stream.patience.stall_seconds)
 
     def read_sentence(self, head: Head) -> str:
-        """The reason in a refusal's body."""
+        """Return the error message in a response body."""
         try:
             length = head.length
             if length > SENTENCE_BYTES_MAX:
@@ -131,7 +128,7 @@ class Connection:
 
 
 class Connections:
-    """Dials peers and keeps a few idle connections to each. Thread-safe."""
+    """A thread-safe connection pool that keeps a few idle connections per peer."""
 
     def __init__(
         self,
@@ -143,7 +140,8 @@ class Connections:
         self.patience = patience
         self.guards = guards or CircuitBreakers()
         self._contexts = contexts
-        self._context = contexts.client([BULK_ALPN])  # made here: contexts are not made from threads
+        # created here, because worker threads must not create TLS contexts
+        self._context = contexts.client([BULK_ALPN])
         self._address_of = address_of
         self._lock = threading.Lock()
         self._kept: dict[NodeId, list[Connection]] = {}
@@ -152,9 +150,9 @@ class Connections:
         self._closed = False
 
     def take(self, peer: NodeId, job: Job, fresh: bool = False) -> Connection:
-        """A connection for this job, kept or new. Raises StreamBrokenError with the reason why there is none.
+        """Return an idle or new connection for this job. Raises StreamBrokenError.
 
-        Whoever takes one tells `succeeded` or `failed` how it went; `fresh` repeats a try that the breaker admitted.
+        The caller must report `succeeded` or `failed`. `fresh` repeats an attempt that the breaker already admitted.
         """
         job.go_on()
         if not fresh and (why := self.guards.admits(peer, P2P_HTTP)):
@@ -170,7 +168,7 @@ class Connections:
         return connection
 
     def give_back(self, connection: Connection, job: Job) -> None:
-        """Its last answer was read whole: keep it for the next request."""
+        """Return a connection to the pool. Its last response must have been read completely."""
         job.release(connection.stream)
         connection.reused, connection.idle_since = True, time.monotonic()
         with self._lock:
@@ -182,15 +180,15 @@ class Connections:
         connection.stream.close()
 
     def streams_to(self, peer: NodeId) -> int:
-        """How many connections a large transfer with this peer is worth, by the round trip seen when it was dialled.
+        """Return how many connections a large transfer should use, from the round-trip time measured when dialling.
 
-        A single one is limited to a window for each round trip, and recovers slowly from losses; near by it is not.
+        On a long link, one connection is limited to a window per round trip and recovers slowly from packet loss.
         """
         rtt_seconds = self._rtt_seconds.get(peer, 0.0)
         return 1 if rtt_seconds < NEAR_SECONDS else 2 if rtt_seconds < FAR_SECONDS else 4
 
     def succeeded(self, peer: NodeId) -> None:
-        """The way to this peer works, whatever it answered."""
+        """Record that the peer responded, even if with an error."""
         self.guards.succeeded(peer, P2P_HTTP)
 
     def failed(self, peer: NodeId, why: Exception | str) -> None:
@@ -201,7 +199,7 @@ class Connections:
         connection.stream.close()
 
     def prune(self) -> None:
-        """Close what has been idle too long; also done by every `take`."""
+        """Close connections that have been idle too long. Every `take` also does this."""
         with self._lock:
             stale = self._stale()
         for connection in stale:

@@ -1,9 +1,8 @@
-"""Fetching one artifact from whoever holds it: chunk list first, then the missing chunks by ranges.
+"""Downloads one artifact from its holders: first the chunk list, then the missing chunks by range.
 
-What lies here already under another name is copied first. Several sources are read at once, and a distant one over
-several connections. A source that fails is left for the next one, and what it did not deliver goes back to the pile;
-one that sends wrong bytes is told of and never asked again for this artifact. Every chunk is verified by the store
-before it counts, so it does not matter who sent it, or how often the fetch was cut and resumed.
+Chunks that exist locally in other artifacts are copied first. Several sources are read at once, a distant one over
+several connections. If a source fails, its chunks are requeued. A source that sends wrong bytes is reported and not
+used again for this artifact. The blob store verifies every chunk, so any source and any number of resumptions is safe.
 """
 
 from __future__ import annotations
@@ -29,13 +28,13 @@ from protocol.values import ChunkRange, Digest, NodeId, Record
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError, WrongBytesError
 
-STREAMS_MAX = 4  # connections of one fetch: one slow source does not hold it up, and a long fat link is filled
+STREAMS_MAX = 4  # connections per fetch: enough to bypass a slow source and to fill a long fat link
 
 OnWrongBytes = Callable[[str, Digest, str], None]
 
 
 class Fetcher:
-    """One fetch, run by one thread, which starts others while several streams are of use."""
+    """Runs one fetch in the calling thread, and starts more threads for parallel streams."""
 
     def __init__(
         self,
@@ -48,7 +47,7 @@ class Fetcher:
         on_wrong_bytes: OnWrongBytes,
         headers: Mapping[str, str] | None = None,
     ) -> None:
-        """`headers` go with every request for bytes."""
+        """`headers` are added to every request for payload."""
         self._record = record
         self._blobstore = blobstore
         self._connections = connections
@@ -58,21 +57,19 @@ class Fetcher:
         self._headers = dict(headers or {})
         self._lock = threading.Lock()
         self._sources = deque(dict.fromkeys(sources))
-        self._slots: deque[NodeId] = deque()  # a source for each further stream
+        self._slots: deque[NodeId] = deque()  # one source per additional stream
         self._runs: deque[ChunkRange] = deque()
         self._reasons: list[str] = []
         self._disk_problem = ""
 
     def run(self) -> str:
-        """Fetch; "" when all of it stands verified in staging, else the reason why not."""
+        """Fetch the artifact. Return "" if all of it is verified in staging, else the reason."""
         try:
             if chunk_count(self._record.size) <= 1:
                 return self._fetch_small()
             return self._fetch_large()
         except (StoreError, OSError, StreamBrokenError) as error:  # the last one means that it was cancelled
             return sentence_of(error)
-
-    # One source at a time
 
     def _fetch_small(self) -> str:
         while source := self._next_source():
@@ -99,8 +96,6 @@ class Fetcher:
         except WrongBytesError as error:
             raise WrongBytesError(f"{connection.peer} sent a wrong chunk list: {error}") from error
 
-    # Several streams at a time
-
     def _fetch_large(self) -> str:
         with closing(self._blobstore.partial(self._record)) as partial:
             if why := self._learn(partial):
@@ -114,7 +109,7 @@ class Fetcher:
             return "" if partial.complete else self._disk_problem or self._why_not()
 
     def learn_list(self) -> str:
-        """Fetch the chunk list alone, for bytes that come by another way; "" when it is known, else why not."""
+        """Fetch only the chunk list, for another transport's download. Return "" on success, else the reason."""
         if chunk_count(self._record.size) <= 1:
             return ""
         try:
@@ -133,7 +128,7 @@ class Fetcher:
         return ""
 
     def _round(self, partial: Partial) -> None:
-        """Work until the runs are fetched or the sources used up; leaves good sources for another round."""
+        """Fetch until no runs or no streams are left. Working sources remain available for another round."""
         self._slots.clear()
         for _ in range(self._connections.streams_to(self._sources[0])):
             self._slots.extend(self._sources)
@@ -152,7 +147,7 @@ class Fetcher:
         self._job.go_on()
 
     def _work(self, partial: Partial) -> None:
-        """One stream: runs from one source after the other, until there are no runs, or no sources."""
+        """Run one stream: fetch runs from one source after another, until no runs or no sources are left."""
         reader = RunReader(
             self._record, partial, self._blobstore, self._meter, self._job, self._connections.speeds, self._headers
         )
@@ -165,7 +160,7 @@ class Fetcher:
         except (StoreError, OSError) as error:
             self._disk_problem = sentence_of(error)
         except StreamBrokenError:
-            return  # cancelled: `_round` says so
+            return  # cancelled; `_round` raises it
         finally:
             reader.close()
 
@@ -178,13 +173,11 @@ class Fetcher:
                     self._runs.extendleft(reversed(overlap(partial.missing(), [run])))
                 raise
 
-    # Asking
-
     def _ask(self, source: NodeId, question: Callable[[Connection], None]) -> bool:
-        """Put a question to a source; False, with the reason noted, when it fails and another is to be asked.
+        """Run a request against a source. On failure, record the reason and return False.
 
-        A kept connection may have been closed by the peer meanwhile: then, once, a fresh one is tried. Raises what our
-        own disk raises, and StreamBrokenError when the fetch was cancelled.
+        Retries once on a new connection, because the peer may have closed an idle one. Raises local disk errors, and
+        StreamBrokenError if the fetch was cancelled.
         """
         for fresh in (False, True):
             self._meter.enter(CONNECTING)
@@ -235,7 +228,7 @@ class Fetcher:
             return self._sources.popleft() if self._sources else None
 
     def _next_slot(self) -> NodeId | None:
-        """The next source for this stream that has not failed."""
+        """Return the next source for this stream that has not failed."""
         self._job.go_on()
         with self._lock:
             while self._slots:
@@ -251,7 +244,7 @@ class Fetcher:
 
 
 def split_runs(missing: Sequence[ChunkRange]) -> list[ChunkRange]:
-    """The same chunks in runs of at most RUN_CHUNKS."""
+    """Split ranges into runs of at most RUN_CHUNKS."""
     return [
         ChunkRange(first, min(RUN_CHUNKS, stripe.first + stripe.count - first))
         for stripe in missing

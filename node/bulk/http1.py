@@ -1,7 +1,6 @@
-"""The little of HTTP/1.1 that bulk connections need: heads both ways, one byte range, chunked bodies.
+"""The subset of HTTP/1.1 that the bulk client and server need: heads, a single byte range and chunked bodies.
 
-Used by server and client alike, over `bulk_stream.Stream`. Everything a peer sends is bounded here; what is out of
-bounds raises `BadHeadError` (answer 400 and close) or breaks the stream.
+All input from a peer is bounded. Exceeding a bound raises `BadHeadError` (400, then close) or breaks the stream.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ from protocol.errors import Code, SporeError
 
 BULK_ALPN = "spore-bulk"
 MIRROR_PATH = "/v1/mirror"
-LINE_BYTES_MAX = 4096  # our longest line is a blob path of 90 bytes; tools add a few headers of their own
+LINE_BYTES_MAX = 4096  # spore's longest line is a blob path of 90 bytes; other tools add a few headers
 HEADERS_MAX = 32
-SENTENCE_BYTES_MAX = 16 << 10  # an error's body: one sentence, as JSON
-_BODY_CHUNK_BYTES_MAX = 8 << 20  # we write at most 1 MiB and a frame's head at once
+SENTENCE_BYTES_MAX = 16 << 10  # the JSON body of an error
+_BODY_CHUNK_BYTES_MAX = 8 << 20  # spore writes at most 1 MiB plus a frame header at once
 
 _STATUS_LINE = re.compile(r"HTTP/1\.1 ([1-5][0-9]{2})(?: .*)?")
 _RANGE = re.compile(r"bytes=(\d{0,18})-(\d{0,18})")
@@ -27,7 +26,7 @@ _CHUNK_SIZE = re.compile(rb"[0-9A-Fa-f]{1,8}")
 
 
 class BadHeadError(SporeError):
-    """A request or answer that is not understood, in a sentence."""
+    """A request or response is malformed."""
 
     code = Code.PROTOCOL_ERROR
 
@@ -44,14 +43,14 @@ class MalformedRangeError(UnsatisfiableRangeError):
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The first line and the headers (names in lower case) of a request or an answer."""
+    """The first line and the headers (with lower-case names) of a request or response."""
 
     line: str
     headers: dict[str, str]
 
     @property
     def length(self) -> int:
-        """Content-Length; 0 when there is none."""
+        """Content-Length, or 0 if it is absent."""
         text = self.headers.get("content-length", "0")
         if not re.fullmatch(r"\d{1,18}", text):
             raise BadHeadError(f"Content-Length {text[:40]!r} is not a number")
@@ -96,13 +95,13 @@ def _head(line: str, headers: Mapping[str, object]) -> bytes:
 
 
 def byte_range(header: str | None, size: int) -> tuple[int, int] | None:
-    """(first byte, byte after the last) of a Range header; None when there is none and all is wanted.
+    """Parse a Range header into (first byte, byte after the last). Return None if there is no header.
 
-    Raises UnsatisfiableRangeError, for several ranges too: no client of ours asks for them.
+    Raises UnsatisfiableRangeError or its subclass MalformedRangeError.
     """
     if header is None:
         return None
-    match = _RANGE.fullmatch(header.replace(" ", ""))
+    match = _RANGE.fullmatch(header)
     if not match or not (match[1] or match[2]) or (match[1] and match[2] and int(match[2]) < int(match[1])):
         raise MalformedRangeError
     if not match[1]:
@@ -115,7 +114,7 @@ def byte_range(header: str | None, size: int) -> tuple[int, int] | None:
 
 
 class ChunkedBody:
-    """Reads a body in chunked transfer coding; where its chunks begin and end carries no meaning."""
+    """Reads a body in chunked transfer coding. The chunk boundaries have no meaning."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -136,7 +135,7 @@ class ChunkedBody:
                 self._expect(self._stream.readline(2) == b"")
 
     def finish(self) -> None:
-        """Read the last chunk, which must be next."""
+        """Read the terminating chunk, which must come next."""
         self._expect(not self._left_bytes and self._next_size() == 0 and self._stream.readline(2) == b"")
 
     def _next_size(self) -> int:

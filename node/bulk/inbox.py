@@ -1,8 +1,7 @@
-"""The inbox: which uploads this node has agreed to take, from whom. Nobody can push what is not expected here.
+"""Tracks the uploads that this node has agreed to receive. A peer cannot push anything that is not listed here.
 
-The driver calls `expect` when it sends a Take, before the peer can act on it, and `forget` when the core gives the
-transfer up. The server's threads `claim` an expected transfer when its stream begins. Each ends exactly once: by
-`Arrived` through the callback, or silently by `forget` before its stream began.
+The agent calls `expect` before it sends a Take, and `forget` when the core abandons the transfer. A server thread calls
+`claim` when the stream begins. Each transfer ends exactly once: with `Arrived`, or silently if forgotten unclaimed.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from protocol.chunks import CHUNK_BYTES, chunk_count
 from protocol.events import Arrived
 from protocol.values import ChunkRange, Digest, NodeId, OfferItem, Record
 
-EXPECTED_MAX = 256  # the core takes 64 at once; those it has given up may linger until `forget`
+EXPECTED_MAX = 256  # the core accepts 64 at once; abandoned ones may remain until `forget`
 
 
 @dataclass(slots=True)
 class Item:
-    """One digest of an expected transfer: the records that wait for it, and the chunks that are asked of the sender.
+    """One digest of an expected transfer, with the records that need it and the number of chunks requested.
 
-    `staged`: every chunk was in staging when room was reserved; nothing comes, and that is no failure.
+    `staged` means that all chunks were already in staging when space was reserved, so the sender sends none.
     """
 
     records: list[Record]
@@ -39,7 +38,7 @@ class Item:
 
 @dataclass(slots=True)
 class Expected:
-    """One agreed transfer; written by the one thread that receives it, once claimed."""
+    """An expected transfer. Once it is claimed, only the receiving thread modifies it."""
 
     peer: NodeId
     transfer: int
@@ -50,7 +49,7 @@ class Expected:
     failed: list[tuple[Record, str]] = field(default_factory=list)
 
     def settle(self, item: Item, error: str = "") -> None:
-        """The fate of an item, once: its bytes stand verified in staging, or do not."""
+        """Record an item as verified in staging, or as failed with `error`. Only the first call counts."""
         if item.settled:
             return
         item.settled = True
@@ -65,7 +64,7 @@ class Expected:
 
 
 class Inbox:
-    """Expected transfers by (peer, the peer's number). Thread-safe."""
+    """The expected transfers, by peer and the peer's transfer number. Thread-safe."""
 
     def __init__(self, on_arrived: Callable[[Arrived], None]) -> None:
         self._on_arrived = on_arrived
@@ -80,7 +79,9 @@ class Inbox:
         parcels: Sequence[OfferItem],
         missing: Sequence[tuple[ChunkRange, ...]] = (),
     ) -> None:
-        """Let `peer` push these. `missing` is aligned with `parcels` (see `Reserved`); empty: what the parcels say."""
+        """Allow `peer` to push these items. `missing` (see `Reserved`) overrides the stripes of the item at its
+        index.
+        """
         items: dict[Digest, Item] = {}
         for index, parcel in enumerate(parcels):
             stripes = missing[index] if index < len(missing) and missing[index] else parcel.stripes
@@ -98,7 +99,7 @@ class Inbox:
             self._tell(evicted)
 
     def forget(self, peer: NodeId, transfer: int) -> None:
-        """The core has given it up: refuse it from now on; a stream under way is cut and ends as `Arrived`."""
+        """Stop expecting a transfer. A stream in progress is aborted and ends with `Arrived`."""
         with self._lock:
             self._waiting.pop((peer, transfer), None)
             running = self._running.get((peer, transfer))
@@ -110,10 +111,10 @@ class Inbox:
             return (peer, transfer) in self._waiting
 
     def claim(self, peer: NodeId, transfer: int, abort: Callable[[], None]) -> Expected | None:
-        """Take an expected transfer to receive it; None when it is not expected (any more). `finish` must follow."""
+        """Start receiving a transfer, or return None if it is not expected. The caller must call `finish`."""
         with self._lock:
             if (peer, transfer) in self._running:
-                return None  # its number was used again while the old stream lives: the core sorts that out
+                return None  # the number was reused while the old stream is open; the core resolves that
             expected = self._waiting.pop((peer, transfer), None)
             if expected is not None:
                 expected.abort = abort
@@ -121,7 +122,7 @@ class Inbox:
             return expected
 
     def finish(self, expected: Expected, why: str) -> None:
-        """Its stream has ended; what is not settled failed with `why`."""
+        """End a transfer. Items without a result fail with `why`."""
         expected.settle_rest(why)
         with self._lock:
             self._running.pop((expected.peer, expected.transfer), None)
@@ -142,7 +143,7 @@ def _item(record: Record, stripes: tuple[ChunkRange, ...]) -> Item:
 
 
 def asked_bytes(size: int, stripes: Sequence[ChunkRange]) -> int:
-    """Payload bytes of these stripes of an artifact of `size` bytes; of the whole when there are none."""
+    """Return the payload size of these stripes of an artifact. No stripes means the whole artifact."""
     if not stripes:
         return size
     ends = ((s.first * CHUNK_BYTES, (s.first + s.count) * CHUNK_BYTES) for s in stripes)

@@ -1,8 +1,8 @@
-"""How far each transfer is and what it waits for, for `status`, `put --wait`, the log and every other moving display.
+"""Measures the progress and the bottleneck of each transfer, for `status`, `put --wait` and the log.
 
-One `Meter` per transfer, written by the threads that move its bytes, read by anybody. Each thread is in one phase at a
-time; of a phase's seconds those that the thread computed count as `CPU`, the others as waiting. What most of the time
-went to is the transfer's bottleneck, and while nothing moves, what it waits for now.
+Each transfer has a `Meter`, which its threads update and any thread may read. A thread is in one phase at a time. Its
+CPU time counts as `CPU` and the rest as waiting in that phase. The phase with the most time is the bottleneck. A
+stalled transfer reports its current phase instead.
 """
 
 from __future__ import annotations
@@ -16,28 +16,28 @@ from protocol.errors import Code, Reason
 from protocol.transfers.outbound import RECEIPT_MS_MAX, UPLOAD_BYTES_PER_SECOND_MIN
 
 QUEUED, CONNECTING, DISK, LIMIT, CPU = "a free thread", "connecting", "disk", "bandwidth limit", "CPU"
-NETWORK, LINK, PEER = "peer or link", "link", "peer"  # who sends can tell a slow peer from a slow link (see Stream)
-STALLED_SECONDS = 120.0  # without a byte while we wait for a peer; streams end earlier, a resolver that hangs does not
-LOGGED_BYTES_MIN = 64 << 20  # transfers of this size tell in the log how they went: a line for some seconds of work
-_STILL_SECONDS = 2.0  # longer without a byte than this, what matters is where it hangs now
+NETWORK, LINK, PEER = "peer or link", "link", "peer"  # only a sender can distinguish peer from link (see Stream)
+STALLED_SECONDS = 120.0  # without a byte from the peer; streams time out earlier, but a hung DNS lookup does not
+LOGGED_BYTES_MIN = 64 << 20  # transfers of this size are logged: one line per several seconds of work
+_STILL_SECONDS = 2.0  # after this long without a byte, the current phase is reported
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A transfer as it stands; made by a `Meter`, read by the admin socket. Times are seconds before now."""
+    """A snapshot of a `Meter`, for the socket API. Times are in seconds, relative to now."""
 
     transfer: int
     peer: str
-    direction: str  # "out", "in" (an upload to us) or "fetch"
+    direction: str  # "out", "in" (an upload to this node) or "fetch"
     bytes_done: int
     bytes_total: int
     running_seconds: float
-    still_seconds: float  # since the last byte moved
+    still_seconds: float  # since the last byte was transferred
     waits_for: str
-    left_seconds: float  # until its deadline
+    left_seconds: float  # until the deadline
 
     def overdue(self) -> str:
-        """Why it should be given up now, in a sentence; "" while it may go on."""
+        """Return why the transfer should be cancelled now, or "" if it may continue."""
         if self.left_seconds < 0:
             return Reason(
                 Code.TIMEOUT, f"not done within the {self.running_seconds:.0f} s limit for {self.bytes_total} bytes"
@@ -49,7 +49,7 @@ class Progress:
         return ""
 
     def message(self, name: str) -> str:
-        """For the log, when it is over."""
+        """Return the log message for a finished transfer."""
         rate = self.bytes_done / max(self.running_seconds, 0.001) / 1e6
         moved = f"{self.bytes_done} bytes in {self.running_seconds:.1f} s, {rate:.0f} MB/s"
         return (
@@ -58,7 +58,7 @@ class Progress:
 
 
 class _Clock(NamedTuple):
-    """Where one thread is: its phase, since when, and the processor seconds it had used by then."""
+    """A thread's current phase, and the monotonic and CPU time at which it entered the phase."""
 
     phase: str
     entered: float
@@ -66,31 +66,31 @@ class _Clock(NamedTuple):
 
 
 class Meter:
-    """Counts one transfer. `total` is payload only."""
+    """Measures one transfer. Byte counts are payload only."""
 
     def __init__(self, transfer: int, peer: str, direction: str, bytes_total: int) -> None:
         self.transfer, self.peer, self.direction, self.bytes_total = transfer, peer, direction, bytes_total
         self.bytes_done = 0
         self._lock = threading.Lock()
         self._started = self._moved = time.monotonic()
-        self._phase = QUEUED  # the last one that a thread entered
+        self._phase = QUEUED  # the phase most recently entered by any thread
         self._clocks: dict[int, _Clock] = {}
         self._spent_seconds = dict.fromkeys((QUEUED, CONNECTING, NETWORK, LINK, PEER, DISK, LIMIT, CPU), 0.0)
 
     def start(self) -> None:
-        """A thread has taken it up: its deadline counts from now."""
+        """Start the deadline. Called when a thread picks up the transfer."""
         self.enter(CONNECTING)
         with self._lock:
             self._started = self._moved = time.monotonic()
 
     def enter(self, phase: str) -> None:
-        """What this thread does, or waits for, from now on."""
+        """Set the calling thread's phase."""
         with self._lock:
             self._clocks[threading.get_ident()] = _Clock(phase, *self._charge())
             self._phase = phase
 
     def leave(self) -> None:
-        """This thread does nothing for the transfer for now."""
+        """Stop counting the calling thread's time."""
         with self._lock:
             self._charge()
             self._clocks.pop(threading.get_ident(), None)
@@ -118,7 +118,7 @@ class Meter:
         )
 
     def _charge(self) -> tuple[float, float]:
-        """Count this thread's time since its last call; the time now, and its processor seconds."""
+        """Account for this thread's time since its last call. Return the current monotonic and CPU time."""
         now, cpu = time.monotonic(), time.thread_time()
         clock = self._clocks.get(threading.get_ident())
         if clock is not None:
@@ -129,5 +129,5 @@ class Meter:
 
 
 def allowed_seconds(size_bytes: int) -> float:
-    """The deadline of a transfer, as its peer counts it too (see protocol/transfers/outbound.py)."""
+    """Return the time limit of a transfer. The peer uses the same formula (protocol/transfers/outbound.py)."""
     return RECEIPT_MS_MAX / 1000 + size_bytes / UPLOAD_BYTES_PER_SECOND_MIN

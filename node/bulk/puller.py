@@ -1,8 +1,7 @@
-"""The core's pulls: one run of chunks from one source into staging, a few threads at a time.
+"""Executes the core's `Pull` effects in a thread pool. A pull copies one run of chunks from one source to staging.
 
-What belongs to one fetch is kept open from its first pull until the core gives its room back, so that those who fetch
-the same artifact can be served from it meanwhile, and nothing is synced for each piece. Every pull is answered once by
-`Pulled`, from a thread, unless it was cut.
+A fetch's staging file stays open from its first pull until the core releases its space. Other downloaders can be served
+from it meanwhile, and no piece needs an fsync. A thread reports each pull once with `Pulled`, unless it was cut.
 """
 
 from __future__ import annotations
@@ -25,25 +24,27 @@ from protocol.values import ChunkRange, Digest, NodeId, Record
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError, WrongBytesError
 
-THREADS = 24  # two swarms at full speed (see ASKS_MAX in protocol/transfers/swarm.py); each holds 1 MiB
-HEADING_SECONDS = 5.0  # for a listing that another source brings: without it, files that only moved travel again
+THREADS = 24  # two swarms at full speed (ASKS_MAX in protocol/transfers/swarm.py); each thread holds 1 MiB
+HEADING_SECONDS = 5.0  # wait for another source to deliver the listing; without it, moved files are downloaded again
 OnWrongBytes = Callable[[str, Digest, str], None]
 
 
 @dataclass(slots=True, eq=False)
 class _Target:
-    """What is open for one fetch."""
+    """The open state of one fetch."""
 
     record: Record
     meter: Meter
-    spare: bool  # a copy for safety, which no program here waits for
-    lock: threading.Lock = field(default_factory=threading.Lock)  # of what follows from the chunk list, once
-    heading: threading.Lock = field(default_factory=threading.Lock)  # held by who brings what is of use first
+    spare: bool  # a replica that no local program is waiting for
+    # guards the one-time work after the chunk list arrives
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    # held while downloading the chunks that are needed first
+    heading: threading.Lock = field(default_factory=threading.Lock)
     partial: Partial | None = None
-    listed: bool = False  # the chunk list is here, and what it names that lay here already
-    readers: list[RunReader] = field(default_factory=list)  # that no thread uses now
-    users: int = 0  # pulls under way
-    sources: set[str] = field(default_factory=set)  # all that it was ever pulled from
+    listed: bool = False  # the chunk list is known, and locally available chunks were copied
+    readers: list[RunReader] = field(default_factory=list)  # idle readers
+    users: int = 0  # pulls in progress
+    sources: set[str] = field(default_factory=set)  # every source used so far
     ended: bool = False
 
 
@@ -58,7 +59,7 @@ OnEnded = Callable[[Record, int, tuple[NodeId, ...], bool], None]
 
 
 class Puller:
-    """Performs `Pull` and `CutPull`; `end` closes what a fetch kept open."""
+    """Executes `Pull` and `CutPull`. `end` closes a fetch's open state."""
 
     def __init__(
         self,
@@ -78,11 +79,11 @@ class Puller:
         self._lock = threading.Lock()
         self._targets: dict[int, _Target] = {}
         self._tasks: dict[int, _Task] = {}
-        self._workers = Workers("bulk-pull", THREADS, self._perform)  # the core asks for a dozen for each fetch
+        self._workers = Workers("bulk-pull", THREADS, self._perform)  # the core requests a dozen per fetch
         self._stopping = False
 
     def pull(self, effect: Pull) -> None:
-        """Start it; returns at once."""
+        """Start a pull and return at once."""
         with self._lock:
             if self._stopping:
                 return
@@ -96,14 +97,14 @@ class Puller:
             self._workers.add(task)
 
     def cut(self, number: int) -> None:
-        """It is of no use any more."""
+        """Cancel a pull that is no longer needed."""
         with self._lock:
             task = self._tasks.pop(number, None)
         if task is not None:
             task.job.cancel("it is not needed any more")
 
     def end(self, transfer: int) -> None:
-        """The fetch is over: cut what is under way and close what is open, as soon as no thread uses it."""
+        """End a fetch: cancel its pulls, and close its files as soon as no thread uses them."""
         with self._lock:
             target = self._targets.pop(transfer, None)
             tasks = [task for task in self._tasks.values() if task.target is target]
@@ -118,7 +119,7 @@ class Puller:
                 threading.Thread(target=self._close_unused, args=(target,), name="discard", daemon=True).start()
 
     def _tell_end(self, target: _Target) -> None:
-        """How it went: to whom it concerns, and in the log when it was large and is whole."""
+        """Report the result to `on_ended`, and log it if the fetch was large and is complete."""
         progress = target.meter.read()
         whole = progress.bytes_done >= progress.bytes_total
         self.on_ended(target.record, progress.transfer, tuple(sorted(target.sources)), whole)
@@ -127,7 +128,7 @@ class Puller:
             self._on_report(Report("info", "transferred", told.message(target.record.name)))
 
     def snapshot(self) -> tuple[Progress, ...]:
-        """Each fetch, with those it is pulling from now."""
+        """Return the progress of each fetch, with its current sources."""
         with self._lock:
             targets = list(self._targets.values())
             for target in targets:
@@ -136,7 +137,7 @@ class Puller:
         return tuple(target.meter.read() for target in targets)
 
     def stop(self, deadline_seconds: float) -> bool:
-        """Cut everything and wait for the threads; whether all have ended."""
+        """Cancel all pulls and wait for the threads. Return whether all have ended."""
         with self._lock:
             self._stopping = True
             tasks = list(self._tasks)
@@ -147,17 +148,15 @@ class Puller:
             self.end(transfer)
         return self._workers.wait(deadline_seconds)
 
-    # Threads
-
     def _perform(self, task: _Task) -> None:
-        """Run it and answer, whatever happens."""
+        """Run a pull and report its result, even after an unexpected exception."""
         effect = task.effect
         answer = Pulled(effect.number, "it failed unexpectedly")
         try:
             answer = self._pull(task)
         except (StoreError, OSError) as error:
             answer = Pulled(effect.number, sentence_of(error))
-        except Exception as error:  # a fault of ours fails one pull, is seen, and the agent goes on
+        except Exception as error:  # a bug fails one pull and is logged; the agent continues
             self._on_report(Report("error", "transfer_fault", f"pull {effect.number}: {error!r}"))
         finally:
             task.target.meter.leave()
@@ -178,10 +177,8 @@ class Puller:
             with suppress(StoreError, OSError):
                 partial.close()
 
-    # Work
-
     def _pull(self, task: _Task) -> Pulled:
-        """Over a kept connection, or, when the peer has closed that one meanwhile, over a fresh one."""
+        """Pull over an idle connection, and retry on a new one if the peer had closed it."""
         source, number = task.effect.source, task.effect.number
         for fresh in (False, True):
             connection, kept = None, False
@@ -212,12 +209,14 @@ class Puller:
         raise AssertionError("a fresh connection returns or raises")
 
     def _run(self, task: _Task, connection: Connection) -> tuple[ChunkRange, ...] | None:
-        """Bring the chunk list when nobody has yet, then the chunks of the run that are not here. What is missing, told
-        once for each fetch, after what lies here under other names was copied."""
+        """Download the chunk list if necessary, then the missing chunks of the run.
+
+        The first pull of a fetch returns the ranges that are still missing after locally available chunks were copied.
+        """
         target, run = task.target, task.effect.run
         partial, missing = self._partial(target), None
         if not target.listed and not partial.leaves_known:
-            # Outside the lock: a source that is silent holds up no other.
+            # Outside the lock, so that a silent source does not block the others.
             partial.set_leaves(get_leaves(connection, target.record))
         self._bring_first(target, partial, connection)
         reader = self._reader(target, partial)
@@ -232,8 +231,10 @@ class Puller:
         return _without(missing, run) if missing is not None else None
 
     def _bring_first(self, target: _Target, partial: Partial, connection: Connection) -> None:
-        """What of it is of use before the rest, unless another thread brings that. Its readers are not kept: later ones
-        know the listing, and compare by it."""
+        """Download the chunks that are needed first, such as a directory listing, unless another thread does.
+
+        These readers are not reused, because later readers use the listing to find their delta base.
+        """
         if target.heading.acquire(timeout=0 if target.listed else HEADING_SECONDS):
             try:
                 while first := partial.ask_first():
@@ -262,14 +263,14 @@ class Puller:
         return missing or (ChunkRange(0, 0),)
 
     def _reader(self, target: _Target, partial: Partial) -> RunReader:
-        """A reader that no other thread uses now; each keeps its buffers for the next piece."""
+        """Return an idle or new reader. Readers are reused for their buffers."""
         with suppress(IndexError):
             return target.readers.pop()
         return RunReader(target.record, partial, self._blobstore, target.meter, Job(), self._connections.speeds)
 
 
 def _without(missing: tuple[ChunkRange, ...], run: ChunkRange) -> tuple[ChunkRange, ...]:
-    """What is missing once this run has come too."""
+    """Return the missing ranges minus this run."""
     left: list[ChunkRange] = []
     for stripe in missing:
         end, run_end = stripe.first + stripe.count, run.first + run.count

@@ -1,11 +1,10 @@
-"""Getting runs of chunks from a peer: by whole chunks, or by what differs from an older version that lies here.
+"""Downloads runs of chunks from a peer, either whole or as a delta against a local older version.
 
-Where the peer has that version too, it sends `differences`; else the `blocks` of the two are compared.
+If the peer also has that version, it sends an `xor_delta`. Otherwise the two sides use a `block_delta`.
 
-While one chunk comes in, the one before it is hashed and written by a second thread, into and out of two buffers that
-are used again and again: the socket does not wait for the disk, nor the disk for the socket. (A run of one chunk has
-nothing to overlap, and wakes no second thread.) A chunk made of an older version that does not hash to its digest is
-fetched whole before anybody is blamed: that may be damaged, at either end.
+While one chunk is received, a second thread hashes and writes the previous one, using two reusable buffers. A run of
+one chunk needs no second thread. If a chunk built from a delta fails verification, it is fetched whole before the peer
+is blamed, because the delta base may be damaged on either side.
 """
 
 from __future__ import annotations
@@ -32,27 +31,27 @@ from storage.blobstore.direct_writes import chunk_buffer
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError, WrongBytesError
 
-WAITED_SHARE_MAX = 0.2  # of a run's time, for the disk: what it says of the link is true until then
-RUN_CHUNKS = HINTS_CHUNKS_MAX  # chunks asked for at once: a round trip every 64 MiB costs little
-BUFFERS = 2  # of 1 MiB: one is filled while the other is hashed and written. A dozen readers may be at work at once
+WAITED_SHARE_MAX = 0.2  # a run that waited longer for the disk is no valid sample of the link's speed
+RUN_CHUNKS = HINTS_CHUNKS_MAX  # per request: one round trip per 64 MiB costs little
+BUFFERS = 2  # of 1 MiB: one is filled while the other is written. A dozen readers may run at once
 
-Fill = Callable[[int, memoryview], bool | None]  # puts a chunk into a view; true when it made it of an older version
+Fill = Callable[[int, memoryview], bool | None]  # reads a chunk into a view; returns true if it used a delta
 
 
 class SourceFailed(SporeError):
-    """This source cannot serve the artifact; the sentence names it. The next one may."""
+    """This source cannot serve the artifact, but another may."""
 
     code = Code.TRANSFER_FAILED
 
 
 class BadDataError(SourceFailed):
-    """It announced something else than what the record says."""
+    """The source announced a size or range that does not match the record."""
 
     code = Code.CHECKSUM_MISMATCH
 
 
 class RunReader:
-    """Brings runs of one artifact into its partial; for one thread. `close` it."""
+    """Downloads runs of one artifact into its staging file. For one thread; close it after use."""
 
     def __init__(
         self,
@@ -71,17 +70,18 @@ class RunReader:
         self._speeds = speeds
         self._headers = headers or {}
         self._older: Blob | None = blobstore.older(partial)
-        self._shares = True  # what was compared so far had enough in common
+        self._shares = True  # the blocks compared so far had enough in common
         self._compared_bytes = self._saved_bytes = 0
         self._predecessor = blobstore.predecessors.of(partial)
         self._differences = DifferenceReader(self._predecessor.blob) if self._predecessor else None
         self._writer = _Writer(partial, meter)
 
     def get(self, connection: Connection, run: ChunkRange) -> None:
-        """Bring a run of at most RUN_CHUNKS chunks. Raises SourceFailed, StreamBrokenError, WrongBytesError,
-        StorageFailedError; what
-        came before is in the partial."""
-        self._writer.take_wrong()  # of a run that broke off: they are missing, and asked for like any other
+        """Download a run of at most RUN_CHUNKS chunks. Chunks that arrived before an error are kept.
+
+        Raises SourceFailedError, StreamBrokenError, WrongBytesError and StorageFailedError.
+        """
+        self._writer.take_wrong()  # left by an interrupted run; they are requested like any missing chunk
         self._writer.overlaps = run.count > 1
         try:
             if self._get_differences(connection, run):
@@ -90,7 +90,7 @@ class RunReader:
                 self._get_chunks(connection, run)
         finally:
             self._meter.leave()
-            self._writer.settle()  # what it raises says more than a connection that broke as well
+            self._writer.settle()  # a write error takes precedence over a broken connection
 
     def close(self) -> None:
         self._writer.close()
@@ -102,21 +102,19 @@ class RunReader:
             self._predecessor = None
 
     def _compares(self, peer: NodeId, run: ChunkRange) -> bool:
-        """What lies behind the end of the older version has nothing to be compared with."""
+        """Return whether to use a block delta. Chunks beyond the end of the base cannot use one."""
         if self._older is None or not self._shares or run.first * CHUNK_BYTES >= self._older.size:
             return False
         return worth_comparing(self._speeds.of(peer))
 
     def _count(self, run: ChunkRange, asked_bytes: int) -> None:
-        """Of what both versions have: how much was compared, and how much of it need not come."""
+        """Track how many bytes were compared and saved, and stop comparing if the savings are too small."""
         assert self._older is not None
         first, end = run.first * CHUNK_BYTES, min((run.first + run.count) * CHUNK_BYTES, self._record.size)
         self._compared_bytes += min(end, self._older.size) - first
         self._saved_bytes += end - first - asked_bytes
         enough = self._saved_bytes >= self._compared_bytes * SAVED_SHARE_MIN
         self._shares = enough or self._compared_bytes < COMPARED_BYTES_MIN
-
-    # Whole chunks
 
     def _get_chunks(self, connection: Connection, run: ChunkRange) -> None:
         size = self._record.size
@@ -127,17 +125,17 @@ class RunReader:
         self._take_run(connection.peer, run, lambda _, view: connection.stream.read_into(view))
 
     def _take_run(self, peer: NodeId, run: ChunkRange, fill: Fill) -> None:
-        """Take its chunks; if all came whole, they tell the speed of the link."""
+        """Receive a run. If all its chunks came whole, record the speed of the link."""
         began, waited = time.monotonic(), self._writer.waited_seconds
         made = [self._take(index, fill) for index in range(run.first, run.first + run.count)]
         seconds, waited = time.monotonic() - began, self._writer.waited_seconds - waited
-        # Who waited for long found much of it in the socket, where it had come meanwhile.
+        # After a long wait for the disk, much of the data was already buffered in the socket.
         if not any(made) and waited <= seconds * WAITED_SHARE_MAX:
             end = min((run.first + run.count) * CHUNK_BYTES, self._record.size)
             self._speeds.seen(peer, end - run.first * CHUNK_BYTES, seconds - waited)
 
     def _take(self, index: int, fill: Fill, blocks: bool = False) -> bool:
-        """Whether it was made of an older version."""
+        """Receive one chunk. Return whether it was built from a delta."""
         self._job.go_on()
         buffer = self._writer.buffer()
         view = buffer[: chunk_length(self._record.size, index)]
@@ -151,17 +149,15 @@ class RunReader:
         return made
 
     def _get_wrong(self, connection: Connection) -> bool:
-        """Fetch whole what did not come right from an older version; whether there was such."""
+        """Refetch whole the chunks whose delta failed verification. Return whether there were any."""
         self._writer.settle()
         wrong = self._writer.take_wrong()
         for index in wrong:
             self._get_chunks(connection, ChunkRange(index, 1))
         return bool(wrong)
 
-    # Differences
-
     def _get_differences(self, connection: Connection, run: ChunkRange) -> bool:
-        """Whether the run was brought that way."""
+        """Try to download the run as an XOR delta. Return whether that was done."""
         older, reader, peer = self._predecessor, self._differences, connection.peer
         percent = percent_worth(self._speeds.of(peer))
         if older is None or reader is None or not percent or run.first * CHUNK_BYTES >= older.blob.size:
@@ -178,17 +174,15 @@ class RunReader:
             self._speeds.without_differences(peer, self._record.digest)
         return True
 
-    # Blocks
-
     def _get_blocks(self, connection: Connection, run: ChunkRange) -> bool:
-        """Whether the run was brought by its blocks; what did not come right that way is fetched whole."""
+        """Try to download the run as a block delta. Return whether that was done."""
         assert self._older is not None
         delta = Delta(connection, self._record.digest, self._record.size, self._older)
         buffer = self._writer.buffer()
         try:
             runs = delta.ask(run, buffer, self._headers)
         except (NoDeltaError, StoreError):
-            self._shares = False  # it tells no blocks, or our older version was changed or cannot be read
+            self._shares = False  # the peer serves no block checksums, or the local base is modified or unreadable
             return False
         finally:
             self._writer.give_back(buffer)
@@ -214,17 +208,17 @@ class _Writer:
         self._problem: BaseException | None = None
         self._wrong: list[int] = []
         self._thread: threading.Thread | None = None
-        self.overlaps = True  # else the caller's thread writes
-        self.waited_seconds = 0.0  # for a buffer: the disk or the processor is slower than the peer
+        self.overlaps = True  # if false, the caller's thread writes
+        self.waited_seconds = 0.0  # for a free buffer, because the disk or CPU is slower than the peer
 
     def buffer(self) -> memoryview:
-        """A free buffer of one chunk; waits for one. Raises what writing raised."""
+        """Wait for a free chunk buffer. Re-raises an error of the writer thread."""
         self._go_on()
         if self._made < BUFFERS and self._free.empty():
             self._made += 1
             return chunk_buffer()
         began = time.monotonic()
-        self._meter.leave()  # what the other thread does meanwhile counts
+        self._meter.leave()  # the writer thread's time is counted meanwhile
         buffer = self._free.get()
         self.waited_seconds += time.monotonic() - began
         return buffer
@@ -247,7 +241,7 @@ class _Writer:
         self._full.put((index, buffer, length, blocks))
 
     def settle(self) -> None:
-        """Wait until everything handed over is written; raises what writing raised, once."""
+        """Wait until all queued chunks are written. Re-raises an error of the writer thread, once."""
         with self._idle:
             self._idle.wait_for(lambda: not self._under_way)
         self._go_on()
@@ -258,7 +252,7 @@ class _Writer:
             raise problem
 
     def take_wrong(self) -> list[int]:
-        """Chunks made of an older version that were not what their digest says."""
+        """Return and clear the chunks that were built from a delta and failed verification."""
         wrong, self._wrong = self._wrong, []
         return wrong
 
@@ -274,7 +268,7 @@ class _Writer:
             try:
                 if self._problem is None:
                     self._write(index, buffer[:length], blocks)
-            except BaseException as error:  # told to the thread that reads, which ends the transfer with it
+            except BaseException as error:  # re-raised in the reading thread, which ends the transfer
                 self._problem = error
             self._free.put(buffer)
             with self._idle:
@@ -295,7 +289,7 @@ class _Writer:
 
 
 def require(connection: Connection, record: Record, head: Head, length: int, content_range: str | None) -> None:
-    """The answer carries exactly what was asked for. Raises SourceFailed, Lied."""
+    """Check that a response has exactly the requested range. Raises SourceFailedError and BadDataError."""
     if head.status not in (200, 206):
         raise SourceFailed(connection.read_sentence(head))
     try:
@@ -307,7 +301,7 @@ def require(connection: Connection, record: Record, head: Head, length: int, con
 
 
 def get_leaves(connection: Connection, record: Record) -> tuple[Digest, ...]:
-    """The chunk list, which nobody has verified. Raises SourceFailed, Lied, StreamBrokenError."""
+    """Download the chunk list, unverified. Raises SourceFailedError, BadDataError and StreamBrokenError."""
     total = chunk_count(record.size)
     packed = memoryview(bytearray(total * DIGEST_BYTES))
     for first in range(0, total, LIST_PAGE_CHUNKS):

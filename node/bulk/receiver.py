@@ -1,8 +1,8 @@
-"""Receiving one upload: frames in, verified chunks into staging, the fate of every expected artifact out.
+"""Receives one upload: reads frames, writes verified chunks to staging, and records each artifact's result.
 
-Small artifacts are gathered and handed to the store many at once; large ones are written chunk by chunk. Everything is
-verified by the store before it counts. A peer whose bytes are wrong fails the artifact, not the stream; one that wastes
-more than `WASTED_BYTES_MAX`, or whose framing is wrong, is cut off. What verified stays in staging in every case.
+Small artifacts are written in batches, large ones chunk by chunk. The blob store verifies both. Wrong bytes fail one
+artifact. Bad framing, or more than `WASTED_BYTES_MAX` of unusable data, closes the stream. Verified data is always
+kept.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from storage.blobstore.partials import Chunk as ChunkBytes
 from storage.blobstore.partials import Partial
 from storage.errors import StoreError, WrongBytesError
 
-BATCH_BYTES = 8 << 20  # small artifacts handed to the store at once: one offer's worth (see transfers/outbound.py)
-BATCH_COUNT = 1_000  # as many as an offer holds
-WASTED_BYTES_MAX = 8 << 20  # of bytes that failed: eight bad chunks tell bad luck from a bad peer
+BATCH_BYTES = 8 << 20  # small artifacts written at once: the size of one offer (see transfers/outbound.py)
+BATCH_COUNT = 1_000  # the number of items in one offer
+WASTED_BYTES_MAX = 8 << 20  # eight bad chunks indicate a faulty peer, not chance
 
-WrongBytesHook = Callable[[str, Digest, str], None]  # peer, digest, sentence
+WrongBytesHook = Callable[[str, Digest, str], None]  # peer, digest, message
 
 
 class _Open:
-    """The large artifact that is being received. Without `partial`, what comes for it is read and dropped."""
+    """The large artifact being received. If `partial` is None, its data is read and discarded."""
 
     def __init__(self, item: Item) -> None:
         self.item = item
@@ -44,7 +44,7 @@ class _Open:
 
 
 class Receiver:
-    """Reads one stream to its end. `receive` raises StreamBrokenError; in any case `close` must follow."""
+    """Reads one upload stream. `receive` raises StreamBrokenError. The caller must always call `close`."""
 
     def __init__(
         self, expected: Expected, blobstore: BulkBlobStore, frames: FrameReader, on_wrong_bytes: WrongBytesHook
@@ -75,7 +75,7 @@ class Receiver:
             self._take(frame)
 
     def close(self) -> None:
-        """Hand over what came whole and close what is open; never raises for what the store or the peer did."""
+        """Store the complete artifacts and close the open one. Does not raise for storage or peer errors."""
         with contextlib.suppress(StreamBrokenError):
             self._deliver()
         opened, self._open = self._open, None
@@ -107,8 +107,6 @@ class Receiver:
             opened.error = sentence_of(error)
         self._close_partial(opened, interrupted=False)
 
-    # Small artifacts
-
     def _small(self, frame: Small) -> None:
         item = self._begin(frame.digest)
         self._require(frame.size <= CHUNK_BYTES, f"announced a small artifact of {frame.size} bytes")
@@ -127,12 +125,12 @@ class Receiver:
     def _space(self, size: int) -> memoryview:
         if self._arena_end + size > len(self._arena):
             self._deliver()
-        if size > len(self._arena):  # no larger than the upload needs: all of it is cleared first
+        if size > len(self._arena):  # no larger than the upload needs, because new memory is zeroed
             self._arena = memoryview(bytearray(max(size, min(self._expected.meter.bytes_total, BATCH_BYTES))))
         return self._arena[self._arena_end : self._arena_end + size]
 
     def _deliver(self) -> None:
-        """Hand the gathered batch to the store. Its bytes stay in the arena until the next one is gathered."""
+        """Write the batch to the blob store. Its bytes stay in the arena until the next batch overwrites them."""
         batch, self._batch, self._arena_end = self._batch, [], 0
         if not batch:
             return
@@ -150,8 +148,6 @@ class Receiver:
             self._expected.settle(self._expected.items[record.digest], why)
         self._expected.meter.enter(NETWORK)
         self._waste(wrong_bytes)
-
-    # Large artifacts
 
     def _large(self, frame: Large) -> None:
         item = self._begin(frame.digest)
@@ -193,7 +189,7 @@ class Receiver:
             self._expected.meter.moved(frame.length)
 
     def _store(self, opened: _Open, size: int, act: Callable[[Partial], None]) -> bool:
-        """Let the store act on the open artifact; its first failure becomes the artifact's."""
+        """Run a write on the open artifact. The first failure becomes the artifact's error."""
         assert opened.partial is not None
         self._expected.meter.enter(DISK)
         try:
@@ -231,8 +227,6 @@ class Receiver:
             self._close_partial(opened, interrupted=False)
         else:
             self._expected.settle(self._begin(frame.digest), frame.why)
-
-    # What is held against the peer
 
     def _begin(self, digest: Digest) -> Item:
         self._require(self._open is None, "began an artifact inside another")

@@ -1,7 +1,6 @@
-"""Parts of an artifact that lies on other nodes, such as the listing of a folder, or one file of it.
+"""Reads byte ranges of an artifact from other nodes, such as a directory artifact's listing or one of its files.
 
-Chunks are asked for by range, from one holder after the other, and each is verified before anything of it is given on.
-They are not kept here.
+The holders are tried in order. Each chunk is verified before any of it is returned, and none is stored locally.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from storage.errors import WrongBytesError
 
 
 class Elsewhere:
-    """Of one artifact; for one thread at a time. `on_wrong_bytes(peer, digest, sentence)` is told who lied."""
+    """Reads one artifact, from one thread at a time. `on_wrong_bytes(peer, digest, message)` reports bad sources."""
 
     def __init__(
         self,
@@ -32,16 +31,16 @@ class Elsewhere:
         self._connections = connections
         self._on_wrong_bytes = on_wrong_bytes
         self._job = Job()
-        self._fresh = False  # the kept connection to the first source was closed by it meanwhile
+        self._fresh = False  # the first source had closed the idle connection
         self._leaves: tuple[Digest, ...] = ()
-        self._last = (-1, b"")  # a listing, and small files before it, lie in one chunk
+        self._last = (-1, b"")  # cached, because a listing and the small files before it share a chunk
         self._why = f"no node that holds {record.name} is there"
 
     def read(self, size: int, offset: int) -> bytes:
         return b"".join(self.blocks(size, offset))
 
     def blocks(self, size: int, offset: int) -> Iterator[bytes]:
-        """So many bytes, in pieces. Raises SourceFailed when no source is left."""
+        """Yield a byte range in pieces. Raises SourceFailedError when no source is left."""
         end = min(offset + size, self._record.size)
         while offset < end:
             first = offset // CHUNK_BYTES
@@ -53,7 +52,7 @@ class Elsewhere:
                 yield piece
 
     def _chunks(self, first: int, count: int) -> Iterator[bytes]:
-        """Of a run, as many as the first source gives. Who fails is not asked again."""
+        """Yield as many chunks of a run as the first source delivers. A source that fails is dropped."""
         if self._last[0] == first:
             yield self._last[1]
             return

@@ -1,17 +1,17 @@
-"""The serving end of the bulk path: blobs and chunk lists by range, uploads taken in. HTTP/1.1 in blocking threads.
+"""The server side of the bulk protocol: HTTP/1.1 in blocking threads.
 
     GET  /v1/blob/{digest}                       the bytes; one Range; ETag is the digest
-    GET  /v1/chunks/{digest}?from=F&count=N      chunk digests, 32 bytes each, at most 16,384 of them
-    GET, POST /v1/blocks/{digest}                which 4 KiB blocks changed, and their bytes (see `blocks`)
-    GET  /v1/difference/{digest}?…               chunks as XOR with an older version, packed (see `differences`)
-    POST /v1/push/{transfer}                     an expected upload (see `inbox`), see `upload_frames`
-    POST /v1/guess                               chunks of a file that is still being written (see `guess_desk`)
-    POST /v1/mirror                              the connection becomes a tunnel (see `node.mirror.tunnels`)
+    GET  /v1/chunks/{digest}?from=F&count=N      chunk digests, 32 bytes each, at most 16,384
+    GET, POST /v1/blocks/{digest}                checksums and bytes of 4 KiB blocks (see `block_delta`)
+    GET  /v1/difference/{digest}?…               compressed XOR against an older version (see `xor_delta`)
+    POST /v1/push/{transfer}                     an expected upload (see `inbox` and `upload_frames`)
+    POST /v1/guess                               a speculative upload (see `speculative_receiver`)
+    POST /v1/mirror                              turns the connection into a tunnel (see `node.mirror.tunnels`)
 
-The listener hands over accepted sockets whose ClientHello asks for ALPN `spore-bulk`; `serve` runs in a thread for each
-until it closes. asyncio never sees these bytes. The peer's certificate is checked in the handshake and again at every
-request, so that a connection kept open does not outlive a revocation. A file is checked after each read and before
-what was read is sent: a changed file ends the connection, it never becomes wrong bytes.
+The listener passes on sockets whose ClientHello asks for ALPN `spore-bulk`, and `serve` runs in a thread for each. The
+peer's certificate is checked in the handshake and at every request, so an open connection does not outlive a
+revocation. A file is checked between each read and send, so a modified file ends the connection instead of serving
+wrong bytes.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ from protocol.values import ChunkRange, Digest, NodeId
 from storage.blobstore.blobs import Blob, PartialBlob
 from storage.errors import StoreError
 
-CONNECTIONS_MAX = 128  # a thread and, when sending, 1 MiB each; the core lets 64 uploads in at once
-KEPT_MAX = 32  # with more connections than this (half of the listener's), each ends after its request: none idles
-FAILED_TOLD_MAX = 1_000  # failures listed in an answer: as many artifacts as an offer holds
+CONNECTIONS_MAX = 128  # each has a thread and a 1 MiB send buffer; the core admits 64 uploads at once
+KEPT_MAX = 32  # above this (half the listener's limit), each connection closes after its request
+FAILED_TOLD_MAX = 1_000  # failures listed in a response: the number of items in one offer
 
 _BLOB = re.compile(r"/v1/blob/([0-9a-f]{64})")
 _CHUNKS = re.compile(r"/v1/chunks/([0-9a-f]{64})(?:\?from=(\d{1,10})&count=(\d{1,10}))?")
@@ -87,10 +87,7 @@ class RelayHandler(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Hooks:
-    """Whom the bulk server tells; all are called from its threads.
-
-    `refused` gets (reason, address without port, sentence), as `refusals.RefusalLog.refused` takes them.
-    """
+    """The server's callbacks, called from its threads. `refused` takes (reason, address without port, message)."""
 
     on_arrived: Callable[[Arrived], None]
     on_wrong_bytes: WrongBytesHook
@@ -99,7 +96,7 @@ class Hooks:
 
 
 class BulkServer:
-    """Serves bulk connections; `inbox` is where the driver announces the uploads to expect."""
+    """Serves bulk connections. The agent registers expected uploads in `inbox`."""
 
     def __init__(
         self,
@@ -114,23 +111,25 @@ class BulkServer:
         self.throttle = throttle
         self.hooks = hooks
         self.inbox = Inbox(hooks.on_arrived)
-        self.relay_server: RelayHandler | None = None  # none: this node carries nothing for others
-        self.tunnel: Callable[[Stream, Head], str] | None = None  # returns when it has ended, or why there is none
-        self.guesses: Callable[[Stream, Head], dict[str, object]] | None = None  # none: it takes none
+        self.relay_server: RelayHandler | None = None  # None disables relaying
+        # blocks until the tunnel ends, or returns why it is rejected
+        self.tunnel: Callable[[Stream, Head], str] | None = None
+        self.guesses: Callable[[Stream, Head], dict[str, object]] | None = None  # None disables speculative uploads
         self.patience = patience or Patience()
-        self._context = contexts.server([BULK_ALPN])  # made here: contexts are not made from threads
+        # created here, because worker threads must not create TLS contexts
+        self._context = contexts.server([BULK_ALPN])
         self._changed = threading.Condition()
         self._streams: set[Stream] = set()
         self._stopping = False
 
     def serve(self, sock: socket.socket, address: str) -> None:
-        """Serve one accepted connection until it ends; takes the socket over. Never raises; runs in its own thread."""
+        """Take over an accepted socket and serve it until it closes. Runs in its own thread and never raises."""
         try:
             sock.setblocking(True)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             tls = TlsSocket(self._context, sock, server_side=True)
         except (OSError, ValueError):
-            sock.close()  # it was reset before we came to it
+            sock.close()  # the peer has already reset it
             return
         stream = Stream(tls, address, self.patience)
         if not self._enter(stream):
@@ -138,14 +137,14 @@ class BulkServer:
             return
         try:
             self._serve(stream, address)
-        except Exception as error:  # a fault of ours ends one connection, is seen, and the agent goes on
+        except Exception as error:  # a bug ends one connection and is logged; the agent continues
             self.report("error", "bulk_fault", f"serving {stream.peer} failed unexpectedly: {error!r}")
         finally:
             stream.close()
             self._leave(stream)
 
     def stop(self, deadline_seconds: float) -> bool:
-        """Cut every connection and wait for their threads; whether all have ended. Uploads end as `Arrived` first."""
+        """Abort all connections and return whether their threads ended in time. Uploads report `Arrived` first."""
         with self._changed:
             self._stopping = True
             for stream in self._streams:
@@ -153,11 +152,11 @@ class BulkServer:
             return self._changed.wait_for(lambda: not self._streams, deadline_seconds)
 
     def snapshot(self) -> tuple[Progress, ...]:
-        """The uploads being received."""
+        """Return the progress of incoming uploads."""
         return self.inbox.snapshot()
 
     def keeps(self) -> bool:
-        """Whether a connection may idle until its next request."""
+        """Return whether a connection may stay open for another request."""
         with self._changed:
             return not self._stopping and len(self._streams) <= KEPT_MAX
 
@@ -187,15 +186,15 @@ class BulkServer:
         try:
             _Connection(self, stream).run()
         except ConnectionClosedError:
-            pass  # so a fetcher takes back a request, as when another source was faster; trouble is its to tell
+            pass  # a downloader cancels a request this way, and reports real errors itself
         except StreamBrokenError as error:
             self.report("info", "bulk_closed", sentence_of(error))
-        except PeerRejectedError as error:  # its certificate was good when it came, and is not any more
+        except PeerRejectedError as error:  # the certificate became invalid after the handshake
             self.hooks.refused(error.reason, stream.peer, error.message)
 
 
 class _Connection:
-    """One authenticated connection: requests answered one after the other."""
+    """Serves the requests of one authenticated connection in order."""
 
     def __init__(self, server: BulkServer, stream: Stream) -> None:
         self._server = server
@@ -214,7 +213,7 @@ class _Connection:
                 return
 
     def _answer(self, head: Head) -> bool:
-        """Answer one request; whether the connection can take another one."""
+        """Handle one request. Return whether the connection can be reused."""
         self._server.contexts.check(self._stream.certificate)
         request = _REQUEST.fullmatch(head.line)
         if not request:
@@ -252,10 +251,8 @@ class _Connection:
             return self._chunks(bytes.fromhex(chunks[1]), int(chunks[2] or 0), int(chunks[3] or 0), keep)
         return self._refuse(404, "no such resource", keep=keep)
 
-    # What is held
-
     def _with_blob(self, digest: Digest, keep: bool, answer: Callable[[Blob], bool], coming: bool = False) -> bool:
-        """Answer from what is held; with `coming`, also from what is on its way in."""
+        """Respond from a stored blob or, with `coming`, also from a download in progress."""
         try:
             blob = self._server.blobstore.open_blob(digest) or self._carried(digest)
             if blob is None and coming:
@@ -272,12 +269,13 @@ class _Connection:
             )
         except (StoreError, OSError) as error:
             self._server.report("warning", "blob_changed", f"stopped serving {digest.hex()}: {error}")
-            return False  # the short body tells the peer
+            return False  # the truncated body signals the failure to the peer
         finally:
             blob.close()
 
     def _send_blob(self, digest: Digest, blob: Blob, head: Head, keep: bool) -> bool:
-        part = byte_range(head.headers.get("range"), blob.size)
+        wanted = head.headers.get("range")
+        part = byte_range(wanted and wanted.replace(" ", ""), blob.size)
         first, end = part or (0, blob.size)
         if isinstance(blob, PartialBlob) and not blob.covers(first, end):
             return self._refuse(404, f"{self._server.contexts.identity.node} does not have these bytes yet", keep=keep)
@@ -301,7 +299,7 @@ class _Connection:
         if isinstance(blob, PartialBlob) and not blob.covers(first, end):
             return self._refuse(404, f"{node} does not have these bytes yet", keep=keep)
         older = self._server.blobstore.predecessors.beside(blob, bytes.fromhex(asked["older"]), asked["by"] == "path")
-        if older is None:  # however many connections there are: the request for whole chunks follows at once
+        if older is None:  # keep the connection regardless of load: a request for whole chunks follows at once
             return self._refuse(404, f"{node} does not hold {asked['older']}", keep=not head.closes)
         with closing(older):
             self._differences = self._differences or DifferenceWriter(self._stream)
@@ -349,7 +347,7 @@ class _Connection:
         return relay_server.open_blob(self._stream.peer, digest) if relay_server is not None else None
 
     def _relay(self, digest: Digest, done: bool, head: Head, keep: bool) -> bool:
-        """A peer asks us to carry, or says that it has what we carried."""
+        """Handle a request to relay an artifact, or the confirmation that the peer has received it."""
         relay_server = self._server.relay_server
         if head.length or "transfer-encoding" in head.headers:
             raise BadHeadError("this request has no body")
@@ -359,8 +357,6 @@ class _Connection:
         if status != 200:
             return self._refuse(status, str(answer["error"]), keep=keep)
         return self._json(200, answer, keep)
-
-    # What comes in
 
     def _push(self, transfer: int, head: Head, keep: bool) -> bool:
         waits = head.headers.get("expect", "").lower() == "100-continue"
@@ -376,7 +372,7 @@ class _Connection:
         return self._json(200, {"complete": len(expected.complete), "failed": failed}, keep)
 
     def _receive(self, expected: Expected, waits: bool) -> bool:
-        """Take the upload in; it ends as `Arrived`, once, however it ends. Whether the stream came to its end."""
+        """Receive an upload, which always reports `Arrived` once. Return whether the stream was complete."""
         frames = FrameReader(ChunkedBody(self._stream), self._stream.peer)
         receiver = Receiver(expected, self._server.blobstore, frames, self._server.hooks.on_wrong_bytes)
         why = "the upload broke off"
@@ -397,12 +393,10 @@ class _Connection:
             finally:
                 self._server.inbox.finish(expected, why)
 
-    # Answers
-
     def _head(
         self, status: int, length: int | None, content_type: str, keep: bool, more: dict[str, str | int] | None = None
     ) -> None:
-        """Without a length, the body is chunked."""
+        """Send a response head. A length of None selects chunked coding."""
         headers: dict[str, str | int] = (
             {"Transfer-Encoding": "chunked"} if length is None else {"Content-Length": length}
         )

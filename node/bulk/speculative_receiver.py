@@ -1,12 +1,10 @@
-"""The receiving end of guesses: `POST /v1/guess`, whose body is a run of `chunk` frames (see `upload_frames`).
+"""Receives speculative uploads: `POST /v1/guess`, with a body of `chunk` frames (see `upload_frames`).
 
-| header | says |
-|---|---|
-| `spore-keep` | the numbers of all guesses of this origin that live; its others are dropped |
-| `spore-guess` | the one to which the chunks belong |
-| `spore-name` | begins that one: what it would be called, to tell its kind and an older version by |
+- `spore-keep` lists the origin's active speculative uploads. The receiver discards the others.
+- `spore-guess` is the number of the upload to which the chunks belong.
+- `spore-name` starts that upload. The expected artifact name identifies the kind and an older version.
 
-The answer has `kept`, those of the numbers that are here, and `wait`: real bytes are arriving, which go first.
+The response has `kept`, the listed uploads that exist here, and `wait`, set while regular transfers are arriving.
 """
 
 from __future__ import annotations
@@ -31,27 +29,29 @@ from storage.errors import StoreError
 
 GUESS_PATH = "/v1/guess"
 KEEP, GUESS, NAME = "spore-keep", "spore-guess", "spore-name"
-PROBED_CHUNKS = 8  # of the first request with chunks, compared with the older version
+PROBED_CHUNKS = 8  # chunks of the first request that are compared with the older version
 
 _NUMBERS = re.compile(r"(?:\d{1,19}(?:,\d{1,19})*)?")
 
 
 class SpeculativeReceiver:
-    """`begin(origin, number, kind)` makes a guess, if this node would hold such an artifact now. It is called from the
-    server's threads, and may raise StoreError, OSError."""
+    """`begin(origin, number, kind)` starts an upload if this node would store such an artifact now.
+
+    It is called from the server's threads, and may raise StoreError and OSError.
+    """
 
     def __init__(self, blobstore: BlobStore, begin: Callable[[NodeId, int, str], None]) -> None:
         self._blobstore = blobstore
         self._begin = begin
 
     def answer(self, stream: Stream, head: Head) -> dict[str, object]:
-        """Take one request in. Raises BadHeadError, StreamBrokenError."""
+        """Handle one request. Raises BadHeadError and StreamBrokenError."""
         guesses, origin = self._blobstore.guesses, stream.peer
         keep, (number, *_) = _numbers(head, KEEP), _numbers(head, GUESS) or [0]
         guesses.keep(origin, keep)
         name = unquote(head.headers.get(NAME, ""))
         if name:
-            with suppress(StoreError, OSError):  # then it is not among those that are kept
+            with suppress(StoreError, OSError):  # the upload is then missing from `kept`
                 self._begin(origin, number, kind_in(name))
         stream.flow()
         if self._receive(stream, number, name):
@@ -59,7 +59,9 @@ class SpeculativeReceiver:
         return {"kept": guesses.keep(origin, keep), "wait": self._blobstore.is_receiving()}
 
     def _receive(self, stream: Stream, number: int, name: str) -> bool:
-        """Whether it is much like a version that lies here: then a fetch brings only what changed, for far less."""
+        """Store the chunks. Return whether they resemble a local older version, in which case a delta is far
+        cheaper.
+        """
         frames, alike = FrameReader(ChunkedBody(stream), stream.peer), list[bool]()
         chunk = memoryview(b"")
         while not isinstance(frame := frames.next(), End):

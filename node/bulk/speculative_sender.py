@@ -1,7 +1,7 @@
-"""The sending end of guesses: one thread for each receiver, for as long as there is a guess for it.
+"""Sends speculative uploads, with one thread per receiver. `speculative_receiver` describes the requests.
 
-Each chunk is sent at most once, under the budgets, and only while this node sends nothing else. Whatever goes wrong
-ends a guess and nothing more: so it has connections and breakers of its own. See `guess_desk` for what is said.
+Each chunk is sent at most once, within the rate limits, and only while this node sends nothing else. The sender has its
+own connections and circuit breakers, so that a failure affects nothing but the speculative upload.
 """
 
 from __future__ import annotations
@@ -23,41 +23,43 @@ from node.ingest.open_files import Unfinished
 from protocol.chunks import CHUNK_BYTES
 from protocol.values import NodeId
 
-REQUEST_CHUNKS = 32  # between two answers: 640 MB/s at a round trip of 50 ms, and little is sent after a refusal
-REQUEST_SECONDS = 2.0  # after which no further chunk is put into a request
-RENEW_SECONDS = 5.0  # between requests without chunks: well within the receiver's lease, and its patience
-PAUSE_SECONDS = 0.05  # until the file has grown; and after a little of real work, whose pieces follow faster than this
-BUSY_BYTES, BUSY_SECONDS = 64 << 10, 0.25  # after more of it: it may be waiting for a full socket
-YIELD_SECONDS_MAX = 10.0  # in the middle of a chunk; then that is given up, before the receiver sees a stall
-FRAMING_BYTES = 64  # the end of a request waits for nobody
-FAILURES_MAX = 3  # in a row
-NAME_CHARS_MAX = 300  # quoted, it fits into a header's line
+REQUEST_CHUNKS = 32  # per request: 640 MB/s at a 50 ms round trip, and little is wasted after a rejection
+REQUEST_SECONDS = 2.0  # after this long, no more chunks are added to a request
+RENEW_SECONDS = 5.0  # between keepalive requests: well within the receiver's lease and idle timeout
+# poll interval for file growth, and pause after a little regular traffic, whose pieces come faster
+PAUSE_SECONDS = 0.05
+# longer pause after more regular traffic, which may be blocked on a full socket
+BUSY_BYTES, BUSY_SECONDS = 64 << 10, 0.25
+YIELD_SECONDS_MAX = 10.0  # pause within a chunk; then the chunk is abandoned, before the receiver sees a stall
+FRAMING_BYTES = 64  # writes this small end a request and never wait
+FAILURES_MAX = 3  # consecutive failures
+NAME_CHARS_MAX = 300  # fits into a header line when quoted
 
 
 @dataclass(slots=True)
 class _Sent:
-    """How far one guess is with one receiver."""
+    """The progress of one speculative upload to one receiver."""
 
     file: Unfinished
     next_index: int = 0
     chunks: int = 0
     begun: bool = False
-    over: bool = False  # it was refused, dropped, or has become an artifact there
+    over: bool = False  # rejected, discarded, or completed as an artifact by the receiver
 
 
 class Lane:
-    """`want` and `stop` are called on the event loop."""
+    """Sends to one receiver. `want` and `stop` are called on the event loop."""
 
     def __init__(self, peer: NodeId, connections: Connections, throttle: Throttle) -> None:
         self._peer, self._connections, self._throttle = peer, connections, throttle
         self._wanted: tuple[Unfinished, ...] = ()
-        self._sent: dict[int, _Sent] = {}  # the thread's own
+        self._sent: dict[int, _Sent] = {}  # used only by the sender thread
         self._job = Job()
         self._real_bytes = throttle.real_bytes
         self._thread: threading.Thread | None = None
 
     def want(self, files: tuple[Unfinished, ...]) -> None:
-        """These are to be guessed there, and no others."""
+        """Replace the set of files to upload to this receiver."""
         self._wanted = files
         if files and not self.running:
             self._thread = threading.Thread(target=self._run, name="guess", daemon=True)
@@ -95,7 +97,7 @@ class Lane:
             time.sleep(BUSY_SECONDS if wait or failures else 0)
 
     def _follow(self) -> list[_Sent]:
-        """What lives. One that is over, or was not wanted here for a while, never begins again."""
+        """Return the active uploads. One that has ended or left the wanted set is never restarted."""
         wanted = {file.number: file for file in self._wanted}
         for number, file in wanted.items():
             if number not in self._sent and file.first_time_to(self._peer):
@@ -104,14 +106,14 @@ class Lane:
         return list(self._sent.values())
 
     def _gave_way(self) -> bool:
-        """Wait a moment if real bytes have left since the last look."""
+        """Pause and return True if regular traffic was sent since the last call."""
         before, self._real_bytes = self._real_bytes, self._throttle.real_bytes
         if self._real_bytes != before:
             time.sleep(BUSY_SECONDS if self._real_bytes - before >= BUSY_BYTES else PAUSE_SECONDS)
         return self._real_bytes != before
 
     def _request(self, live: list[_Sent], due: _Sent | None) -> tuple[list[int], bool]:
-        """What the receiver keeps, and whether it asks to wait. Raises StreamBrokenError."""
+        """Return the uploads that the receiver keeps, and whether it asks to wait. Raises StreamBrokenError."""
         headers = {"Transfer-Encoding": "chunked", KEEP: ",".join(str(sent.file.number) for sent in live)}
         if due is not None:
             headers[GUESS] = str(due.file.number)
@@ -131,7 +133,7 @@ class Lane:
         return kept, wait
 
     def _send(self, connection: Connection, due: _Sent | None) -> None:
-        """No chunk goes with the request that begins a guess: it may be refused."""
+        """Send the body. The request that starts an upload has no chunks, because it may be rejected."""
         frames = FrameWriter(connection.stream, self._pace())
         try:
             if due is not None and due.begun:
@@ -173,7 +175,7 @@ class Lane:
 
 
 def _answer(connection: Connection) -> tuple[list[int], bool, bool]:
-    """As `Lane._request`, and whether the connection can be kept. Who knows no guesses keeps none."""
+    """Return `kept`, `wait`, and whether the connection is reusable. A peer without this feature keeps nothing."""
     head = connection.read_answer(connection.stream.patience.answer_seconds)
     try:
         if head.status != 200 or head.length > SENTENCE_BYTES_MAX:

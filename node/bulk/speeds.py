@@ -1,4 +1,4 @@
-"""What decides how chunks are asked of a peer: how fast its link was lately, and of what it had no differences."""
+"""Remembers each peer's recent link speed and its missing XOR deltas, to choose how chunks are requested."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import threading
 
 from protocol.values import Digest, NodeId
 
-SAMPLE_BYTES_MIN = 8 << 20  # of a run that tells a link's speed: less is over before the congestion window opens
-SPEEDS_MAX = 4_096  # peers whose speed is remembered
+SAMPLE_BYTES_MIN = 8 << 20  # shorter runs end before the congestion window opens
+SPEEDS_MAX = 4_096  # peers remembered
 REFUSALS_MAX = 4_096  # 64 transfers at once, with 64 sources each
 
 
 class Speeds:
-    """What each peer's link has brought lately, in bytes a second. Thread-safe."""
+    """Recent download speeds by peer, in bytes per second. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -33,8 +33,10 @@ class Speeds:
             return self._known.get(peer)
 
     def without_differences(self, peer: NodeId, digest: Digest) -> None:
-        """It lacks the version before this one, or wrong chunks came of that. No stream asks again: a crowded source
-        of an older release ends the connection with each refusal."""
+        """Stop requesting XOR deltas of this artifact from this peer, which lacks the base or sent wrong chunks.
+
+        This applies to all streams, because a busy source of an older release closes the connection at each rejection.
+        """
         with self._lock:
             self._refusals[peer, digest] = None
             if len(self._refusals) > REFUSALS_MAX:

@@ -1,8 +1,7 @@
-"""What the bulk path needs of the store: the part of `storage.blobstore.blobstore.BlobStore` that moves bytes, as a
-protocol.
+"""The part of `BlobStore` that the bulk package uses.
 
-Every method blocks and is called from bulk threads, several at once. Whatever fails raises a `StoreError` (or an
-`OSError`), whose message is a sentence fit for the peer and the log.
+Every method blocks and must be thread-safe. Failures raise `StoreError` or `OSError`; the message may be sent to a
+peer.
 """
 
 from __future__ import annotations
@@ -19,41 +18,40 @@ from storage.errors import BlobChangedError
 class BulkBlobStore(Protocol):
     @property
     def predecessors(self) -> DeltaBases:
-        """The older versions against which differences are made."""
+        """The older versions that serve as delta bases."""
         ...
 
     def open_blob(self, digest: Digest) -> Blob | None:
-        """The bytes of a digest, or None when they are not held here (any more)."""
+        """Open a stored blob, or return None if this node does not have it."""
         ...
 
     def open_partial(self, digest: Digest) -> PartialBlob | None:
-        """The verified chunks of what is on its way in, or None when nothing of it is."""
+        """Open the verified chunks of a download in progress, or return None."""
         ...
 
     def leaves(self, digest: Digest) -> tuple[Digest, ...] | None:
-        """The chunk list of a digest that is held here, or on its way in."""
+        """Return the chunk list of a stored blob or a download in progress."""
         ...
 
     def partial(self, record: Record) -> Partial:
-        """The staging file of a record for which room was reserved."""
+        """Open the staging file of a record for which space is reserved."""
         ...
 
     def unpack(self, partial: Partial) -> None:
-        """Make the files of a folder while its bytes come: it is to be published."""
+        """Extract a directory artifact while it is downloaded, because it will be published."""
         ...
 
     def older(self, partial: Partial) -> Blob | None:
-        """An older version that is held here, whose blocks may be equal; the caller closes it."""
+        """Open a local older version as the base of a block delta. The caller closes it."""
         ...
 
     def arrive_small(self, items: list[tuple[Record, Chunk]]) -> list[tuple[Record, str]]:
-        """Verify and write many at once; returns those that failed, each with the reason."""
+        """Verify and write several small artifacts. Return those that failed, with the reason."""
         ...
 
 
 def read_checked(blob: Blob, view: memoryview, offset: int) -> None:
-    """Fill the view from the blob, or raise BlobChangedError (or what the disk says): what is in the view may be
-    sent."""
+    """Fill the view with bytes that are safe to send. Raises BlobChangedError or a disk error."""
     at = 0
     while at < len(view):
         count = blob.read_into(view[at:], offset + at)

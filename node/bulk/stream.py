@@ -1,9 +1,9 @@
-"""A bulk connection: a blocking socket with TLS, read through a small buffer and watched for peers that stop or crawl.
+"""A buffered, blocking TLS connection that detects stalled and very slow peers.
 
-Both ends of the bulk path use it, each from one thread; only `abort` may be called from another. Whatever goes wrong
-with the network surfaces as `StreamBrokenError` with a sentence, never as an `OSError`: those are the disk's.
+One thread uses a stream; only `abort` may be called from another. Network failures raise `StreamBrokenError`, so that
+an `OSError` always means a disk error.
 
-Socket buffers are left to the kernel: setting SO_RCVBUF or SO_SNDBUF turns its autotuning off and is capped by
+Socket buffer sizes are left to the kernel. Setting SO_RCVBUF or SO_SNDBUF disables autotuning and is capped by
 net.core.*mem_max, which on most hosts is far below what autotuning reaches.
 """
 
@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from node.bulk.tls_socket import RECORD_BYTES, SENT_BYTES, TlsSocket
 from protocol.errors import Code, Reason, SporeError, code_of
 
-PIECE_BYTES = 256 << 10  # what is sent at once, where no limit asks for less
-_BUFFER_BYTES = 64 << 10  # four TLS records: heads and small parcels are cut out of it; longer reads go past it
+PIECE_BYTES = 256 << 10  # sent at once, unless a rate limit allows less
+_BUFFER_BYTES = 64 << 10  # four TLS records, for heads and small artifacts; longer reads bypass it
 
-SENTENCE_CHARACTERS_MAX = 400  # reasons travel on in receipts, which bound them (SENTENCE_CHARS_MAX of the codec)
+SENTENCE_CHARACTERS_MAX = 400  # reasons are forwarded in receipts, which limit them (SENTENCE_CHARS_MAX of the codec)
 
 
 def sentence_of(problem: object) -> str:
-    """A reason as one bounded, printable line that is never empty: an empty one would stand for success."""
+    """Format an error as one bounded, printable line. It is never empty, because "" means success."""
     text = str(problem) or repr(problem)
     return "".join(c if c.isprintable() else " " for c in text[:SENTENCE_CHARACTERS_MAX])
 
@@ -37,28 +37,28 @@ def reason_for(problem: Exception | str) -> Reason:
 
 
 class StreamBrokenError(SporeError):
-    """The connection cannot go on; the message is a sentence that names the peer."""
+    """The connection has failed. The message names the peer."""
 
     code = Code.TRANSFER_FAILED
 
 
 class ConnectionClosedError(StreamBrokenError):
-    """The peer closed the connection while it was sent something."""
+    """The peer closed the connection during a send."""
 
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """How long a bulk connection waits, and for what; tests shorten it."""
+    """The timeouts of a bulk connection."""
 
-    stall_bytes: int = SENT_BYTES  # fewer than these in `stall_seconds` of waiting: the peer crawls
-    stall_seconds: float = 30.0  # longer than any pause of a busy disk or a re-routed link that recovers
-    head_seconds: float = 10.0  # to finish a handshake or a request head, however slowly it drips
-    answer_seconds: float = 60.0  # for the answer to an upload: the receiver may still be writing its last batch
-    idle_seconds: float = 30.0  # a connection kept for the next request; a reconnect costs 5 ms of CPU
+    stall_bytes: int = SENT_BYTES  # a peer that delivers fewer bytes in `stall_seconds` is too slow
+    stall_seconds: float = 30.0  # longer than a transient pause of a busy disk or a rerouted link
+    head_seconds: float = 10.0  # total for a handshake or a request head
+    answer_seconds: float = 60.0  # for the response to an upload: the receiver may still be writing its last batch
+    idle_seconds: float = 30.0  # for the next request on an idle connection; a reconnect costs 5 ms of CPU
 
 
 class Stream:
-    """Buffered reads and watched writes over one TLS connection. Begins in head mode: reads have a deadline."""
+    """Reads and writes one TLS connection. Reads have a deadline until `flow` is called."""
 
     def __init__(self, tls: TlsSocket, peer: str, patience: Patience) -> None:
         self.peer = peer
@@ -67,7 +67,7 @@ class Stream:
         self.sent_bytes = 0
         self._tls = tls
         self._closed = False
-        self._ending = threading.Lock()  # so that `abort` never meets a descriptor that is closed and used again
+        self._ending = threading.Lock()  # keeps `abort` from using a descriptor that was closed and reused
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))
         self._start = self._end = 0
         self._armed_seconds: float | None = -1.0
@@ -80,29 +80,26 @@ class Stream:
         return self._tls.certificate
 
     def handshake(self) -> None:
-        """Complete the TLS handshake within `head_seconds`. Raises OSError, of which PeerRejectedError is one."""
+        """Complete the TLS handshake within `head_seconds`. Raises OSError, including PeerRejectedError."""
         self._tls.handshake(self.patience.head_seconds)
 
-    # Modes
-
     def expect_within(self, seconds: float) -> None:
-        """Whatever is read from now on must be here within `seconds`."""
+        """Set a deadline for all following reads."""
         self._deadline = time.monotonic() + seconds
 
     def flow(self) -> None:
-        """From now on only a stall ends the connection, however long the whole takes."""
+        """Remove the deadline. From now on, only a stall ends the connection."""
         self._deadline = None
         self._waited_seconds, self._came_bytes = 0.0, 0
 
     def expect_acknowledged(self, seconds: float) -> None:
-        """From now on the peer's kernel must acknowledge what is sent within `seconds`; 0: whenever.
-
-        A path that has fallen silent shows by this long before an answer is overdue.
+        """Require TCP acknowledgements within `seconds` (0 disables it). This detects a dead path before any
+        timeout.
         """
         self._tls.expect_acknowledged(seconds)
 
     def keep_alive(self, seconds: int) -> None:
-        """The connection may idle for ever, and breaks when the peer's machine is silent for this long."""
+        """Allow the connection to idle indefinitely, but break it if the peer's host is silent for this long."""
         self._tls.keep_alive(seconds // 3)
         self._tls.expect_acknowledged(seconds)
 
@@ -110,7 +107,7 @@ class Stream:
         return self._tls.fileno()
 
     def await_byte(self, seconds: float) -> bool:
-        """Whether anything comes within `seconds`; False when the peer closed, which between requests is no fault."""
+        """Wait up to `seconds` for data. Return False on a timeout or a close, which is normal between requests."""
         if self._start < self._end:
             return True
         self.expect_within(seconds)
@@ -120,10 +117,8 @@ class Stream:
             return False
         return True
 
-    # Reading
-
     def readline(self, bytes_max: int) -> bytes:
-        """One line without its end; a longer one breaks the stream."""
+        """Read a line without its terminator. A line over `bytes_max` breaks the stream."""
         while True:
             window = bytes(self._buffer[self._start : min(self._end, self._start + bytes_max + 2)])
             at = window.find(b"\n")
@@ -155,7 +150,7 @@ class Stream:
         return bytes(content)
 
     def arrived(self, readable: bool) -> Iterator[memoryview]:
-        """All that has come, without waiting, for a caller that polls. Raises OSError, too."""
+        """Yield the data that has arrived, without blocking, for a caller that polls. May also raise OSError."""
         if self._start < self._end:
             yield self._buffer[self._start : self._end]
         self._start = self._end = 0
@@ -170,14 +165,14 @@ class Stream:
     def _fill(self) -> None:
         if self._start == self._end:
             self._start = self._end = 0
-        elif self._end == _BUFFER_BYTES:  # a line lies across the end: its beginning moves to the front
+        elif self._end == _BUFFER_BYTES:  # a line crosses the end of the buffer: move it to the front
             kept = bytes(self._buffer[self._start : self._end])
             self._buffer[: len(kept)] = kept
             self._start, self._end = 0, len(kept)
         self._end += self._receive(self._buffer[self._end :])
 
     def _receive(self, view: memoryview, due_bytes: int = 0) -> int:
-        """Read at least a byte into the view. `due_bytes`: nothing is done before so many have come."""
+        """Read at least one byte. `due_bytes` is how many the caller needs, which allows fewer wakeups."""
         try:
             while not (count := self._tls.read_into(view)):
                 self._take(due_bytes)
@@ -198,7 +193,7 @@ class Stream:
             self._watch(count_bytes, time.monotonic() - began)
 
     def _watch(self, count_bytes: int, waited_seconds: float) -> None:
-        """Only time spent waiting for the peer counts, not what our own disk takes between two reads."""
+        """Raise if the peer is too slow. Only time spent waiting for the peer counts, not local disk time."""
         self._came_bytes += count_bytes
         self._waited_seconds += waited_seconds
         if self._came_bytes >= self.patience.stall_bytes:
@@ -209,10 +204,8 @@ class Stream:
                 "closed, what it sent is kept"
             )
 
-    # Writing
-
     def send(self, payload: bytes | memoryview, pace: Callable[[int], int] | None = None) -> None:
-        """Send all of it, in pieces; `pace` is called before each: it returns how much may leave, when it may."""
+        """Send the payload in pieces. `pace(n)` blocks before each piece and returns how many bytes may be sent."""
         view = memoryview(payload)
         while view:
             piece_bytes = min(len(view), PIECE_BYTES)
@@ -233,19 +226,17 @@ class Stream:
     def _arm(self, seconds: float) -> None:
         seconds = max(seconds, 0.001)  # zero would make the socket non-blocking
         if seconds != self._armed_seconds:
-            with contextlib.suppress(OSError):  # an aborted socket says so at the read or write that follows
+            with contextlib.suppress(OSError):  # an aborted socket fails at the next read or write
                 self._tls.settimeout(seconds)
             self._armed_seconds = seconds
 
     def slowed_by_peer(self) -> bool:
-        """Whether the peer, not the link, held up most of what was sent so far."""
+        """Return whether the peer, rather than the link, has been the bottleneck so far."""
         with self._ending:
             return not self._closed and self._tls.is_held_up()
 
-    # Ends
-
     def abort(self) -> None:
-        """End it from any thread: the one that reads or writes wakes up with `StreamBrokenError` at once."""
+        """Abort from any thread. A blocked read or write raises `StreamBrokenError` at once."""
         with self._ending, contextlib.suppress(OSError):
             if not self._closed:
                 self._tls.abort()

@@ -1,7 +1,7 @@
-"""The egress budgets at work: every thread that sends payload asks here first. Around `protocol.links.egress`.
+"""Enforces the egress rate limits of `protocol.links.egress` on every thread that sends payload.
 
-`allow` says how much of what is to be sent may leave now, and returns when it may; so that slow budgets are kept in
-small pieces. Of the threads that wait, one watches the clock and wakes whoever's turn has come.
+`allow` grants small pieces, so that low limits are met smoothly. One of the waiting threads acts as the timer and wakes
+the others in turn.
 """
 
 from __future__ import annotations
@@ -19,14 +19,13 @@ from protocol.values import Digest, NodeId
 __all__ = ["GUESSING", "PRIORITY_HEADER", "RATE_BYTES_PER_SECOND_MIN", "Throttle"]
 
 ANY = Flow()
-GUESSING = -1  # the transfer of all guesses
-PRIORITY_HEADER = "spore-priority"  # of a GET: whoever fetches says how much it matters
+GUESSING = -1  # the transfer number of all speculative uploads
+PRIORITY_HEADER = "spore-priority"  # the downloader's priority, in a GET
 Describe = Callable[[NodeId], tuple[str, Priority]]
 
 
 class Throttle:
-    """A thread-safe `Egress`. `describe` gives a peer's provider and its priority in the hosts file. After `close`
-    nobody waits any more."""
+    """A thread-safe `Egress`. `describe` returns a peer's provider and its priority in the hosts file."""
 
     def __init__(
         self, budgets: Budgets | float | None = None, describe: Describe = lambda peer: ("", "normal")
@@ -34,20 +33,20 @@ class Throttle:
         self._describe = describe
         self._lock = threading.Lock()
         self._egress = Egress(_budgets(budgets))
-        self._waiting: dict[int, threading.Condition] = {}  # by ticket; bounded by the threads that send
-        self._timing: threading.Condition | None = None  # of the one thread that wakes when time alone lets someone go
-        self._urgent: dict[Digest, list[str]] = {}  # bounded by the requests of users: a page of 1,000 each
+        self._waiting: dict[int, threading.Condition] = {}  # by ticket; bounded by the number of sending threads
+        self._timing: threading.Condition | None = None  # the condition of the thread that acts as the timer
+        self._urgent: dict[Digest, list[str]] = {}  # bounded by users' requests, at a page of 1,000 each
         self._closed = False
         self.delayed_at: dict[NodeId, float] = {}  # by peer: when a rate limit last made a sender wait
-        self.sent_bytes = 0  # of payload, since the start
-        self.real_bytes = 0  # of those, what was no guess
+        self.sent_bytes = 0  # payload since startup
+        self.real_bytes = 0  # the part of it that was not speculative
 
     @property
     def budgets(self) -> Budgets:
         return self._egress.budgets
 
     def set_rate(self, budgets: Budgets | float | None) -> None:
-        """From now on; threads that wait are woken and wait by the new budgets."""
+        """Change the limits. They also apply to threads that are already waiting."""
         with self._lock:
             self._egress.change(_budgets(budgets))
             self._wake_all()
@@ -55,8 +54,11 @@ class Throttle:
     def pace(
         self, peer: NodeId, transfer: int, priority: str = "", digests: Iterable[Digest] = ()
     ) -> Callable[[int], int]:
-        """`allow` for one transfer to one peer. What is urgent here (one of the `digests` is) comes first, then a
-        priority that is given and not the usual one, then that of the peer in the hosts file."""
+        """Return `allow` for one transfer to one peer.
+
+        The priority is the first of: an `urgent` one for a digest, `priority` unless it is "normal", and the peer's
+        own.
+        """
         provider, usual = self._describe(peer)
         with self._lock:
             urgent = next((self._urgent[digest][-1] for digest in digests if self._urgent.get(digest)), "")
@@ -65,7 +67,7 @@ class Throttle:
 
     @contextmanager
     def urgent(self, wanted: Mapping[Digest, str]) -> Iterator[None]:
-        """As long as this lasts, transfers of these artifacts that begin have these priorities."""
+        """Give these priorities to the artifacts' transfers that start while the context is active."""
         with self._lock:
             for digest, priority in wanted.items():
                 self._urgent.setdefault(digest, []).append(priority)
@@ -79,13 +81,13 @@ class Throttle:
                         del self._urgent[digest]
 
     def allow(self, wanted_bytes: int, flow: Flow = ANY) -> int:
-        """How many of these bytes may be sent, at least one; returns when they may."""
+        """Block until sending is allowed. Return how many of the bytes may be sent, at least one."""
         size_bytes = min(wanted_bytes, self._egress.piece_bytes(flow)) if self.budgets.of(flow) else wanted_bytes
         self.take(size_bytes, flow)
         return size_bytes
 
     def take(self, count_bytes: int, flow: Flow = ANY) -> None:
-        """Return when `count_bytes` of payload may be sent."""
+        """Block until `count_bytes` of payload may be sent."""
         with self._lock:
             self.sent_bytes += count_bytes
             self.real_bytes += count_bytes if flow.transfer != GUESSING else 0
@@ -103,20 +105,20 @@ class Throttle:
                 self._pass_on(turn)
 
     def lend(self, share: float, size_bytes: int) -> float | None:
-        """Set aside a share for another program that sends for us; see `Egress.lend`."""
+        """Reserve a share of the bandwidth for an external program; see `Egress.lend`."""
         with self._lock:
             return self._egress.lend(share, size_bytes, time.monotonic())
 
     def close(self) -> None:
-        """Let every waiting thread through: the agent stops, and their sockets are closed."""
+        """Release all waiting threads and stop limiting. Called at shutdown, when their sockets are closed."""
         with self._lock:
             self._closed = True
             self._wake_all()
 
-    # All below under the lock.
+    # The methods below require the lock.
 
     def _grants(self, own: int) -> bool:
-        """Wake everybody whose turn it is; whether our own ticket still waits."""
+        """Wake the threads whose tickets are granted. Return whether the caller's ticket is still waiting."""
         for ticket in self._egress.grant(time.monotonic()):
             turn = self._waiting.pop(ticket, None)
             if turn is not None:
@@ -133,7 +135,7 @@ class Throttle:
         turn.wait(None if at is None else max(at - now, 0.0002))
 
     def _pass_on(self, turn: threading.Condition) -> None:
-        """Whoever watched the clock goes; another one does from now on."""
+        """If the departing thread was the timer, wake another waiting thread to replace it."""
         if self._timing is turn:
             self._timing = None
             for other in self._waiting.values():

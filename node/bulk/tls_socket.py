@@ -1,9 +1,8 @@
-"""TLS on the sockets of the bulk path: many records to a system call.
+"""TLS for bulk sockets, with many records per system call.
 
-`ssl.SSLSocket` asks the kernel twice for every record of 16 KiB that comes, and once for each that goes: 200,000 calls
-for a GiB, more work than the cipher on many machines. Here whatever has come is taken at once and its records are
-decrypted out of memory; records that go leave together. A thread that waits for many bytes is woken when
-they are there, not for each packet. On the wire nothing differs.
+`ssl.SSLSocket` makes two system calls per received 16 KiB record and one per sent record. That is 200,000 calls per
+GiB, which on many machines costs more than the cipher. This class reads all available data at once, decrypts it from
+memory, and sends records in batches. A reader that needs many bytes is woken once. The wire format is unchanged.
 """
 
 from __future__ import annotations
@@ -18,19 +17,19 @@ from typing import Any
 
 from node.pki.tls import CheckedContext
 
-RECORD_BYTES = 16 << 10  # the most that a record holds
-SENT_BYTES = 64 << 10  # what a peer must take within the socket's time-out
-_TAKEN_BYTES = 256 << 10  # taken from the socket at once: with more than fits into the processor's cache nothing is won
-_SEALED_BYTES = 128 << 10  # encrypted at once: their three copies stay in the processor's cache
-_BEGUN_BYTES = RECORD_BYTES + 512  # of what is due, so much may have come already, as a part of a record
-_GATHER_MS = 100  # for much to come at once; then whatever has come is taken, so that a slow peer is seen to move
-_BUSY_AT, _TCP_INFO_BYTES = 168, 192  # of tcpi_busy_time, tcpi_rwnd_limited (microseconds) in struct tcp_info
+RECORD_BYTES = 16 << 10  # the maximum payload of a TLS record
+SENT_BYTES = 64 << 10  # the minimum that a peer must accept within the socket timeout
+_TAKEN_BYTES = 256 << 10  # read from the socket at once; exceeding the CPU cache gains nothing
+_SEALED_BYTES = 128 << 10  # encrypted at once, so that all three copies fit in the CPU cache
+_BEGUN_BYTES = RECORD_BYTES + 512  # this much of the expected data may already be buffered as a partial record
+_GATHER_MS = 100  # wait for a large read; then take what has arrived, so that a slow peer shows progress
+_BUSY_AT, _TCP_INFO_BYTES = 168, 192  # offset of tcpi_busy_time, tcpi_rwnd_limited; size of struct tcp_info
 
 
 class TlsSocket:
-    """One side of a TLS connection, over a connected socket that it owns. For one thread; `abort` for any.
+    """One side of a TLS connection. It owns its socket and is for one thread, except for `abort`.
 
-    Raises OSError, of which TimeoutError says that the peer did nothing for the time-out, and EOFError when it closed.
+    Raises OSError (TimeoutError if the peer is idle for the timeout), and EOFError when the peer closes.
     """
 
     def __init__(self, context: CheckedContext, sock: socket.socket, server_side: bool) -> None:
@@ -47,14 +46,14 @@ class TlsSocket:
         self._sock.settimeout(seconds)
 
     def expect_acknowledged(self, seconds: float) -> None:
-        """The peer's kernel must acknowledge what is sent within `seconds`, where ours knows that (Linux, RFC 5482)."""
+        """Require TCP acknowledgements within `seconds`, if the kernel supports it (Linux, RFC 5482)."""
         option = getattr(socket, "TCP_USER_TIMEOUT", None)
         if option is not None:
             with suppress(OSError):
                 self._sock.setsockopt(socket.IPPROTO_TCP, option, int(seconds * 1000))
 
     def keep_alive(self, seconds: int) -> None:
-        """Have the kernel ask an idle peer this often whether it is there, which also keeps a NAT's entry."""
+        """Send TCP keepalives at this interval. They also keep NAT mappings alive."""
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL"):
             if hasattr(socket, name):
@@ -64,7 +63,7 @@ class TlsSocket:
         return self._sock.fileno()
 
     def handshake(self, seconds: float) -> None:
-        """Complete the handshake, and the context's check of the peer, within so many seconds."""
+        """Complete the handshake and the context's peer check within `seconds`."""
         deadline = time.monotonic() + seconds
         while True:
             self.settimeout(max(deadline - time.monotonic(), 0.001))
@@ -76,7 +75,7 @@ class TlsSocket:
                 self._take_greeting()
             except OSError:
                 with suppress(OSError):
-                    self._send_records()  # they say why
+                    self._send_records()  # the TLS alert gives the peer the reason
                 raise
 
     def _take_greeting(self) -> None:
@@ -86,20 +85,20 @@ class TlsSocket:
             raise ssl.SSLEOFError(ssl.SSL_ERROR_EOF, "the other side closed the connection") from None
 
     def read_into(self, view: memoryview) -> int:
-        """Fill the view as far as the records that were taken reach; when that is not a byte, `take` more."""
+        """Decrypt buffered records into the view. If this returns 0, call `take` for more."""
         count, size = 0, len(view)
-        read: Any = self._tls.read  # with a buffer it gives a count, whatever its annotation says
+        read: Any = self._tls.read  # with a buffer it returns a count, despite its annotation
         try:
             while count < size and (got := read(size - count, view[count:])):
                 count += got
         except ssl.SSLWantReadError:
             return count
         if size and not count:
-            raise EOFError  # told once what came before it was read
+            raise EOFError  # only after all earlier data was returned
         return count
 
     def take(self, due_bytes: int = 0) -> int:
-        """Wait for bytes from the peer and take all that have come; how many. `due_bytes`: so many are to be read."""
+        """Wait for data, buffer all that has arrived, and return its size. `due_bytes` is how much the caller needs."""
         if self._goes.pending:
             self._send_records()
         if due_bytes > 2 * _BEGUN_BYTES:
@@ -111,10 +110,10 @@ class TlsSocket:
         return count
 
     def _gather(self, count_bytes: int) -> None:
-        """Sleep until so many bytes have come, or the connection ends: `poll` heeds SO_RCVLOWAT (socket(7))."""
+        """Sleep until this many bytes have arrived or the connection ends. `poll` honours SO_RCVLOWAT (socket(7))."""
         waiting = select.poll()
         waiting.register(self._sock, select.POLLIN)
-        with suppress(OSError):  # where the kernel refuses, it wakes for each packet
+        with suppress(OSError):  # without this option, the thread wakes for each packet
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count_bytes)
             try:
                 waiting.poll(_GATHER_MS)
@@ -122,7 +121,6 @@ class TlsSocket:
                 self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
     def send(self, view: memoryview) -> None:
-        """Send all of it."""
         while view:
             piece, view = view[:_SEALED_BYTES], view[_SEALED_BYTES:]
             while piece:
@@ -130,7 +128,7 @@ class TlsSocket:
             self._send_records()
 
     def _send_records(self) -> None:
-        """Mostly there is room for all of them at once."""
+        """Send the pending records. Usually the first `send` takes them all."""
         records = memoryview(self._goes.read())
         while records:
             records = records[self._sock.send(records) :]
@@ -139,7 +137,7 @@ class TlsSocket:
                 records = records[SENT_BYTES:]
 
     def abort(self) -> None:
-        """Whoever reads or writes wakes up at once."""
+        """Wake any thread that is blocked in a read or write."""
         self._sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
@@ -150,9 +148,9 @@ class TlsSocket:
 
 
 def is_held_up(sock: socket.socket) -> bool:
-    """Whether the peer, not the link, held up most of what was sent so far: it left no room in its window.
+    """Return whether the peer's receive window, rather than the link, limited most of the sending so far.
 
-    As the kernel counts it (struct tcp_info of linux/tcp.h); False where it does not tell.
+    Uses struct tcp_info of linux/tcp.h, and returns False if that is unavailable.
     """
     try:
         told = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)

@@ -1,7 +1,7 @@
-"""The core's transfers: `Upload` and `Fetch` effects, performed by a few threads over bulk connections.
+"""Executes the core's `Upload` and `Fetch` effects in a thread pool.
 
-Each effect is answered exactly once, from a thread: an upload by `Uploaded`, a fetch by `Arrived` under our own name,
-also when it was cancelled or the agent stops.
+A thread reports each effect exactly once, even after cancellation or shutdown: an upload with `Uploaded`, and a fetch
+with `Arrived` under this node's own name.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from protocol.effects import Fetch, Report, Upload
 from protocol.events import Arrived, Pulled, Uploaded
 from protocol.values import Digest, NodeId, OfferItem, Record
 
-THREADS = 16  # four uploads to each of four peers; each holds 1.3 MiB while it sends
+THREADS = 16  # four uploads to each of four peers; each thread holds 1.3 MiB while it sends
 STOPPED = "the agent stops"
 
 
@@ -42,11 +42,11 @@ class FetchTransport(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class TransferHooks:
-    """Whom the transfers tell; all are called from their threads."""
+    """Callbacks, all called from the transfer threads."""
 
     on_uploaded: Callable[[Uploaded], None]
     on_arrived: Callable[[Arrived], None]
-    on_wrong_bytes: Callable[[str, Digest, str], None]  # peer, digest, sentence
+    on_wrong_bytes: Callable[[str, Digest, str], None]  # peer, digest, message
     on_report: Callable[[Report], None]
     on_pulled: Callable[[Pulled], None] = lambda pulled: None
 
@@ -59,7 +59,7 @@ class _Task:
 
 
 class Transfers:
-    """Performs uploads and fetches. `address_of` gives "host:port", or nothing for a node that cannot be dialled."""
+    """Runs uploads and fetches. `address_of` returns "host:port", or None for a node that cannot be dialled."""
 
     def __init__(
         self,
@@ -77,35 +77,35 @@ class Transfers:
         self._throttle = throttle
         self._hooks = hooks
         self.connections = self._connections = Connections(contexts, address_of, patience or Patience(), guards)
-        self.carrier: FetchTransport | None = None  # none: fetches go over our own protocol alone
+        self.carrier: FetchTransport | None = None  # None uses only the bulk protocol
         self.pulling = Puller(blobstore, self._connections, hooks.on_pulled, hooks.on_wrong_bytes, hooks.on_report)
         self._lock = threading.Lock()
-        self._tasks: set[_Task] = set()  # bounded by the core: it has a few transfers under way for each peer
+        self._tasks: set[_Task] = set()  # bounded by the core, which runs a few transfers per peer
         self._workers = Workers("bulk-transfer", threads, self._perform)
 
     def upload(self, effect: Upload) -> None:
-        """Start an upload; returns at once."""
+        """Start an upload and return at once."""
         total = sum(asked_bytes(parcel.record.size, parcel.stripes) for parcel in effect.parcels)
         self._start(_Task(effect, Meter(effect.transfer, effect.peer, "out", total), Job()))
 
     def fetch(self, effect: Fetch) -> None:
-        """Start a fetch of a record whose room is reserved; returns at once."""
+        """Start fetching a record for which space is reserved, and return at once."""
         meter = Meter(effect.transfer, ", ".join(effect.sources), "fetch", effect.record.size)
         self._start(_Task(effect, meter, Job()))
 
     def elsewhere(self, record: Record, sources: Sequence[NodeId]) -> Elsewhere:
-        """To read parts of an artifact where it lies."""
+        """Return a reader for ranges of an artifact on other nodes."""
         return Elsewhere(record, sources, self._connections, self._hooks.on_wrong_bytes)
 
     def cancel(self, transfer: int, why: str = "it was cancelled") -> None:
-        """End the transfers of this number; each is still answered."""
+        """Cancel the transfers with this number. Each still reports its result."""
         with self._lock:
             tasks = [task for task in self._tasks if task.effect.transfer == transfer]
         for task in tasks:
             task.job.cancel(why)
 
     def snapshot(self) -> tuple[Progress, ...]:
-        """What is under way or queued, in order of its number; also a moment to close connections idle for long."""
+        """Return the running and queued transfers in order of number. Also closes expired idle connections."""
         self._connections.prune()
         with self._lock:
             tasks = list(self._tasks)
@@ -113,19 +113,19 @@ class Transfers:
         return tuple(sorted(known, key=lambda p: (p.transfer, p.direction)))
 
     def bytes_done(self, digest: Digest) -> int:
-        """How far the fetch of an artifact is."""
+        """Return how many bytes of an artifact have been fetched."""
         with self._lock:
             tasks = [t for t in self._tasks if isinstance(t.effect, Fetch) and t.effect.record.digest == digest]
         return sum(task.meter.read().bytes_done for task in tasks)
 
     def pushing(self, digest: Digest) -> list[NodeId]:
-        """The peers to whom an artifact is on its way."""
+        """Return the peers to which an artifact is being uploaded."""
         with self._lock:
             uploads = [task.effect for task in self._tasks if isinstance(task.effect, Upload)]
         return sorted(u.peer for u in uploads if any(parcel.record.digest == digest for parcel in u.parcels))
 
     def watch(self) -> None:
-        """End what has stalled or is past its deadline; to be called every second or so."""
+        """Cancel stalled and overdue transfers. Call it about once a second."""
         with self._lock:
             tasks = list(self._tasks)
         for task in tasks:
@@ -135,7 +135,7 @@ class Transfers:
                     self._connections.failed(task.effect.peer, why)
 
     def stop(self, deadline_seconds: float) -> bool:
-        """Cut every transfer and wait for their answers; whether all have been given."""
+        """Cancel all transfers and wait for their results. Return whether all reported in time."""
         self._workers.close()
         with self._lock:
             tasks = list(self._tasks)
@@ -147,8 +147,6 @@ class Transfers:
         self._connections.close()
         return done and pulled
 
-    # Threads
-
     def _start(self, task: _Task) -> None:
         with self._lock:
             self._tasks.add(task)
@@ -157,7 +155,7 @@ class Transfers:
             self._perform(task)
 
     def _perform(self, task: _Task) -> None:
-        """Run it and answer, whatever happens."""
+        """Run a transfer and report its result, even after an unexpected exception."""
         error, unreached = "it failed unexpectedly", False
         task.meter.start()
         try:
@@ -165,7 +163,7 @@ class Transfers:
         except StreamBrokenError as problem:
             error = task.job.why or sentence_of(problem)
             unreached = isinstance(problem, UnreachableError) and not task.job.cancelled
-        except Exception as problem:  # a fault of ours fails one transfer, is seen, and the agent goes on
+        except Exception as problem:  # a bug fails one transfer and is logged; the agent continues
             error = f"it failed unexpectedly: {problem!r}"
             self._hooks.on_report(Report("error", "transfer_fault", f"transfer {task.effect.transfer}: {problem!r}"))
         finally:
@@ -183,8 +181,6 @@ class Transfers:
             self._hooks.on_arrived(Arrived(self._node, effect.transfer, (), ((effect.record, error),)))
         else:
             self._hooks.on_arrived(Arrived(self._node, effect.transfer, (effect.record,)))
-
-    # Work
 
     def _fetch(self, task: _Task) -> str:
         assert isinstance(task.effect, Fetch)
@@ -208,7 +204,7 @@ class Transfers:
             raise
 
     def _push(self, task: _Task, effect: Upload) -> str:
-        """Push over a kept connection, or, when the peer has closed that one meanwhile, over a fresh one."""
+        """Push over an idle connection, and retry on a new one if the peer had closed it."""
         allow = self._throttle.pace(
             effect.peer, effect.transfer, effect.priority, [parcel.record.digest for parcel in effect.parcels]
         )

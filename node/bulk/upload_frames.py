@@ -1,18 +1,18 @@
-"""The body of an upload: a flat run of frames, many artifacts to one stream. Written here, read here.
+"""Reads and writes the body of an upload: a flat sequence of frames that carries many artifacts in one stream.
 
-All numbers are little endian; each frame begins with its kind, one byte.
+All numbers are little endian. Each frame starts with one byte for its kind.
 
-| kind | frame | fields | then |
+| kind | frame | fields | followed by |
 |---|---|---|---|
-| 0 | end | | nothing more |
+| 0 | end | | nothing |
 | 1 | small | digest 32, size u32 | the bytes of an artifact of at most one chunk |
 | 2 | large | digest 32, size u64 | its list pages and chunks, then `close` (or `gone`) |
-| 3 | list | count u32 | so many chunk digests of the open large artifact, in order |
+| 3 | list | count u32 | that many chunk digests of the open large artifact, in order |
 | 4 | chunk | index u64, length u32 | the bytes of one chunk of the open large artifact |
-| 5 | close | | what was asked of the open large artifact has been sent |
-| 6 | gone | digest 32, length u16 | a sentence: why this artifact does not come |
+| 5 | close | | nothing; all requested chunks of the open large artifact were sent |
+| 6 | gone | digest 32, length u16 | a message that says why this artifact is not sent |
 
-A reader knows from the transfer's offer which artifacts may come; nothing in a frame is believed, sizes included.
+The receiver knows the expected artifacts from the offer. It trusts nothing in a frame, including sizes.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ _LARGE_HEAD = struct.Struct("<32sQ")
 _LIST_HEAD = struct.Struct("<I")
 _CHUNK_HEAD = struct.Struct("<QI")
 _GONE_HEAD = struct.Struct("<32sH")
-SENTENCE_BYTES_MAX = 500  # as sentences on the control path
-_GATHER_BYTES = 256 << 10  # small artifacts go out together once so much is there: four pieces of the stream
+SENTENCE_BYTES_MAX = 500  # the same limit as for messages in the control protocol
+_GATHER_BYTES = 256 << 10  # small artifacts are buffered up to this size and sent together
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """Nothing follows."""
+    """The end of the upload."""
 
 
 @dataclass(frozen=True, slots=True)
 class Small:
-    """`size` bytes follow: a whole artifact."""
+    """A whole artifact, whose `size` bytes follow."""
 
     digest: Digest
     size: int
@@ -59,14 +59,14 @@ class Large:
 
 @dataclass(frozen=True, slots=True)
 class ListPage:
-    """A page of the open artifact's chunk list; it is part of the frame and already read."""
+    """A page of the open artifact's chunk list, already read."""
 
     leaves: tuple[Digest, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """`length` bytes follow: one chunk of the open artifact."""
+    """One chunk of the open artifact, whose `length` bytes follow."""
 
     index: int
     length: int
@@ -79,7 +79,7 @@ class Close:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """The sender does not have this artifact any more; if it is the open one, this closes it."""
+    """The sender no longer has this artifact. If the artifact is open, this closes it."""
 
     digest: Digest
     why: str
@@ -89,7 +89,7 @@ Frame = End | Small | Large | ListPage | Chunk | Close | Gone
 
 
 class FrameReader:
-    """Reads frames; after Small and Chunk the caller reads the bytes with `read_into`, all of them."""
+    """Reads frames. After `Small` and `Chunk`, the caller must read the whole payload with `read_into`."""
 
     def __init__(self, body: ChunkedBody, peer: str) -> None:
         self._body = body
@@ -138,24 +138,20 @@ class FrameReader:
 
 
 class FrameWriter:
-    """Writes frames as a chunked body, gathered in one buffer that is sent when it is full or flushed.
+    """Writes frames as a chunked body. One buffer holds the HTTP chunk's size line, the frames and the final CRLF."""
 
-    The buffer holds, in this order: the HTTP chunk's size line, frames, the line end that closes it.
-    """
-
-    _SIZE_LINE_BYTES = 10  # eight hexadecimal digits and a line end
+    _SIZE_LINE_BYTES = 10  # eight hexadecimal digits and CRLF
     _SPACE_BYTES = CHUNK_BYTES + _GATHER_BYTES + 1024
-    _FIRST_BYTES = 80 << 10  # until more is needed: many uploads are of one small file, and new memory is cleared
+    _FIRST_BYTES = 80 << 10  # initial size: many uploads are one small file, and new memory is zeroed
 
     def __init__(self, stream: Stream, pace: Callable[[int], int] | None = None) -> None:
-        """`pace` is asked before each piece leaves (see `Stream.send`)."""
         self._stream = stream
         self._pace = pace
         self._buffer = memoryview(bytearray(self._FIRST_BYTES))
         self._end = self._SIZE_LINE_BYTES
 
     def small(self, digest: Digest, size: int) -> memoryview:
-        """Begin a small artifact and return the view its bytes go into; `keep` it when they are there."""
+        """Start a small artifact and return the view for its bytes. Call `keep` after filling it."""
         self._put(bytes([_SMALL]) + _SMALL_HEAD.pack(digest, size), size)
         return self._buffer[self._end : self._end + size]
 
@@ -167,21 +163,21 @@ class FrameWriter:
             self._flush_from(_GATHER_BYTES)
 
     def chunk(self, index: int, length: int) -> memoryview:
-        """As `small`, for one chunk of the open artifact."""
+        """Like `small`, for one chunk of the open artifact."""
         self._put(bytes([_CHUNK]) + _CHUNK_HEAD.pack(index, length), length)
         return self._buffer[self._end : self._end + length]
 
     def keep(self, length: int) -> None:
-        """The bytes asked for by `small` or `chunk` are in their view."""
+        """Commit the view that `small` or `chunk` returned."""
         self._end += length
         self._flush_from(_GATHER_BYTES)
 
     def drop_small(self) -> None:
-        """Take back the head that `small` has written: its bytes could not be read."""
+        """Undo `small`, because the bytes could not be read."""
         self._end -= 1 + _SMALL_HEAD.size
 
     def drop_chunk(self) -> None:
-        """As `drop_small`, for `chunk`."""
+        """Undo `chunk`."""
         self._end -= 1 + _CHUNK_HEAD.size
 
     def close(self) -> None:
@@ -198,7 +194,7 @@ class FrameWriter:
         self._stream.send(b"0\r\n\r\n")
 
     def free(self) -> None:
-        """It writes no more. Its buffer would else live on until cycles are looked for."""
+        """Release the buffer now, instead of at the next cyclic garbage collection."""
         self._buffer = memoryview(b"")
 
     def _put(self, frame: bytes, following_bytes: int = 0) -> None:
@@ -210,7 +206,7 @@ class FrameWriter:
         self._end += len(frame)
 
     def _flush_from(self, fill_bytes: int) -> None:
-        """Send what is gathered once it reaches `fill_bytes`. Room for one more chunk is always left."""
+        """Send the buffer if it holds more than `fill_bytes`. Space for one more chunk always remains."""
         length = self._end - self._SIZE_LINE_BYTES
         if length <= fill_bytes:
             return

@@ -1,7 +1,6 @@
-"""Sending one upload: the bytes of many artifacts in one stream, read from the store as they go.
+"""Sends one upload, streaming many artifacts from the blob store over one connection.
 
-An artifact that is no longer held, or whose file changes while it is sent, is left out with the reason; the others
-go on.
+An artifact that was deleted, or that changes while it is sent, is skipped with a reason. The others are still sent.
 """
 
 from __future__ import annotations
@@ -19,17 +18,17 @@ from protocol.values import ChunkRange, Digest, OfferItem
 from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
 
-_ANSWER_BYTES_MAX = 1 << 20  # the receiver's list of failures: 1,000 sentences
+_ANSWER_BYTES_MAX = 1 << 20  # the receiver's list of failures: 1,000 messages
 
 
 class Refused(StreamBrokenError):
-    """The receiver does not take this upload; the connection is still good."""
+    """The receiver rejected this upload. The connection is still usable."""
 
     code = Code.PEER_REJECTED
 
 
 def begin_push(connection: Connection, transfer: int) -> None:
-    """Ask whether the upload is welcome before a byte of it is sent. Raises Refused, StreamBrokenError."""
+    """Ask the receiver to accept the upload before sending it. Raises UploadRejectedError and StreamBrokenError."""
     headers = {"Transfer-Encoding": "chunked", "Expect": "100-continue", "Content-Type": "application/x-spore-parcels"}
     connection.send_request("POST", f"/v1/push/{transfer}", headers)
     head = connection.read_answer(connection.stream.patience.stall_seconds)
@@ -39,7 +38,7 @@ def begin_push(connection: Connection, transfer: int) -> None:
 
 
 def end_push(connection: Connection) -> bool:
-    """Read the receiver's answer; whether the connection can be kept. What failed there comes with its receipt."""
+    """Read the response and return whether the connection is reusable. Failures are reported in the receipt."""
     head = connection.read_answer(connection.stream.patience.answer_seconds)
     if head.status != 200:
         raise StreamBrokenError(connection.read_sentence(head))
@@ -50,7 +49,7 @@ def end_push(connection: Connection) -> bool:
 
 
 class Uploader:
-    """Writes the parcels of one transfer to one connection."""
+    """Writes the offer items of one transfer to one connection."""
 
     def __init__(
         self,
@@ -72,7 +71,7 @@ class Uploader:
         self._frames = FrameWriter(connection.stream, self._wait_for_turn)
 
     def send(self, parcels: Sequence[OfferItem]) -> None:
-        """Send every parcel, bytes named twice once. To be called once. Raises StreamBrokenError."""
+        """Send all items, each digest once. Call it only once. Raises StreamBrokenError."""
         sent: set[Digest] = set()
         try:
             for parcel in parcels:
@@ -143,17 +142,17 @@ class Uploader:
         self._meter.enter(LIMIT)
         piece_bytes = self._allow(wanted_bytes)
         self._meter.enter(self._network)
-        self._meter.moved(piece_bytes)  # with its few bytes of framing: the meter does not show more than the total
+        self._meter.moved(piece_bytes)  # includes a few framing bytes; the meter caps the count at the total
         return piece_bytes
 
 
 def has_nothing_missing(parcel: OfferItem) -> bool:
-    """The receiver has every chunk in staging: it said so with stripes of no chunks (no stripes would mean all)."""
+    """Return whether the receiver has every chunk. It says so with empty stripes, since no stripes would mean all."""
     return bool(parcel.stripes) and not any(stripe.count for stripe in parcel.stripes)
 
 
 def wanted_chunks(parcel: OfferItem) -> Iterable[int]:
-    """Indices of the chunks a parcel asks for, within the artifact, each once."""
+    """Yield the valid chunk indices that an item requests, each once."""
     total = chunk_count(parcel.record.size)
     reached = 0
     for stripe in sorted(parcel.stripes or (ChunkRange(0, total),), key=lambda s: s.first):

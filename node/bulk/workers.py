@@ -1,4 +1,4 @@
-"""Threads for blocking work: as many as there is to do, up to a bound, kept for what comes next."""
+"""A bounded thread pool that starts threads on demand and keeps them."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ Task = TypeVar("Task")
 
 
 class Workers(Generic[Task]):
-    """Performs tasks in the order in which they were added, several at a time.
+    """Runs tasks in FIFO order, several at a time. `perform` must not raise.
 
-    The threads are daemons: a resolver that hangs must not hold up the end of the process. `perform` raises nothing.
+    The threads are daemons, so that a hung DNS lookup does not delay the process's exit.
     """
 
     def __init__(self, name: str, threads_max: int, perform: Callable[[Task], None]) -> None:
@@ -21,13 +21,13 @@ class Workers(Generic[Task]):
         self._threads_max = threads_max
         self._perform = perform
         self._changed = threading.Condition()
-        self._queue: deque[Task] = deque()  # bounded by whoever adds
+        self._queue: deque[Task] = deque()  # the caller bounds it
         self._threads = 0
         self._idle = 0
         self._closed = False
 
     def add(self, task: Task) -> bool:
-        """Perform it as soon as a thread is free; returns at once. False when `close` was called before."""
+        """Queue a task and return at once. Return False if the pool is closed."""
         with self._changed:
             if self._closed:
                 return False
@@ -39,13 +39,13 @@ class Workers(Generic[Task]):
             return True
 
     def close(self) -> None:
-        """Take nothing more; what was added is still performed."""
+        """Reject new tasks. Queued tasks still run."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
 
     def wait(self, deadline_seconds: float) -> bool:
-        """After `close`: whether all is done, and every thread has ended, within this time."""
+        """After `close`, wait for all tasks and threads to end. Return whether they did in time."""
         with self._changed:
             return self._changed.wait_for(lambda: not self._threads, max(0.0, deadline_seconds))
 

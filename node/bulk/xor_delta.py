@@ -1,10 +1,9 @@
-"""Chunks as their difference from an older version that both ends have: XOR, then zstd (see
-protocol/links/xor_delta.py).
+"""Sends chunks as zstd-compressed XOR against a version that both sides have (see protocol/links/xor_delta.py).
 
     GET /v1/difference/{digest}?from=F&count=N&older={digest}&by=place|path&percent=P
 
-The answer is a chunked body with a frame for each chunk: whether it is packed (u8), its length (u32), its bytes. A
-difference proves nothing: the chunk that is made of it is verified by its digest as ever.
+The response is a chunked body with one frame per chunk: is a delta (u8), length (u32), bytes. A chunk that is built
+from a delta is verified by its digest like any other.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ from storage.blobstore.blobs import Blob
 from storage.blobstore.delta_base import Predecessor
 from storage.errors import StoreError
 
-LEVEL = 1  # the fastest that codes bytes by their frequency; those below are no faster on zeros, and pack far worse
+LEVEL = 1  # the fastest level with entropy coding; lower levels are no faster on zeros and compress far worse
 _HEAD = struct.Struct("<BI")
-_SIZE_LINE_BYTES = 10  # of an HTTP chunk: eight hexadecimal digits and a line end
+_SIZE_LINE_BYTES = 10  # of an HTTP chunk: eight hexadecimal digits and CRLF
 _FRONT_BYTES = _SIZE_LINE_BYTES + _HEAD.size
 
 
 class DifferenceWriter:
-    """What a holder answers; for one connection, which it costs 3 MiB."""
+    """Encodes the responses of one connection, using 3 MiB of buffers."""
 
     def __init__(self, stream: Stream) -> None:
         import zstandard
@@ -42,7 +41,7 @@ class DifferenceWriter:
         self._spare = memoryview(bytearray(CHUNK_BYTES))
 
     def send(self, blob: Blob, older: Blob, run: ChunkRange, percent: int, allow: Callable[[int], int]) -> None:
-        """The body. Raises StoreError for `blob`; of an `older` that fails, no difference is made."""
+        """Send the body. Raises StoreError if `blob` fails. If `older` fails, chunks are sent whole."""
         for index in range(run.first, run.first + run.count):
             chunk = self._frame[_FRONT_BYTES : _FRONT_BYTES + chunk_length(blob.size, index)]
             read_checked(blob, chunk, index * CHUNK_BYTES)
@@ -54,7 +53,7 @@ class DifferenceWriter:
         self._stream.send(b"0\r\n\r\n")
 
     def _packed(self, chunk: memoryview, older: Blob, offset: int, percent: int) -> bytes:
-        """The difference; nothing where it is not worth the work, or no shorter than the chunk."""
+        """Return the compressed delta, or b"" if it is not worth computing or no shorter than the chunk."""
         if offset >= older.size or not self._promises(chunk, older, offset, percent):
             return b""
         difference = self._spare[: len(chunk)]
@@ -82,7 +81,7 @@ class DifferenceWriter:
 def ask_difference(
     connection: Connection, digest: Digest, older: Predecessor, run: ChunkRange, percent: int, headers: dict[str, str]
 ) -> ChunkedBody | None:
-    """The body with the frames of these chunks; None when the peer lacks the older version, or knows no differences."""
+    """Request these chunks and return the body, or None if the peer lacks the base or does not support deltas."""
     query = f"from={run.first}&count={run.count}&older={older.digest.hex()}&by={'path' if older.by_path else 'place'}"
     head = connection.get(f"/v1/difference/{digest.hex()}?{query}&percent={percent}", headers)
     if head.status != 200:
@@ -92,15 +91,17 @@ def ask_difference(
 
 
 class DifferenceReader:
-    """What a receiver makes of the frames; for one thread."""
+    """Decodes the frames, in one thread."""
 
     def __init__(self, older: Blob) -> None:
         self._older = older
         self._spare = memoryview(b"")
 
     def read_chunk(self, body: ChunkedBody, peer: str, index: int, view: memoryview) -> bool:
-        """Fill `view`, of the chunk's length, from the next frame; whether it was made of the older version. Where that
-        cannot be read or the difference is none, the chunk is wrong, which is found, and it is fetched whole."""
+        """Fill `view` with the chunk in the next frame. Return whether the frame was a delta.
+
+        An unreadable base or an invalid delta yields a wrong chunk, which is detected and fetched whole.
+        """
         head = bytearray(_HEAD.size)
         body.read_into(memoryview(head))
         packed, length = _HEAD.unpack(head)
@@ -119,8 +120,11 @@ class DifferenceReader:
 
 
 def unpack_into(view: memoryview, packed: memoryview) -> None:
-    """As far as the view reaches and the bytes are zstd. Not `decompress`, which allocates whatever size a frame states
-    (see its docstring in zstandard's backend_cffi module); a stream takes no more than its window, which is bounded."""
+    """Decompress until the view is full or the data is invalid.
+
+    `decompress` would allocate any size that a frame declares (see its docstring in zstandard's backend_cffi module). A
+    stream reader allocates only its window, which is bounded.
+    """
     import zstandard
 
     unpacker = zstandard.ZstdDecompressor(max_window_size=CHUNK_BYTES)
@@ -129,7 +133,7 @@ def unpack_into(view: memoryview, packed: memoryview) -> None:
 
 
 def _read_older(older: Blob, view: memoryview, offset: int) -> None:
-    """With zeros behind its end."""
+    """Read from the delta base, padding with zeros beyond its end."""
     count = min(len(view), max(0, older.size - offset))
     if count:
         read_checked(older, view[:count], offset)

@@ -1,4 +1,4 @@
-"""Places on other machines as users type them: `NODE:PATH`, `GLOB:PATH`, `USER@HOST:PATH`."""
+"""Parses remote addresses: `NODE:PATH`, `GLOB:PATH` and `USER@HOST:PATH`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from node.mirror.errors import MirrorError
-from node.mirror.endpoint.channel import Refused
 
 if TYPE_CHECKING:
     from node.transports.ssh import Reach
@@ -16,12 +15,12 @@ _NODES = re.compile(r"([A-Za-z0-9*?\[][A-Za-z0-9._*?!\[\]-]*):(.*)", re.DOTALL)
 
 
 class Address(NamedTuple):
-    """Without `ssh`, the host is a node or a glob of nodes."""
+    """A remote path. If `ssh` is empty, `host` is a node name or a glob of node names."""
 
     host: str
     path: str
-    ssh: tuple[str, ...] = ()  # the command, up to the host
-    pinned: Reach | None = None  # of the hosts file, instead of the user's own SSH configuration
+    ssh: tuple[str, ...] = ()  # the ssh command line, without the host
+    pinned: Reach | None = None  # SSH settings from the hosts file, used instead of the user's own
 
     def __str__(self) -> str:
         return f"{self.host}:{self.path}"
@@ -36,7 +35,6 @@ def unescaped(path: str) -> str:
 
 
 def read_address(text: str, ssh: tuple[str, ...] = ("ssh",)) -> Address:
-    """Raises Refused."""
     if re.match(r"\w+://", text):
         raise MirrorError(f"{text} is a bucket or a URL; only nodes and machines with SSH can be reached")
     if login := _LOGIN.fullmatch(text):

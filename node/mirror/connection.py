@@ -1,4 +1,4 @@
-"""A channel to a far end: through the agent to a node, or over SSH, where the end's own code is sent ahead."""
+"""Opens a channel to a remote endpoint: through the local agent, or over SSH after uploading the endpoint's code."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from node.mirror.errors import MirrorError
 from protocol.errors import Code
 
 Pace = Callable[[int], int]
-# Of an option that is given twice the first counts (ssh_config(5)), so the user's own command goes before these.
+# ssh uses the first value of a repeated option (ssh_config(5)), so the user's options precede these.
 SSH_OPTIONS = ("-T", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10", "-oClearAllForwardings=yes")
-END_SECONDS = 2.0  # for ssh to end after its input has
-NOT_FOUND = 127  # what a shell exits with when it has no such command
-# One line without quotes, so that any login shell passes it on.
+END_SECONDS = 2.0  # how long ssh may take to exit after its input is closed
+NOT_FOUND = 127  # a shell's exit status for an unknown command
+# One line without quotes, so that every login shell passes it on unchanged.
 _BOOT = "import os,zlib;b=bytearray();[b.extend(os.read(0,{0}-len(b))) for i in range({0}) if len(b)<{0}];exec(zlib.decompress(b))"  # noqa: E501
 _LOADER = """import json, sys
 if sys.version_info < (3, 8):
@@ -44,7 +44,7 @@ def this_login() -> str:
 
 
 def paced(bytes_per_second: int | None) -> Pace:
-    """One limit for all connections that are given it."""
+    """Return a rate limiter that several connections can share."""
     if not bytes_per_second:
         return int
     from node.bulk.throttle import Throttle
@@ -53,7 +53,7 @@ def paced(bytes_per_second: int | None) -> Pace:
 
 
 def connect(address: Address, directory: Path, pace: Pace = int) -> AbstractContextManager[Channel]:
-    """`directory` is the folder of this machine's node. Raises Broken and Refused."""
+    """Connect to an address. `directory` is the local node's data directory. Raises Broken and EndpointError."""
     return _over_ssh(address, pace) if address.ssh else _through_agent(address.host, directory, pace)
 
 

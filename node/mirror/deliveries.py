@@ -1,7 +1,7 @@
-"""A kind's `send_to`: each of its artifacts goes to these targets once it is complete.
+"""Implements `send_to`: sends each complete artifact of a kind to the kind's targets.
 
-The node that wrote an artifact sends it; while that one is away, one of its holders does. What a target has verified is
-a record, `spore/sent/…`, so that every node knows. The bytes are moved by a `courier`.
+The origin sends an artifact, or one of its holders while the origin is down. Each verified delivery becomes a record
+`spore/sent/…`, which all nodes see. A `node.workflows.delivery_worker` process transfers the bytes.
 """
 
 from __future__ import annotations
@@ -28,36 +28,38 @@ from protocol.values import OPEN_MARK, Record
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-LOOK_SECONDS = 2.0  # between looks for what is due
-REST_SECONDS = 0.01  # or so long for each artifact looked at: many times what that costs
-AGAIN_SECONDS_MAX = 60.0  # after failures, doubling up to this
-SETTLED_INTERVALS = 2  # of gossip after the start: by then it is known who is away, and what was sent
-BATCH = 200  # artifacts for one courier
-PAGE = 100  # records looked at in one turn of the event loop
-EGRESS_SHARE = 2  # over SSH a courier takes at most one part in two of this node's egress
+LOOK_SECONDS = 2.0  # between scans for undelivered artifacts
+REST_SECONDS = 0.01  # minimum pause per scanned artifact, many times the cost of scanning it
+AGAIN_SECONDS_MAX = 60.0  # cap of the backoff after failures
+SETTLED_INTERVALS = 2  # gossip intervals after startup until membership and delivery records are current
+BATCH = 200  # artifacts per worker process
+PAGE = 100  # records read per turn of the event loop
+EGRESS_SHARE = 2  # over SSH, a worker uses at most half of this node's egress limit
 
 
 WORKER_FAILED = Reason(Code.PROGRAM_FAILED, "the delivery worker failed; see the agent's log")
 
 
 def receipt_name(target: Target, record: Record) -> str:
-    """A target that is moved gets everything again; one that is renamed, or gets another key, does not."""
+    """Name the delivery record. It depends on the target's host and paths, not on its name or SSH key."""
     place = target.ssh.host if target.ssh else target.node, target.path, sorted(target.paths.items())
     return f"{RESERVED_KIND}/sent/{sha256(json.dumps([*place, record.name]).encode()).hexdigest()[:32]}"
 
 
 def is_complete(record: Record, now_ms: int) -> bool:
-    """A run is accepted while it goes on, too. One that was killed gets no last version: it only falls silent."""
+    """Return whether an artifact is final. An open run counts as final once it is silent, because a killed run writes
+    no last version.
+    """
     goes_on = OPEN_MARK in record.meta and now_ms - stamp_ms(record.hlc) < SILENT_SECONDS * 1000
     return not (goes_on or is_incomplete(record.name))
 
 
 class Deliveries:
-    """Of one agent: a task for each target, so that one that is away keeps no other waiting."""
+    """Runs one task per target, so that an unreachable target does not delay the others."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
-        self.standing: dict[str, JsonObject] = {}  # by target
+        self.standing: dict[str, JsonObject] = {}  # status by target name
 
     def follow_fleet(self) -> None:
         for name in {name for kind in self._context.fleet.kinds for name in kind.send_to} - self.standing.keys():
@@ -85,7 +87,7 @@ class Deliveries:
         del self.standing[name]
 
     async def _due(self, target: Target, kinds: list[str]) -> tuple[list[Record], int]:
-        """And among how many."""
+        """Return the undelivered records, and the number of records scanned."""
         due, seen = [], 0
         for kind in kinds:
             async for page in self._context.manifest.queries.all_artifacts(f"{kind}/*", PAGE):
@@ -110,7 +112,7 @@ class Deliveries:
         return context.node in holders and not any(node < context.node and members.is_alive(node) for node in holders)
 
     async def _send(self, name: str, target: Target, records: list[Record]) -> tuple[Reason, bool]:
-        """Why some were not sent, and whether that concerns all."""
+        """Deliver one batch. Return the last failure, and whether the whole target failed."""
         from node.host.interpreter import python_running
 
         context, pipe = self._context, asyncio.subprocess.PIPE

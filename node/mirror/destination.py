@@ -1,4 +1,4 @@
-"""One source to one destination, in a thread of its own, so that a slow or absent machine keeps no other waiting."""
+"""Syncs one source to one destination. Each pair has a thread, so that a slow host does not delay the others."""
 
 from __future__ import annotations
 
@@ -22,29 +22,32 @@ from node.mirror.endpoint.tree import Tree
 from node.mirror.errors import MirrorError, mirror_reason, skip_reason
 from protocol.errors import NO_REASON, Code, Reason
 
-AGAIN_SECONDS = 0.25  # after a failure; doubled with each further one
-AGAIN_SECONDS_MAX = 5.0  # to a node that is away
-AGAIN_SECONDS_RARE = 60.0  # over SSH, where many failed logins get a machine banned, and after a refusal
-CHECK_SECONDS = 1.0  # between looks whether an idle connection stands
-WRITTEN_TRIES = 3  # of `once`, for a file that is being written
-NAMED_MAX = 100  # paths in a status
-PENDING_MAX = 200_000  # paths remembered for a destination; beyond, it is offered everything
+AGAIN_SECONDS = 0.25  # first delay after a failure; doubles with each further failure
+AGAIN_SECONDS_MAX = 5.0  # backoff cap for an unreachable node
+AGAIN_SECONDS_RARE = 60.0  # backoff cap after a rejection, and over SSH, where many failed logins get a host banned
+CHECK_SECONDS = 1.0  # between checks that an idle connection is still open
+WRITTEN_TRIES = 3  # how often `once` retries a file that is being written
+NAMED_MAX = 100  # paths listed in a status
+PENDING_MAX = 200_000  # changed paths queued per destination; beyond that, the whole tree is offered
 
 Connect = Callable[[Address], AbstractContextManager[Channel]]
 JsonObject = dict[str, Any]
 
 
 class Lane:
-    """`once` or `keep` runs in the lane's thread; all else is for any thread. `typed` is how the source was named."""
+    """Sends a tree to one address. `typed` is the source path as the user wrote it.
+
+    `once` and `keep` run in this object's own thread. The other methods are thread-safe.
+    """
 
     def __init__(self, tree: Tree, typed: str, address: Address, manner: Manner, connect: Connect) -> None:
         self.tree, self.address = tree, address
         self._typed, self._manner, self._connect = typed, manner, connect
-        self.path = address.path  # as the far end has resolved it, once it has
+        self.path = address.path  # replaced by the real path once the remote endpoint has resolved it
         self.state, self.why = "connecting", NO_REASON
-        self.outcome = Outcome({}, {}, {})  # of all bursts together; a live mirror keeps no `changes`
+        self.outcome = Outcome({}, {}, {})  # accumulated over all batches; a live mirror keeps no `changes`
         self.sender: Sender | None = None
-        self.looked = threading.Event()  # the tree has been; a lane may connect before that
+        self.looked = threading.Event()  # set after the first scan of the tree; connecting may precede it
         self._changed = threading.Condition()
         self._pending: set[str] = set()
         self._everything = True
@@ -52,8 +55,6 @@ class Lane:
         self._sending = self._past_bytes = 0
         self._rate, self._changed_at = 0.0, 0.0
         self._began = 0.0, 0
-
-    # --- what it is told ---
 
     def offer(self, paths: Iterable[str], reconcile: bool = False, everything: bool = False) -> None:
         with self._changed:
@@ -64,7 +65,7 @@ class Lane:
             self._changed.notify()
 
     def pause(self, paused: bool) -> None:
-        """A burst under way ends first."""
+        """Pause or resume. A batch in progress finishes first."""
         with self._changed:
             if paused != self._paused:
                 self._paused = paused
@@ -74,8 +75,6 @@ class Lane:
         with self._changed:
             self._stopped = True
             self._changed.notify()
-
-    # --- what it does ---
 
     def once(self) -> None:
         def work(sender: Sender) -> None:
@@ -88,12 +87,12 @@ class Lane:
         self._connected(work)
 
     def keep(self, tell: Callable[[Lane, Outcome | None], None]) -> None:
-        """Until `stop`. `tell` hears of each burst that is news, and with None of each new reason why it cannot."""
+        """Sync until `stop`. Calls back with each batch that changed something, and with None after a new error."""
         seconds, told = AGAIN_SECONDS, ""
         while not self._stopped:
             before = self.outcome
             self._connected(lambda sender: self._follow(sender, tell))
-            if self.outcome is not before and self.state == "away":  # it has worked in between
+            if self.outcome is not before and self.state == "away":  # the connection worked before it failed
                 seconds, told = AGAIN_SECONDS, ""
             if self.why not in (told, ""):
                 told = self.why
@@ -115,14 +114,15 @@ class Lane:
                 self.path = opened["path"]
                 if is_within(self.path, self.tree.path) and owner_of(self.path) == opened["owner"]:
                     raise MirrorError(f"{self.path} over there is the source itself, or lies in it")
-                self._manner = self._manner._replace(take_over=False)  # or two would take it from each other for ever
+                # otherwise two mirrors would keep taking over from each other
+                self._manner = self._manner._replace(take_over=False)
                 self.sender, self._everything, self.why = Sender(channel, self.tree, self._manner), True, NO_REASON
                 self.state = "connecting"
                 self.looked.wait()
                 work(self.sender)
         except (Broken, Refused, OSError) as error:
             self.state, self.why = "refused" if isinstance(error, Refused) else "away", mirror_reason(error)
-        except Exception as error:  # a fault of ours, or an answer without sense: it shows, and is tried again
+        except Exception as error:  # a bug or a malformed response: show it and retry
             self.state, self.why = "refused", Reason(Code.INTERNAL_ERROR, f"this failed unexpectedly ({error!r})")
         self.sender, self._past_bytes = None, self._moved_bytes()
 
@@ -161,8 +161,6 @@ class Lane:
         self.state, self._sending = "equal", 0
         return outcome
 
-    # --- how it stands ---
-
     def _moved_bytes(self) -> int:
         sender = self.sender
         return self._past_bytes + (sender.channel.moved_bytes if sender else 0)
@@ -196,7 +194,7 @@ class Lane:
 
 
 def listed(outcome: Outcome, named_max: int | None = None) -> JsonObject:
-    """As `--json` has it."""
+    """Format an outcome for `--json`."""
     skipped = islice(outcome.left.items(), named_max)
     return {
         "changes": [

@@ -1,7 +1,7 @@
-"""The lines of one ignore file, read as git reads them: gitignore(5), and `dowild` in git's wildmatch.c for brackets.
+"""Parses and matches an ignore file as git does: gitignore(5), and `dowild` in git's wildmatch.c for brackets.
 
-Git matches bytes, so names and patterns are turned into text with one character a byte. Every star but the last takes
-the first place at which what follows it fits, and is not tried again: no pattern is slow.
+Git matches bytes, so names and patterns are decoded with one character per byte. Every star but the last matches as
+little as it can and never backtracks, so no pattern is slow.
 """
 
 from __future__ import annotations
@@ -36,18 +36,18 @@ def _bytewise(text: str) -> str:
 
 
 def lines_of(content: bytes) -> list[str]:
-    """Git takes UTF-16, which PowerShell writes, for noise; here it means what its author saw."""
+    """Split an ignore file into lines. Unlike git, this also decodes UTF-16, which PowerShell writes."""
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         content = content.decode("utf-16", errors="replace").encode()
     return [line.removesuffix("\r") for line in os.fsdecode(content.removeprefix(codecs.BOM_UTF8)).split("\n")]
 
 
 class Patterns:
-    """The last line that matches a path decides."""
+    """The patterns of one ignore file. The last line that matches a path decides."""
 
     def __init__(self, lines: Iterable[str], any_case: bool = False) -> None:
         self._ignores: list[bool] = []
-        sorts: dict[tuple[bool, bool], list[tuple[int, str]]] = {}  # by: for folders, with a slash
+        sorts: dict[tuple[bool, bool], list[tuple[int, str]]] = {}  # by (is for directories, has a slash)
         for line in map(_trimmed, lines):
             pattern = _bytewise(line.removeprefix("!").removesuffix("/"))
             if pattern and not line.startswith("#"):
@@ -64,7 +64,7 @@ class Patterns:
         return bool(self._ignores)
 
     def ignores(self, path: str, is_folder: bool) -> bool | None:
-        """Of a path below the file's folder; None where no line speaks of it."""
+        """Return whether a path relative to the file's directory is ignored, or None if no line matches."""
         path, last = _bytewise(path), -1
         for anchored, either, numbers in self._matchers[is_folder]:
             if match := either.match(path, 0 if anchored else path.rfind("/") + 1):
@@ -73,7 +73,7 @@ class Patterns:
 
 
 def _trimmed(line: str) -> str:
-    """Without the spaces at its end, but for one behind a backslash."""
+    """Strip trailing spaces, except one that a backslash escapes."""
     short = line.rstrip(" ")
     return line[: len(short) + (len(short) - len(short.rstrip("\\"))) % 2]
 
@@ -81,9 +81,9 @@ def _trimmed(line: str) -> str:
 def _expression(pattern: str) -> str:
     try:
         names = _names(pattern.removeprefix("/"))
-    except LookupError:  # a bracket without an end, an unknown class, a backslash at the end
+    except LookupError:  # an unclosed bracket, an unknown class or a trailing backslash
         return _NOTHING
-    stretches = [""]  # between the double stars
+    stretches = [""]  # the parts between double stars
     for place, fixed in enumerate(names, 1):
         if _is_double_star(fixed):
             stretches.append("[^/]+" if place == len(names) else "")
@@ -102,14 +102,14 @@ def _with_gaps(parts: list[str], gap: str) -> str:
 
 
 def _names(pattern: str) -> list[list[str]]:
-    """For each name between slashes, the expressions between its stars."""
+    """Return, for each path component, the regular expressions between its stars."""
     names, at = [[""]], 0
     while at < len(pattern):
         sign = pattern[at]
         at += 1 + (sign == "\\")
         if pattern[at - 1] == "/":
             if sign == "\\" and _is_double_star(names[-1]):
-                names.append(["", ""])  # before an escaped slash git wants one folder at least
+                names.append(["", ""])  # before an escaped slash, git requires at least one directory
             names.append([""])
         elif sign == "*":
             names[-1].append("")
@@ -122,7 +122,7 @@ def _names(pattern: str) -> list[list[str]]:
 
 
 def _bracket(pattern: str, at: int) -> tuple[str, int]:
-    """From behind a `[`: its expression, and where the pattern goes on."""
+    """Parse a bracket expression that starts after `[`. Return its regex and the position after it."""
     negated = pattern[at] in "!^"
     at += negated
     members = ""

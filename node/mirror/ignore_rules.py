@@ -1,7 +1,7 @@
-"""Which files of a working directory stay at home: those that git ignores, or a `.skyignore` instead, and `--exclude`.
+"""Decides which files are not mirrored: those that git (or instead a `.skyignore`) ignores, and `--exclude`.
 
-The files are read by `patterns`, with git or without, since starting git at every save would cost more than sending
-it. Git is asked for what it alone knows: its configuration, and which files it tracks in spite of a rule.
+`gitignore` parses the ignore files, because running git at every save would cost more than sending the file. Git is run
+only to get its configuration and the files that it tracks despite a rule.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from typing import NamedTuple
 from node.mirror.endpoint.folder import joined
 from node.mirror.gitignore import Patterns, lines_of
 
-EDITORS = (".*.sw[a-px]", ".#*")  # Vim's and Emacs's signs that a file is open here
+EDITORS = (".*.sw[a-px]", ".#*")  # swap files of Vim and lock files of Emacs
 GIT_SECONDS_MAX = 60
-FILE_BYTES_MAX = 1 << 20  # of an ignore file: 20,000 lines, each of which is tried on every name
+FILE_BYTES_MAX = 1 << 20  # per ignore file: 20,000 lines, each of which is tried on every name
 
 
 class Scope(NamedTuple):
-    """What holds in one folder. Paths are absolute."""
+    """The ignore rules in effect in one directory. Paths are absolute."""
 
-    files: tuple[tuple[int, Patterns], ...] = ()  # the one that counts most first, with the length of its folder
-    tracked: frozenset[str] = frozenset()  # in spite of a rule, and the folders above those
+    files: tuple[tuple[int, Patterns], ...] = ()  # highest precedence first, with its directory's path length
+    tracked: frozenset[str] = frozenset()  # files tracked despite a rule, and their ancestors
     any_case: bool = False
-    shut: bool = False  # the folder is ignored itself, and was entered for what is tracked in it
+    shut: bool = False  # the directory is ignored, and was entered only for its tracked files
     in_git: bool = False
 
     def ignores(self, path: str, is_folder: bool) -> bool:
@@ -44,14 +44,14 @@ class Scope(NamedTuple):
 
 
 class Rules:
-    """Of the folder at a real path. `enter` each folder before asking about what is in it."""
+    """The ignore rules of a source, by real path. Call `enter` on each directory before querying its entries."""
 
     def __init__(self, root: str, excludes: Sequence[str] = ()) -> None:
         self._root, self._excludes = root.rstrip("/"), tuple(excludes)
         self._scopes: dict[str, Scope] = {}
 
     def enter(self, folder: str) -> None:
-        """Raises OSError for an ignore file that cannot be read: what it names may be secret."""
+        """Load a directory's rules. Raises OSError if an ignore file is unreadable, because it may list secrets."""
         full = f"{self._root}/{folder}".rstrip("/") or "/"
         if not folder:
             self._sky = os.path.isfile(f"{full}/.skyignore")
@@ -82,7 +82,7 @@ class Rules:
         return name != ".git" and scope.ignores(full, is_folder) and full not in scope.tracked
 
     def concerns(self, path: str) -> str:
-        """What to look at when this path has changed: itself, or the folder whose rules it changes."""
+        """Return the path to rescan after `path` changed: the path itself, or the directory whose rules it affects."""
         above, _, name = path.rpartition("/")
         if is_rule(name):
             return above
@@ -98,7 +98,7 @@ def is_rule(name: str) -> bool:
 
 
 def _from_above(folder: str) -> Scope:
-    """A source may lie inside a repository. If that ignores the source itself, its user wants it all the same."""
+    """Load the rules of a repository that encloses the source. Drop them if they ignore the source itself."""
     chain = [folder, *map(str, Path(folder).parents)]
     top = next((at for at, each in enumerate(chain) if os.path.lexists(f"{each}/.git")), 0)
     scope = Scope()
@@ -138,8 +138,8 @@ def _tracked(top: str) -> frozenset[str]:
 
 
 def _git(top: str, *arguments: str) -> str:
-    """Nothing where git is missing or fails."""
-    command = ["git", "-C", top, "-c", "core.fsmonitor=", *arguments]  # that setting names a program to run
+    """Return git's output, or "" if git is missing or fails."""
+    command = ["git", "-C", top, "-c", "core.fsmonitor=", *arguments]  # that setting would run a program
     env = {
         name: value for name, value in os.environ.items() if name not in ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE")
     }
@@ -158,4 +158,4 @@ def _lines(file: str) -> tuple[str, ...]:
     return tuple(lines_of(Path(file).read_bytes()))
 
 
-_compiled = lru_cache(maxsize=1024)(Patterns)  # every full look reads all ignore files again
+_compiled = lru_cache(maxsize=1024)(Patterns)  # every full scan rereads all ignore files

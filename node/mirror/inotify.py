@@ -1,4 +1,4 @@
-"""What the kernel says has changed in a source. Unlike the agent's watches, these also hear of modes and of `rmdir`."""
+"""Watches a source with inotify. Unlike the agent's watches, these also report mode changes and `rmdir`."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from storage.mounts import network_file_system
 if TYPE_CHECKING:
     from asyncinotify import Inotify
 
-EVENTS_MAX = 1024  # read at once; then the caller looks at its clock
+EVENTS_MAX = 1024  # per call, so that the caller can check its timers
 
 
 class Notifications:
-    """For one thread. `gap` says why some changes will not be heard of, so that only looks find them."""
+    """For one thread. If `gap` is set, it says why events may be missed, and the caller must poll."""
 
     def __init__(self, root: str) -> None:
         self._root = root
-        self._folders: dict[int, str] = {}  # by watch; the kernel's limit bounds it
+        self._folders: dict[int, str] = {}  # by watch descriptor; bounded by the kernel's limit
         self._inotify: Inotify | None = None
         self._poll = select.poll()
         self._more = False
@@ -42,7 +42,7 @@ class Notifications:
         self._of_folder, self._ended = int(Mask.ISDIR), int(Mask.IGNORED)
 
     def watch(self, folder: str) -> None:
-        """A folder that was moved keeps its watch, and gets its new path here."""
+        """Watch a directory. For a moved directory, this updates the path of its existing watch."""
         try:
             if self._inotify:
                 self._folders[self._inotify.add_watch(os.path.join(self._root, folder), self._mask).wd] = folder
@@ -51,7 +51,7 @@ class Notifications:
                 self.gap = "fs.inotify.max_user_watches is too low"
 
     def wait(self, seconds: float) -> Iterator[tuple[str, bool]]:
-        """Paths, and whether each is a folder's. "" is the source itself, or that the kernel has dropped some."""
+        """Yield (path, is a directory) for each event. The path "" means the source itself, or a queue overflow."""
         if not (self._more or self._poll.poll(max(0.0, seconds) * 1000)) or self._inotify is None:
             return
         for _ in range(EVENTS_MAX):

@@ -1,4 +1,4 @@
-"""A mirror at work: for each source a thread that hears of changes and decides when a burst is over, and its lanes."""
+"""A running mirror. Each source has a thread that watches and debounces changes, and one thread per destination."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from node.mirror.plans import Plan
 from protocol.errors import NO_REASON, Code
 
 RECONCILE_SECONDS = 60.0
-RECONCILE_SHARE = 400  # times what a look costs passes until the next, so that an idle mirror of any size is cheap
-POLL_SECONDS, POLL_SHARE = 1.0, 20  # the same where the kernel does not tell of changes
-LANES_MAX = 200  # each is a thread and four descriptors, of the usual 1,024
+RECONCILE_SHARE = 400  # the interval is at least this multiple of a scan's CPU time, so a large idle mirror is cheap
+POLL_SECONDS, POLL_SHARE = 1.0, 20  # the same for polling, when inotify misses changes
+LANES_MAX = 200  # each needs a thread and four of the usual 1,024 descriptors
 
 
 class Debounce:
-    """When the changes that were heard of are due: after a quiet moment, at the latest some time after the first."""
+    """Collects changed paths. They are due after a quiet period, or at most `seconds_max` after the first."""
 
     def __init__(self, quiet_seconds: float, seconds_max: float) -> None:
         self._quiet_seconds, self._seconds_max = quiet_seconds, max(seconds_max, quiet_seconds)
@@ -52,7 +52,7 @@ class Debounce:
 
 
 class Source:
-    """One folder or file of a plan, and the lanes that leave it."""
+    """One source directory or file of a plan, with its destinations."""
 
     def __init__(self, typed: str, plan: Plan) -> None:
         self.typed, self._plan = typed, plan
@@ -73,7 +73,7 @@ class Source:
             self._rules.enter(folder)
 
     def watch(self) -> None:
-        """For as long as the process lives."""
+        """Watch the source until the process exits."""
         notifications = self.notifications = Notifications(self.tree.root)
         debounce = Debounce(self._plan.debounce_seconds, self._plan.debounce_seconds_max)
         look_at = reconcile_at = 0.0
@@ -102,12 +102,12 @@ class Source:
         if self.tree.only or not path:
             return path in ("", self.tree.only)
         if path.endswith(SIDECARS) and path in self.tree.ignored:
-            return False  # taking a snapshot touches them, which must not ask for the next one
+            return False  # a snapshot touches these files, which must not trigger another snapshot
         name = path.rpartition("/")[2]
         return is_rule(name) or not (is_ours(name) or self._rules.ignores(path, is_folder))
 
     def _look(self, paths: set[str], heard: set[str], reconcile: bool = False) -> None:
-        """What was `heard` of is offered even with the same stat: it may have been closed, or written in one tick."""
+        """Scan `paths` and offer the changes. `heard` paths are always offered: a close may not change the stat."""
         try:
             if "" in paths and (now := os.path.realpath(self.typed)) != self.tree.path:
                 raise MirrorError(f"{self.typed} now points to {now}; stop the mirror and restart it with --take-over")
@@ -122,7 +122,7 @@ class Source:
 
 
 class Mirror:
-    """All sources of a plan. Raises Refused for a plan that cannot work."""
+    """All sources of a plan. Raises MirrorError if the plan is invalid."""
 
     def __init__(self, plan: Plan, dry: bool = False, take_over: bool = False) -> None:
         self.sources = [Source(typed, plan) for typed in plan.pairs]
@@ -138,7 +138,7 @@ class Mirror:
         return [lane for source in self.sources for lane in source.lanes.values()]
 
     def new_lanes(self) -> list[Lane]:
-        """For the nodes that match by now. Those to nodes that are gone for good are stopped."""
+        """Add and return destinations for newly matching nodes. Stop those of nodes that have left permanently."""
         if any(address.is_glob for address in self.addresses):
             with suppress(CommandError), Client(self._directory) as client:
                 self._nodes = [peer["node"] for peer in client.ask("peers") if _is_expected(peer)]
@@ -185,7 +185,7 @@ class Mirror:
         ]
 
     def notes(self) -> Iterator[str]:
-        """What concerns no single destination."""
+        """Yield warnings that are not specific to one destination."""
         yield from (f"no node matches {glob} yet" for glob in self.unmatched())
         yield from filter(None, (self._trouble, *(source.trouble for source in self.sources)))
         for source in self.sources:

@@ -1,4 +1,4 @@
-"""What lies in a node's workspace and was not sent there: jobs' outputs, which `spore safe` must not pass over."""
+"""Finds workspace files that no mirror sent. These are job outputs, which `spore safe` must report."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WasSent = Callable[[str, os.stat_result], bool]
 
 
 def outputs(workspace: str, but: Collection[str], until_seconds: float) -> list[Group]:
-    """A group for each name at the top. `but`: folders that are not looked into. Raises TimeoutError."""
+    """Return one group per top-level name, skipping the directories in `but`. Raises TimeoutError."""
     groups: dict[str, Group] = {}
     for path, size in _unsent(workspace, but, until_seconds):
         below = path[len(workspace) + 1 :]
@@ -38,7 +38,7 @@ def outputs(workspace: str, but: Collection[str], until_seconds: float) -> list[
 
 def _unsent(workspace: str, but: Collection[str], until_seconds: float) -> Iterator[tuple[str, int]]:
     waiting: list[tuple[str, list[WasSent]]] = [(workspace, [])]
-    named: set[str] = set()  # after a switch by `--whole` a file has several names
+    named: set[str] = set()  # a file has several hard links after a `--whole` swap
     while waiting:
         if time.monotonic() > until_seconds:
             raise TimeoutError
@@ -63,8 +63,8 @@ def _unsent(workspace: str, but: Collection[str], until_seconds: float) -> Itera
 
 
 def _inside(folder: str, witnesses: list[WasSent]) -> list[tuple[str, list[WasSent]]]:
-    names = sorted(os.listdir(folder), key=lambda name: not name.endswith(STATE))  # the last is looked at first
-    if folder.endswith(STATE):  # where jobs went on writing after a switch by `--whole`, and what was saved
+    names = sorted(os.listdir(folder), key=lambda name: not name.endswith(STATE))  # the last name is visited first
+    if folder.endswith(STATE):  # earlier generations, in which jobs may have kept writing, and saved files
         kept = (f"{folder}/{name}" for name in names if name.startswith((EARLIER, FOUND)) and "." not in name)
         return [(each, [_of_earlier(each)]) for each in kept]
     if rows := _ledger(f"{folder}/{STATE}" if STATE in names else beside(folder)).rows:

@@ -1,4 +1,4 @@
-"""What other nodes may read and write on this one: its workspace and its `allowed_paths`, less what is spore's own."""
+"""Limits other nodes' access to this node's workspace and `allowed_paths`, excluding spore's own files."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from node.mirror.endpoint.access import NONE, READ, WRITE, Access, is_within
 from protocol.fleet import Routing
 from protocol.names import OWN_FOLDER
 
-FLOOR_SHARE = 1.25  # of `min_free_bytes`: mirrors stop well before the node's own artifacts are refused
+FLOOR_SHARE = 1.25  # times `min_free_bytes`: mirrors stop well before the node rejects its own artifacts
 
 
 def workspace_of(routing: Routing, directory: Path) -> str:
@@ -17,12 +17,12 @@ def workspace_of(routing: Routing, directory: Path) -> str:
 
 
 def access_of(routing: Routing, directory: Path, root: Path, holds_copies: bool) -> Access:
-    """Whatever the hosts file says, nobody writes below the root or sees the rest of the node's folder."""
+    """Build the access rules. The root is never writable, and the rest of the data directory is always hidden."""
     own, store = os.path.realpath(directory), os.path.realpath(root)
     home = workspace_of(routing, directory)
     stated = {
         os.path.realpath(directory / os.path.expanduser(path)): WRITE if writable else READ
-        for path, writable in sorted(routing.allowed_paths, reverse=True)  # of two for one path the stricter
+        for path, writable in sorted(routing.allowed_paths, reverse=True)  # the stricter of two entries for a path wins
     }
     stated[home] = WRITE
     stated[store] = Access(home, stated).right(store)

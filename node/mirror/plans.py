@@ -1,4 +1,4 @@
-"""What a mirror is to do: made from the command line, and kept as JSON while the mirror exists."""
+"""A mirror's configuration. It is built from the command line and stored as JSON while the mirror exists."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from protocol.errors import Code
 
 
 class Plan(NamedTuple):
-    """`pairs` has for each source its destinations, as they were typed."""
+    """`pairs` maps each source to its destinations, as the user typed them."""
 
     pairs: dict[str, list[str]]
-    directory: str  # of this machine's node
+    directory: str  # the local node's data directory
     excludes: Sequence[str] = ()
     delete: bool = True
     whole: bool = False
-    debounce_seconds: float = 0.05  # an editor's save is over within it
-    debounce_seconds_max: float = 1.0  # most checkouts are
-    reconcile_seconds: float = 0.0  # 0: by what a look costs
+    debounce_seconds: float = 0.05  # long enough for an editor's save
+    debounce_seconds_max: float = 1.0  # long enough for most git checkouts
+    reconcile_seconds: float = 0.0  # 0 derives the interval from the cost of a scan
     bytes_per_second: int | None = None
     ssh: Sequence[str] = ("ssh",)
     background: bool = False
 
 
 def local_path(typed: str) -> str:
-    """Absolute, with a slash at its end where the content of a folder is meant."""
+    """Return the absolute path. It ends in a slash if the user meant the contents of a directory."""
     path = os.path.expanduser(unescaped(typed))
     return os.path.abspath(path).rstrip("/") + "/" * (os.path.basename(path) in ("", ".", ".."))
 
 
 def source_path(typed: str) -> str:
-    """Raises Refused where there is nothing to read."""
+    """Return the absolute path of a source. Raises MirrorError if it is missing or unreadable."""
     path = local_path(typed)
     if not typed or not os.path.exists(path):
         back = "; `spore fetch` brings files from another machine" * (":" in typed.replace("\\:", "").split("/")[0])

@@ -1,7 +1,7 @@
-"""A user's live mirrors, as files: the plan, a lock that its process holds, how it stands, and whether it is paused.
+"""Tracks a user's live mirrors in files: a plan, a lock that the process holds, a status and a pause flag.
 
-They lie in the node's folder if that is the user's own, so that the agent can start them again after a reboot. The
-process looks at them twice a second; no signal is sent, so it also works from another machine with the same home.
+The files are in the data directory if the user owns it, so that the agent can restart the mirrors after a reboot. The
+process polls them twice a second. No signals are used, so control also works from another host with the same home.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from node.mirror.plans import Plan
 from protocol.errors import Code, with_codes
 
 FOLDER = "mirrors"
-LOCK_TRIES, LOCK_SECONDS = 4, 0.05  # whoever only asks whether a mirror runs holds its lock for a moment
+LOCK_TRIES, LOCK_SECONDS = 4, 0.05  # `is_running` in another process holds the lock briefly
 
 
 def folders_of(directory: Path) -> list[Path]:
-    """Where this user's mirrors are; a new one goes into the first."""
+    """Return the directories that register this user's mirrors. New mirrors are registered in the first."""
     state = Path(os.path.expanduser(os.environ.get("XDG_STATE_HOME") or "~/.local/state")) / "spore" / FOLDER
     own = os.path.isdir(directory) and directory.stat().st_uid == os.geteuid()
     return [directory.absolute() / FOLDER, state] if own else [state]
 
 
 class Registered:
-    """One mirror, by the file of its plan."""
+    """One mirror, identified by its plan file."""
 
     def __init__(self, file: Path) -> None:
         self.file, self.name = file, file.stem
@@ -53,7 +53,7 @@ class Registered:
             ) from None
 
     def lock(self, tries: int = LOCK_TRIES) -> IO[bytes] | None:
-        """Held for as long as any process has it open; None if one does."""
+        """Take the lock, or return None if it is held. It stays held while any process has the file open."""
         lock = self.file.with_suffix(".lock").open("ab")
         for tried in range(tries):
             time.sleep(LOCK_SECONDS * tried)
@@ -75,13 +75,13 @@ class Registered:
         return {}
 
     def write_status(self, status: dict[str, Any]) -> None:
-        with suppress(OSError):  # a full disk here is no reason to stop
+        with suppress(OSError):  # a full local disk must not stop the mirror
             temp_file = self.file.with_suffix(".new")  # not synced: the status is rewritten twice a second
             temp_file.write_text(json.dumps(with_codes(status)))
             temp_file.replace(self.file.with_suffix(".status"))
 
     def start(self, lock: IO[bytes], take_over: bool = False) -> None:
-        """In the background, as nobody's child. The lock goes along."""
+        """Start the mirror as a detached background process, which inherits the lock."""
         self.write_status({})
         with lock, self.log.open("ab") as log:
             command = [*python_running("node.workflows.live_mirror"), str(self.file), *["take-over"] * take_over]
@@ -99,7 +99,7 @@ def registered(*folders: Path) -> list[Registered]:
 
 
 def register(plan: Plan) -> tuple[Registered, IO[bytes]]:
-    """Under the name of its first source, with its lock. Raises Refused if the same mirror runs already."""
+    """Register and lock a mirror, named after its first source. Raises MirrorError if it already runs."""
     folders = folders_of(Path(plan.directory))
     folders[0].mkdir(mode=0o700, parents=True, exist_ok=True)
     for other in registered(*folders):
@@ -118,7 +118,7 @@ def register(plan: Plan) -> tuple[Registered, IO[bytes]]:
 
 
 def resume_all(directory: Path) -> None:
-    """The background mirrors in a node's folder that no process runs."""
+    """Restart the background mirrors of a data directory that are not running."""
     for mirror in registered(directory.absolute() / FOLDER):
         with suppress(Refused, OSError):  # `spore mirrors` shows it as not running
             if mirror.file.stat().st_uid == os.geteuid() and mirror.plan().background and (lock := mirror.lock()):

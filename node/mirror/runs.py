@@ -1,6 +1,6 @@
-"""What `spore send` takes along: a folder by its path, or a sweep's own files and its wandb runs by its name.
+"""Selects the files for `spore send`: a path, or a sweep's files and wandb runs by the sweep's name.
 
-The folders and files that are searched are those of HPC Sweep Manager (sync/sweep_sync.py, sync/wandb_sync.py).
+The search locations are those of HPC Sweep Manager (sync/sweep_sync.py, sync/wandb_sync.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from protocol.replication.series import WHOLE_SHARE
 SWEEPS, WANDB = "sweeps/outputs", "wandb"
 RUN = re.compile(r"(?:offline-)?run-\d{8}_\d{6}-.+")
 DESCRIPTIONS = ("wandb-metadata.json", "config.yaml", "wandb-config.yaml", "wandb-summary.json")
-DESCRIPTION_BYTES = 1 << 20  # read of each; a run's own record is the second of its log
+DESCRIPTION_BYTES = 1 << 20  # read per file; the run record is the second record of a log
 LOG_HEAD_BYTES = 7
 RUN_FIELD, GROUP_FIELDS, CONFIG_FIELD = 17, (6, 12), 4  # wandb_internal.proto: Record.run; run_group, sweep_id; config
 _KEYS = r"(?:group|run_group|sweep|sweep_id|sweepId|sweep_name)"
@@ -33,7 +33,7 @@ SERIES = re.compile(rf"{VERSIONS.pattern}|(?<![a-z])(checkpoint|ckpt|step|epoch|
 
 
 class Load(NamedTuple):
-    """Some names of one local folder, for one folder of the project over there."""
+    """A local directory whose selected entries are sent to the project directory `there` at the target."""
 
     folder: Path
     there: str
@@ -41,7 +41,7 @@ class Load(NamedTuple):
 
 
 def loads_of(words: Sequence[str], project: Path) -> dict[Load, set[str]]:
-    """Raises Refused for a word that is neither a sweep nor a path."""
+    """Resolve the arguments of `spore send`. Raises MirrorError for one that is neither a sweep nor a path."""
     loads: dict[Load, set[str]] = {}
     taken: dict[tuple[str, str], Path] = {}
     for word in words:
@@ -83,14 +83,14 @@ def _runs_in(folders: Iterable[Path]) -> list[Path]:
 
 
 def belongs(run: Path, sweep: str) -> bool:
-    """Whether a run's group or sweep has this name as a word of its own: `sweep_1` is not in `sweep_10`."""
+    """Return whether a run's group or sweep contains this name as a whole word: `sweep_1` is not in `sweep_10`."""
     word = rf"[\w./-]{{0,200}}?(?<![^\W_]){re.escape(sweep)}(?![^\W_])"
     stated = re.compile(rf"(?<![^\W_]){_KEYS}[\"']?\s*[:=]\s*(?:desc: null\s+)?(?:value:\s*)?[\"']?{word}")
     return any(stated.search(text.decode(errors="replace")) for text in _descriptions(run))
 
 
 def _descriptions(run: Path) -> Iterator[bytes]:
-    """A run that was made offline has its group and its configuration in its log alone."""
+    """Yield the texts that may name a run's group. An offline run has its group and config only in its log."""
     yield from (_beginning(folder / name) for folder in (run / "files", run) for name in DESCRIPTIONS)
     for log in run.glob("run-*.wandb"):
         records = (
@@ -109,7 +109,7 @@ def _beginning(file: Path) -> bytes:
 
 
 def fields(message: bytes, *numbers: int) -> Iterator[bytes]:
-    """The strings and messages of these numbers in a protocol buffer (Protocol Buffers, "Encoding")."""
+    """Yield the length-delimited fields with these numbers from a protobuf message (Protocol Buffers, "Encoding")."""
     at = 0
 
     def varint() -> int:
@@ -130,8 +130,10 @@ def fields(message: bytes, *numbers: int) -> Iterator[bytes]:
 
 
 def outgrown(names: Iterable[str], series: re.Pattern[str], size_of: Callable[[str], int] = lambda name: 0) -> set[str]:
-    """The names of one folder that have a newer one of their series. A name without a number is in none.
-    One with less than half of the size was cut off, and succeeds nothing."""
+    """Return the names in one directory that a newer member of their series supersedes.
+
+    A name without a number is in no series. A member of less than half the size is truncated and supersedes nothing.
+    """
     members: dict[tuple[str, ...], list[tuple[float, str]]] = {}
     for name in names:
         if found := series.search(name):
@@ -154,7 +156,7 @@ def _size_of(path: Path) -> int:
 
 
 class Selection(Tree):
-    """The tree of a load. `series`: only the newest of each."""
+    """The tree of one `SendGroup`. With `series`, it includes only the newest member of each series."""
 
     def __init__(self, load: Load, names: set[str], series: re.Pattern[str] | None, depth_max: int) -> None:
         super().__init__(str(load.folder), self._leaves_out, names)

@@ -1,4 +1,4 @@
-"""Named places for finished runs: `targets` of the hosts file, and those of HPC Sweep Manager (its sync/config.py)."""
+"""Named targets of `spore send`: `targets` in the hosts file, and those of HPC Sweep Manager (sync/config.py)."""
 
 from __future__ import annotations
 
@@ -19,25 +19,27 @@ HSM_FILES = (".hsm/sync_config.yaml", "sweeps/sync_config.yaml")
 
 
 class Recipient(NamedTuple):
-    """A target as it is reached from here, and what it is to get unless the command says otherwise."""
+    """A target's address from this node, and the defaults for what it receives."""
 
     name: str
-    address: Address  # of the project's folder over there
+    address: Address  # of the remote project directory
     paths: Mapping[str, str]
     metadata: bool = True
     runs: bool = True
     latest_only: bool = False
-    depth_max: int = 0  # of a sweep's own files; 0: any
+    depth_max: int = 0  # for a sweep's own files; 0 is unlimited
 
     def place_of(self, folder: str) -> Address:
-        """Where a folder of the project lies over there."""
+        """Return the remote address of a project directory."""
         first, _, rest = folder.partition("/")
         parts = (self.paths[first], rest) if first in self.paths else (self.address.path, folder)
         return self.address._replace(path=os.path.join(*parts))
 
 
 def recipient_of(name: str, target: Target, directory: Path, command: tuple[str, ...] = ("ssh",)) -> Recipient:
-    """With a pinned host key the hosts file alone counts; else the user's own SSH configuration does, too."""
+    """Resolve a target. With a pinned host key, only the hosts file applies; otherwise the user's SSH config does
+    too.
+    """
     ssh = target.ssh
     if ssh is None:
         return Recipient(name, Address(target.node or "", target.path), target.paths)
@@ -54,7 +56,7 @@ def recipient_of(name: str, target: Target, directory: Path, command: tuple[str,
 
 
 def recipients(names: Sequence[str], directory: Path, project: Path, ssh: tuple[str, ...]) -> list[Recipient]:
-    """The project's own file goes before the hosts file; a name with a colon is an address. Raises Refused."""
+    """Resolve target names. The project's file overrides the hosts file, and a name with a colon is an address."""
     file = next((project / each for each in HSM_FILES if (project / each).is_file()), None)
     hsm = next(iter(documents(file)), {}) if file else {}
     own = section(hsm.get("sync_targets"), f"{file}, sync_targets")

@@ -1,7 +1,7 @@
-"""Other tools' files as plans: a SkyPilot task, and the rsync settings of OSMO.
+"""Builds mirror plans from other tools' files: a SkyPilot task, and the rsync settings of OSMO.
 
-SkyPilot: docs/source/examples/syncing-code-artifacts.rst, and "Task YAML" and "Environment Variables" of its manual.
-OSMO: its manual's page "Rsync Configuration".
+SkyPilot: docs/source/examples/syncing-code-artifacts.rst, and "Task YAML" and "Environment Variables" in its manual.
+OSMO: the page "Rsync Configuration" in its manual.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from node.config import foreign_documents
+from node.mirror.endpoint.channel import reason
 from node.mirror.errors import MirrorError
-from node.mirror.endpoint.channel import Refused, reason
 from node.mirror.plans import Plan, source_path
 from node.objectstore.locations import is_url, read_location
 from protocol.errors import Code, SporeError
@@ -31,7 +31,7 @@ OSMO_TIMES = {"daemon_debounce_delay": "debounce_seconds", "daemon_reconcile_int
 
 
 def documents(file: Path) -> list[dict[str, Any]]:
-    """The sections of a YAML or JSON file. Raises Refused."""
+    """Return the documents of a YAML or JSON file. Raises MirrorError."""
     try:
         return [section(each, str(file)) for each in foreign_documents(file)]
     except (OSError, ValueError) as error:
@@ -52,7 +52,7 @@ def number(settings: dict[str, Any], key: str, file: Path, default: float = 0) -
 
 
 def flag(settings: dict[str, Any], key: str, file: Path) -> bool:
-    """True unless stated."""
+    """Read a boolean setting that defaults to true."""
     text = str(settings.get(key, True)).strip().lower()
     if text not in ("true", "yes", "on", "1", "false", "no", "off", "0"):
         raise MirrorError(f"{file}: {key} must be true or false, and is {text[:40]!r}")
@@ -62,7 +62,7 @@ def flag(settings: dict[str, Any], key: str, file: Path) -> bool:
 def sky_pairs(
     file: Path, hosts: Sequence[str], from_bucket: Callable[[BucketMount, str], str | None]
 ) -> tuple[dict[str, list[str]], list[str]]:
-    """The pairs of a plan, and a sentence for each mount that is left out. `from_bucket`: `BucketMounts.source`."""
+    """Return a plan's pairs, and a message for each skipped mount. `from_bucket` is `BucketMounts.source`."""
     mounts = _mounts(file)
     if not mounts:
         raise MirrorError(f"{file} has no `workdir` and no `file_mounts`")
@@ -93,18 +93,20 @@ def _mounts(file: Path) -> dict[str, str | BucketMount | None]:
         for there, here in (stated | section(task.get("file_mounts"), f"{file}, file_mounts", lower=False)).items():
             source = read_mount(here, partial(_filled, task=task), f"{file}, {there}")
             if mounts.setdefault(_filled(there, task), source) != source:
-                raise MirrorError(f"{file} has tasks with different sources for {there}; put one into a file of its own")
+                raise MirrorError(
+                    f"{file} has tasks with different sources for {there}; put one into a file of its own"
+                )
     return mounts
 
 
 def _filled(text: str, task: dict[str, Any]) -> str:
-    """With the task's `envs` in the place of `$NAME` and `${NAME}`."""
+    """Replace `$NAME` and `${NAME}` with values from the task's `envs`."""
     envs = {name: value for name, value in section(task.get("envs"), "envs", False).items() if value is not None}
     return re.sub(r"\$(?:(\w+)|\{(\w+)\})", lambda found: str(envs.get(found[1] or found[2], found[0])), text.strip())
 
 
 def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:
-    """The plan with these settings, and sentences on what differs."""
+    """Apply OSMO's settings to a plan. Also return notes on where spore behaves differently."""
     settings = next(iter(documents(file)), {})
     for key in ("plugins_config", "rsync"):
         settings = section(settings.get(key, settings), f"{file}, {key}")
@@ -122,13 +124,13 @@ def with_osmo(plan: Plan, file: Path) -> tuple[Plan, list[str]]:
 
 
 class UnsupportedMountError(SporeError):
-    """A mount that cannot be served; what to do about it."""
+    """spore cannot provide a mount. The message suggests a remedy."""
 
     code = Code.INVALID_CONFIG
 
 
 class BucketMount(NamedTuple):
-    """`url` has no scheme where the task leaves the store open. `exists`: the task names it as a source."""
+    """A bucket in `file_mounts`. `url` has no scheme if the task names no store. `exists` means that it is a source."""
 
     url: str
     mode: str = COPY
@@ -136,8 +138,7 @@ class BucketMount(NamedTuple):
 
 
 def read_mount(said: object, filled: Callable[[str], str], where: str) -> str | BucketMount | None:
-    """A path on this machine, or a bucket; None of a volume, and of a store that spore does not know. `filled` puts in
-    the task's variables. Raises Refused."""
+    """Parse a mount into a local path or a bucket, or None for a volume or an unknown store. Raises MirrorError."""
     entry = said if isinstance(said, dict) else {"source": said, "mode": COPY}
     source, name, store, mode = (filled(str(entry.get(key) or "")) for key in ("source", "name", "store", "mode"))
     if isinstance(entry.get("source"), list) or (store and store.lower() not in SCHEME_OF_STORE):

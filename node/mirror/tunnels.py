@@ -1,7 +1,7 @@
-"""The agents' part in a mirror: they carry its bytes over a bulk connection, and the far one starts the far end.
+"""Tunnels a mirror between two agents over a bulk connection. The remote agent starts the remote endpoint.
 
-That end is a process of its own, so that no mirror takes the agent's memory, its interpreter or its locks on databases.
-A node that cannot be dialled is called by a record, `spore/calls/NODE/CALLER`, and dials the caller.
+The endpoint is a separate process, so that it shares neither memory, the GIL nor database locks with the agent. To
+reach a node that cannot be dialled, the caller writes a record `spore/calls/NODE/CALLER`, and that node dials back.
 """
 
 from __future__ import annotations
@@ -35,31 +35,31 @@ from protocol.fleet import RESERVED_KIND
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-SERVED_MAX = 24  # of the listener's 64 bulk connections, and below its 32 for one address: the rest is for artifacts
-OPENED_MAX = 256  # by users of this machine: a thread each, of the 512 that the systemd unit allows
+SERVED_MAX = 24  # of the listener's 64 bulk connections (32 per address); the rest is for artifacts
+OPENED_MAX = 256  # by local users; each needs one of the 512 threads that the systemd unit allows
 CALLS = f"{RESERVED_KIND}/calls"
-CALLS_MAX = 10_000  # one for each node that has ever called
-CALL_SECONDS, CALL_LOOK_SECONDS = 20.0, 0.5  # until a called node has dialled; between its looks for calls
-CHECK_SECONDS = 2.0  # between looks whether an idle tunnel may still stand
-SILENT_SECONDS = 45  # without an acknowledgement from the peer's kernel
-WRITTEN_SECONDS = 60.0  # between reports that one mirror has written: saves must not push all else out of `events`
-PRIORITY = "low"  # artifacts go first
+CALLS_MAX = 10_000  # one record per node that has ever called
+CALL_SECONDS, CALL_LOOK_SECONDS = 20.0, 0.5  # timeout for a call-back; interval of polling for calls
+CHECK_SECONDS = 2.0  # between checks that an idle tunnel is still permitted
+SILENT_SECONDS = 45  # timeout for a TCP acknowledgement from the peer
+WRITTEN_SECONDS = 60.0  # minimum interval of one mirror's write events, so that saves do not flood `events`
+PRIORITY = "low"  # artifacts take precedence
 USER, GUEST, CALL = "spore-user", "spore-guest", "spore-call"
 
 
 class Tunnels:
-    """Of one agent. `open` and `answer_calls` run on the event loop, all else in threads."""
+    """The tunnels of one agent. `open` and `answer_calls` run on the event loop, everything else in threads."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._served, self._opened = threading.Semaphore(SERVED_MAX), threading.Semaphore(OPENED_MAX)
         self._calls: dict[tuple[str, str], tuple[socket.socket, Future[None]]] = {}
-        self._calling: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by node: one record, so one call
+        self._calling: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # one call at a time per node
 
-    # --- for a user of this machine ---
+    # --- outgoing tunnels, for local users ---
 
     async def open(self, node: str, guest: bool, sock: socket.socket) -> None:
-        """From now on a duplicate of `sock` leads to a far end on this node. Raises ApiError."""
+        """Connect a duplicate of `sock` to a new endpoint on `node`. Raises ApiError."""
         context, members = self._context, self._context.core.members
         asker = {USER: quote(user_name(peer_user(sock))), GUEST: str(int(guest))}
         if node not in (context.node, *context.fleet.hosts, *members.peers):
@@ -126,10 +126,10 @@ class Tunnels:
             if unanswered := self._calls.pop((node, word), None):
                 unanswered[0].close()
 
-    # --- for another node ---
+    # --- incoming tunnels, for other nodes ---
 
     def serve(self, stream: Stream, head: Head) -> str:
-        """Until the tunnel ends; or at once, the reason why there is none."""
+        """Serve a tunnel until it ends and return "", or return at once with the reason for rejecting it."""
         if not self._served.acquire(blocking=False):
             return f"it serves {SERVED_MAX} mirrors already"
         try:
@@ -204,12 +204,10 @@ class Tunnels:
                     written_at = time.monotonic()
                 self._context.report_from_thread(Report(level, event, sentence_of(message)))
 
-    # --- both ---
-
     def _carry(self, stream: Stream, sock: socket.socket) -> None:
-        """Until either side ends, the peer dies or is shut out, or the hosts file changes what it may do.
+        """Forward bytes until either side closes, the peer dies or is revoked, or the routing settings change.
 
-        One thread does for both directions, since the two ends never say much at the same time.
+        One thread serves both directions, because the endpoints never send much at the same time.
         """
         context, poll = self._context, select.poll()
         pace, routing = (
@@ -225,7 +223,7 @@ class Tunnels:
             ready: dict[int, int] = {}
             while True:
                 for arrived in stream.arrived(stream.fileno() in ready):
-                    with suppress(BrokenPipeError):  # its last words say why, and are read next
+                    with suppress(BrokenPipeError):  # the endpoint's error message is read next
                         sock.sendall(arrived)
                 ready = dict(poll.poll(CHECK_SECONDS * 1000))
                 if time.monotonic() - checked >= CHECK_SECONDS:

@@ -1,8 +1,8 @@
-"""Azure Blob Storage: block blobs.
+"""Azure Blob Storage, using block blobs.
 
-https://learn.microsoft.com/rest/api/storageservices/put-block and …/put-block-list: blocks wait at their blob until a
-list commits some and drops the rest, and all ids of a blob have one length. There is no upload to begin: a block's id
-is the label, its number and its MD5.
+Uploaded blocks stay uncommitted until a block list commits some and discards the rest. All block IDs of a blob must
+have the same length (https://learn.microsoft.com/rest/api/storageservices/put-block and …/put-block-list). There is no
+call to begin an upload, so a block ID consists of the label, the part number and the MD5.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from node.objectstore.session import Body, Request, seconds_of
 from node.objectstore.signatures import sign_shared_key
 from node.objectstore.values import BucketDeniedError, BucketError, Info, Missing, Replaces
 
-VERSION = "2021-08-06"  # the first years' versions cannot list names with control characters
+VERSION = "2021-08-06"  # early versions cannot list names with control characters
 NUMBER_BYTES = 2
 COPY_LOOK_SECONDS = 1.0
 
@@ -55,7 +55,7 @@ class Azure(Bucket):
             raise self._garbled()
         key = unquote(name.text or "") if name.get("Encoded") == "true" else name.text or ""
         return Info(
-            key + "/" * (said.findtext("ResourceType") == "directory"),  # of a hierarchical namespace
+            key + "/" * (said.findtext("ResourceType") == "directory"),  # in a hierarchical namespace
             self._count(said.findtext("Content-Length")),
             said.findtext("Etag", "").strip('"'),
             seconds_of(said.findtext("Last-Modified", "")),
@@ -63,7 +63,7 @@ class Azure(Bucket):
         )
 
     def copy(self, info: Info, key: str, replaces: Replaces) -> None:
-        """The store may go on with it after it has answered."""
+        """Copy an object, polling until the asynchronous copy has finished."""
         signature = self._credentials.current().query
         source = f"{self._base.geturl()}/{quote(info.key)}{'?' if signature else ''}{signature}"
         headers = {"x-ms-copy-source": source, "x-ms-source-if-match": f'"{info.etag}"'}
@@ -73,8 +73,6 @@ class Azure(Bucket):
             answer = self._ask("HEAD", key)
         if status != "success":
             raise BucketError(f"{self.named(info.key)} was not copied: the store gave up")
-
-    # --- uploads in parts ---
 
     def find_upload(self, key: str, label: bytes) -> str | None:
         return label.hex()
@@ -111,7 +109,7 @@ class Azure(Bucket):
         self._ask("PUT", key, {"comp": "blocklist"}, headers | {"content-type": "application/xml"}, body)
 
     def drop_uploads(self, key: str) -> None:
-        """Committing has dropped all other blocks."""
+        """Do nothing: the commit has discarded all other blocks."""
 
 
 def _decoded(tag: str) -> bytes:

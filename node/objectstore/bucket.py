@@ -1,4 +1,4 @@
-"""What every store does: describe, list, read, write on a condition, and build an object of parts."""
+"""The interface of every object store: stat, list, read, conditional write and multipart upload."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from node.objectstore.responses import Response
 from node.objectstore.session import EXPIRY_CODES, PIECE_BYTES, Answer, Body, Request, Session, callers, seconds_of
 from node.objectstore.values import ANYTHING, BucketError, Conflict, Control, Info, InMemory, Missing, Replaces
 
-MD5 = "sporemd5"  # in metadata, for stores and encryptions whose ETag says nothing of the bytes
-LABEL_BYTES = 12  # of an upload in parts
-SMALL_BYTES_MAX = 256 << 20  # of what `get` holds in memory
-_NAME = re.compile(r"[a-z][a-z0-9]*")  # of metadata: Azure takes no dash, and proxies drop headers with an underscore
+MD5 = "sporemd5"  # a metadata key, for stores and encryption modes whose ETag is not an MD5
+LABEL_BYTES = 12  # the label identifies the content of a multipart upload
+SMALL_BYTES_MAX = 256 << 20  # the largest object that `get` reads into memory
+_NAME = re.compile(r"[a-z][a-z0-9]*")  # metadata keys: Azure rejects dashes, and proxies drop headers with underscores
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Of an unfinished upload, as the store has it."""
+    """A part of an unfinished upload."""
 
     size: int
-    tag: str  # by which the store knows it
+    tag: str  # the store's ID for the part
 
 
 class Bucket(ABC):
-    """One bucket; keys are whole keys, whatever the prefix of `location`. Everything raises BucketError."""
+    """One bucket. Keys are absolute, regardless of the prefix of `location`. All methods raise BucketError."""
 
-    META: str  # how the headers of metadata begin
+    META: str  # the prefix of metadata headers
 
     def __init__(
         self, location: Location, base: str, credentials: Credentials, control: Control, env: Mapping[str, str]
@@ -60,17 +60,15 @@ class Bucket(ABC):
     def named(self, key: str) -> str:
         return self.location.url(key).removesuffix("" if key else "/")
 
-    # --- objects ---
-
     def stat(self, key: str) -> Info | None:
-        """None where there is no such object, and at S3 where there is no such bucket."""
+        """Return an object's attributes, or None if it does not exist. S3 also gives None for a missing bucket."""
         try:
             return self._described(key, self._ask("HEAD", key, headers=self._raw()).headers)
         except Missing:
             return None
 
     def objects(self, prefix: str) -> Iterator[Info]:
-        """All whose keys begin so, in the store's order, one page in memory. A page may be empty and not the last."""
+        """Yield the objects under a prefix in the store's order, one page at a time. Any page may be empty."""
         marker = ""
         while True:
             page, following = self._page(prefix, marker)
@@ -82,7 +80,9 @@ class Bucket(ABC):
             marker = following
 
     def read(self, info: Info, write: Callable[[memoryview], object], first: int = 0, end: int | None = None) -> None:
-        """Hand these bytes of this very object to `write`, in order and once each. Conflict: it was replaced."""
+        """Pass a byte range to `write`, in order and exactly once. Raises ObjectConflictError if the object was
+        replaced.
+        """
         at, last = first, (info.size if end is None else min(end, info.size)) - 1
         buffer = memoryview(bytearray(max(0, min(PIECE_BYTES, last + 1 - first))))
 
@@ -109,7 +109,7 @@ class Bucket(ABC):
             self._session.ask(request)
 
     def get(self, key: str) -> tuple[Info, bytes] | None:
-        """A small object, whole; None where there is none."""
+        """Read a small object completely, or return None if it does not exist."""
         while (info := self.stat(key)) is not None:
             if info.size > SMALL_BYTES_MAX:
                 raise BucketError(f"{self.named(key)} has {info.size} bytes, more than is read at once")
@@ -124,7 +124,7 @@ class Bucket(ABC):
     def put(
         self, key: str, content: bytes | Body, replaces: Replaces = None, metadata: Mapping[str, str] | None = None
     ) -> Info:
-        """One request, which the store verifies. Raises Conflict when something else than `replaces` lies there."""
+        """Write an object in one verified request. Raises ObjectConflictError unless the key holds `replaces`."""
         body = content if isinstance(content, Body) else Body(InMemory(content), 0, len(content))
         md5 = body.md5()
         metadata = {**(metadata or {}), MD5: md5.hex()}
@@ -133,7 +133,7 @@ class Bucket(ABC):
             answer = self._ask("PUT", key, headers=headers, body=body)
         except (Conflict, Missing) as error:
             there = self.stat(key)
-            if there is not None and there.metadata == metadata:  # our own, whose answer was lost
+            if there is not None and there.metadata == metadata:  # this request succeeded, but its response was lost
                 return there
             if isinstance(error, Missing) and isinstance(replaces, Info):
                 raise Conflict(f"{self.named(key)} was deleted by somebody else meanwhile") from None
@@ -147,47 +147,47 @@ class Bucket(ABC):
 
     @abstractmethod
     def copy(self, info: Info, key: str, replaces: Replaces) -> None:
-        """This very object, of any size and with its metadata, to another key; see `copies`.
+        """Copy an object of any size and its metadata on the server. Callers use `copies.copy`.
 
-        The bytes stay in the store. `info` is from `stat`. Raises Conflict or Missing when it is no longer that object.
+        `info` is from `stat`. Raises ObjectConflictError or ObjectMissingError if the source has changed.
         """
 
-    # --- uploads in parts: `label` stands for all that makes the object what it is ---
+    # --- multipart uploads: `label` is a hash of everything that determines the object ---
 
     @abstractmethod
     def find_upload(self, key: str, label: bytes) -> str | None:
-        """The id of an unfinished upload with this label; of several the one that everybody else finds too."""
+        """Return the ID of an unfinished upload with this label. If there are several, all nodes choose the same."""
 
     @abstractmethod
     def begin_upload(self, key: str, label: bytes, metadata: Mapping[str, str]) -> str: ...
 
     @abstractmethod
     def parts(self, key: str, upload: str) -> dict[int, Part]:
-        """By their numbers, from 1. Raises Missing when the upload has ended."""
+        """Return the uploaded parts by number, from 1. Raises ObjectMissingError if the upload has ended."""
 
     @abstractmethod
     def put_part(self, key: str, upload: str, number: int, body: Body) -> Part:
-        """The store verifies it."""
+        """Upload one part, which the store verifies."""
 
     @abstractmethod
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
     ) -> None:
-        """The object appears, whole."""
+        """Make the object visible atomically."""
 
     @abstractmethod
     def drop_uploads(self, key: str) -> None:
-        """Of spore's unfinished uploads to this key, whose parts cost money."""
+        """Abort spore's unfinished uploads to this key, because their parts cost money."""
 
-    # --- how a store says it ---
+    # --- provider-specific details ---
 
     @abstractmethod
     def _page(self, prefix: str, marker: str) -> tuple[list[Info], str]:
-        """Objects, and the marker of the next page; none after the last."""
+        """Return one page of objects and the marker of the next page, which is "" after the last."""
 
     @abstractmethod
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
-        """Adds to the headers; returns the query as it is sent."""
+        """Add authentication to the headers, and return the query string to send."""
 
     @abstractmethod
     def _md5(self, headers: Mapping[str, str]) -> str: ...
@@ -201,7 +201,7 @@ class Bucket(ABC):
         return {"content-type": "application/octet-stream"}
 
     def _raw(self) -> dict[str, str]:
-        """Headers that ask for the bytes as they are stored."""
+        """Return the headers that request the bytes exactly as stored."""
         return {}
 
     def signed(self, request: Request, now: float) -> tuple[str, str, dict[str, str]]:
@@ -214,7 +214,7 @@ class Bucket(ABC):
         return f"{base.scheme}://{base.netloc}", f"{path}?{query}" if query else path, headers
 
     def mend(self, answer: Answer) -> bool:
-        """An answer to HEAD has no code, so every refusal that may be one of expiry is taken for one."""
+        """Renew the credentials after any rejection that may mean expiry, since a HEAD response has no error code."""
         expired = (
             answer.code in EXPIRY_CODES or answer.status in (401, 403) or (answer.status, answer.code) == (400, "")
         )
@@ -253,9 +253,9 @@ class Bucket(ABC):
         )
 
     def _document(self, answer: Answer, root: str) -> Element:
-        """With tags that have no namespace."""
+        """Parse an XML response and strip the namespaces from its tags."""
         try:
-            if b"<!DOCTYPE" in answer.content:  # no store has entities of its own, which could grow without bound
+            if b"<!DOCTYPE" in answer.content:  # no store defines entities, and their expansion is unbounded
                 raise ParseError
             document = fromstring(answer.content.lstrip())  # noqa: S314
             for element in document.iter():
@@ -293,5 +293,5 @@ def document_of(text: str) -> Body:
 
 
 def hex_of(encoded: str | None) -> str:
-    """An MD5 in base64; "" of anything else."""
+    """Convert a base64 MD5 to hex. Return "" for any other input."""
     return base64.b64decode(encoded or "").hex() if re.fullmatch(r"[A-Za-z0-9+/]{22}==", encoded or "") else ""

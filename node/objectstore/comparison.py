@@ -1,4 +1,4 @@
-"""Whether an object has the bytes of a source. An equal size never decides, and neither does a time."""
+"""Compares an object with a source by content. Equal sizes or times are never sufficient."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ USUAL_PART_MIB = (8, 5, 16, 50, 64, 100, 15, 10, 32, 128)
 
 
 def is_same(bucket: Bucket, listed: Info, source: Source, version: str) -> bool:
-    """False also where it cannot be known. A small source is read; a large one only if it is not of this version."""
+    """Return True only if the contents are known to be equal. A large source is hashed only if its version differs."""
     if listed.size != source.size:
         return False
     if source.size <= PIECE_BYTES and has_md5(source, listed.md5):
@@ -26,7 +26,7 @@ def is_same(bucket: Bucket, listed: Info, source: Source, version: str) -> bool:
 
 
 def has_md5(source: Source, md5: str) -> bool:
-    """Of an `Info`: that of the bytes, or that of parts whose size is guessed from their count."""
+    """Return whether the source matches `Info.md5`. For a multipart MD5, the part size is inferred from the count."""
     _, dash, count = md5.partition("-")
     if not dash:
         return bool(md5) and Body(source, 0, source.size).md5().hex() == md5

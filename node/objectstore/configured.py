@@ -1,4 +1,4 @@
-"""A bucket as a user names it, with what the hosts file knows of it."""
+"""Completes a bucket URL with its settings from the hosts file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from protocol.placement.prices import Site, bucket_site
 
 
 def location_of(url: str, directory: Path) -> Location:
-    """With the endpoint, region and profile of an entry for this bucket. Raises ValueError with a sentence."""
+    """Parse a URL and add the configured endpoint, region and profile of its bucket. Raises ValueError."""
     location = read_location(url)
     with suppress(ConfigError, ValueError):
         fleet = load_fleet(directory)

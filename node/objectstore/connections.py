@@ -1,4 +1,4 @@
-"""Connections to a store's servers: made through the proxy that the environment names, and kept for reuse."""
+"""A pool of connections to an object store, which honours the proxy settings of the environment."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ KEPT_SECONDS = 4.0  # servers close idle connections, the quickest (Node.js) aft
 
 
 class Connection:
-    """To one server. Whoever took it gives it back or closes it."""
+    """A connection to one server. The caller must return it to the pool or close it."""
 
     def __init__(self, origin: str, http: HTTPConnection) -> None:
         self.origin = origin
         self.http = http
-        self.idle_since = 0.0  # 0: it has not been used
+        self.idle_since = 0.0  # 0 until first used
         self._incoming: BufferedReader | None = None
 
     def opened(self) -> tuple[socket.socket, BufferedReader]:
@@ -42,14 +42,14 @@ class Connection:
         self.http.close()
 
     def cut(self) -> None:
-        """From any thread."""
+        """Abort the connection. Any thread may call this."""
         if (sock := self.http.sock) is not None:
             with suppress(OSError):
                 socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
 class Connections:
-    """Of one bucket; there are never more than threads that used it at once."""
+    """The pool of one bucket. Its size is bounded by the number of concurrent threads."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
         self._env = env

@@ -1,4 +1,4 @@
-"""An object under a second key of its bucket. The bytes do not leave the store."""
+"""Server-side copies within one bucket."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from node.objectstore.values import ANYTHING, Conflict, Info, Missing, Replaces
 
 
 def copy(bucket: Bucket, source: Info, key: str, replaces: Replaces = None) -> Info:
-    """This very object, of any size, with its metadata.
+    """Copy an object of any size with its metadata.
 
-    Raises Conflict when it has changed, or when something else than `replaces` or such a copy lies at `key`. The latter
-    is a condition for GCS and Azure; for S3 it is looked at just before.
+    Raises ObjectConflictError if the source has changed, or if `key` holds neither `replaces` nor this copy. GCS and
+    Azure enforce the latter as a condition; for S3 it is checked just before the copy.
     """
     now = bucket.stat(source.key)
     if now is None or now.etag != source.etag:
@@ -25,7 +25,8 @@ def copy(bucket: Bucket, source: Info, key: str, replaces: Replaces = None) -> I
         bucket.copy(now, key, replaces)
     except Conflict:
         there = bucket.stat(key)
-        if there is None or not _is_copy(there, now) or VERSION not in now.metadata:  # else its answer was lost
+        # otherwise the copy succeeded and its response was lost
+        if there is None or not _is_copy(there, now) or VERSION not in now.metadata:
             raise
     except Missing:
         raise Conflict(f"{bucket.named(source.key)} was deleted by somebody else meanwhile") from None

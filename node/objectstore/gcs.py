@@ -1,8 +1,8 @@
-"""Google Cloud Storage, by its XML API, which is S3's but for credentials, conditions and the names of headers.
+"""Google Cloud Storage through its XML API, which equals S3's except for credentials, conditions and header names.
 
-https://cloud.google.com/storage/docs/multipart-uploads: uploads in parts are those of S3, take no preconditions, and
-leave objects without an MD5. Lists: https://cloud.google.com/storage/docs/xml-api/get-bucket-list and
-…/get-bucket-uploads. Signatures with HMAC keys: …/docs/authentication/canonical-requests.
+Multipart uploads support no preconditions and produce objects without an MD5
+(https://cloud.google.com/storage/docs/multipart-uploads). Listings: …/docs/xml-api/get-bucket-list and
+…/get-bucket-uploads. HMAC signatures: …/docs/authentication/canonical-requests.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ENDPOINT = "https://storage.googleapis.com"
 
 class Gcs(S3):
     META = "x-goog-meta-"
-    ENCODING: ClassVar[dict[str, str]] = {}  # keys come as they are, so it cannot be mistaken how they were encoded
+    ENCODING: ClassVar[dict[str, str]] = {}  # list keys unencoded, which avoids ambiguity about the encoding
 
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
         who = self._credentials.current()
@@ -41,7 +41,7 @@ class Gcs(S3):
         return hex_of(found[1]) if found else ""
 
     def _raw(self) -> dict[str, str]:
-        """Else what was stored with `Content-Encoding: gzip` is unpacked on its way, and ranges are ignored."""
+        """Accept gzip. Otherwise GCS decompresses objects stored with `Content-Encoding: gzip` and ignores ranges."""
         return {"accept-encoding": "gzip"}
 
     def _condition(self, replaces: Replaces) -> dict[str, str]:
@@ -57,7 +57,7 @@ class Gcs(S3):
     def complete(
         self, key: str, upload: str, parts: list[Part], replaces: Replaces, metadata: Mapping[str, str]
     ) -> None:
-        """Its caller has looked at the condition just before, which is all that can be done."""
+        """Complete unconditionally, which is all that GCS supports. The caller has just checked the condition."""
         super().complete(key, upload, parts, ANYTHING, metadata)
 
     def _generation_of(self, listed: Info) -> str:

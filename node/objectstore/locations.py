@@ -1,4 +1,4 @@
-"""Addresses of buckets as people type them: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`."""
+"""Parses bucket URLs: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` and `az://CONTAINER/PREFIX`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 SCHEMES = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs", "az": "az", "azure": "az"}
-KEY_BYTES_MAX = 1024  # in UTF-8, at S3 and GCS; Azure counts characters
+KEY_BYTES_MAX = 1024  # of UTF-8 on S3 and GCS; Azure counts characters
 
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+]*)://([^/]*)/?(.*)", re.DOTALL)
 _BUCKET = re.compile(r"[A-Za-z0-9$][A-Za-z0-9._-]{0,254}")
@@ -17,22 +17,22 @@ _WORD = re.compile(r"[A-Za-z0-9-]{0,64}")
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """A bucket, or a place in it. What is left empty of the last four comes from the environment."""
+    """A bucket and a prefix. If one of the last four fields is empty, it is taken from the environment."""
 
     scheme: str  # s3, gs or az
     bucket: str
-    prefix: str = ""  # as typed, with its last slash if it had one; nothing in it is an escape
+    prefix: str = ""  # as typed, including any trailing slash; not URL-decoded
     endpoint: str = ""
     region: str = ""
-    profile: str = ""  # of AWS
-    account: str = ""  # of Azure
+    profile: str = ""  # AWS only
+    account: str = ""  # Azure only
 
     def __str__(self) -> str:
         return self.url(self.prefix).removesuffix("" if self.prefix else "/")
 
     @property
     def folder(self) -> str:
-        """How the keys below the prefix begin."""
+        """The prefix with a trailing slash, or "" for the whole bucket."""
         return self.prefix if self.prefix.endswith("/") or not self.prefix else f"{self.prefix}/"
 
     def key(self, name: str) -> str:
@@ -43,18 +43,18 @@ class Location:
         return f"{self.scheme}://{account}{self.bucket}/{key}"
 
     def holds(self, other: Location) -> bool:
-        """Whether the other lies at or below this one."""
+        """Return whether `other` is at or under this location."""
         same = (self.scheme, self.bucket, self.account) == (other.scheme, other.bucket, other.account)
         return same and other.folder.startswith(self.folder)
 
 
 def is_url(text: str) -> bool:
-    """Whether this is meant as a bucket, rightly or not, rather than as a path."""
+    """Return whether the text looks like a URL, valid or not, rather than a path."""
     return _URL.fullmatch(text) is not None
 
 
 def read_location(text: str, endpoint: str = "", region: str = "", profile: str = "") -> Location:
-    """Raises ValueError with a sentence. Azure's account may be named: `az://ACCOUNT@CONTAINER`, or by its URL."""
+    """Parse a URL. An Azure account is given as `az://ACCOUNT@CONTAINER` or by its HTTPS URL. Raises ValueError."""
     match = _URL.fullmatch(text)
     if match and match[1].lower() == "https" and (host := _AZURE_HOST.fullmatch(match[2].lower())):
         if "?" in match[3]:
@@ -76,7 +76,7 @@ def read_location(text: str, endpoint: str = "", region: str = "", profile: str 
 
 
 def read_endpoint(text: str) -> str:
-    """With its scheme, https unless it says otherwise, and without a last slash. Raises ValueError with a sentence."""
+    """Normalize an endpoint URL: https by default, and no trailing slash. Raises ValueError."""
     url = text.strip() if "://" in text else f"https://{text.strip()}"
     try:
         parts = urlsplit(url)

@@ -1,4 +1,4 @@
-"""From an address and the environment to a bucket. Nothing is asked of anybody before the first request."""
+"""Builds a `Bucket` from a location and the environment. No network access happens before the first request."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from node.objectstore.values import BucketUnusableError, Control
 def open_bucket(
     location: Location, control: Control | None = None, env: Mapping[str, str] = os.environ, anonymous: bool = False
 ) -> Bucket:
-    """Close it, or use it in a `with`. `anonymous` is for public buckets. Raises Unusable."""
+    """Return a bucket, which the caller must close. `anonymous` is for public buckets. Raises BucketUnusableError."""
     opener = {"s3": _s3, "gs": _gcs, "az": _azure}[location.scheme]
     try:
         return opener(location, control or Control(), env, Credentials(Credential) if anonymous else None)
@@ -37,7 +37,7 @@ def _s3(location: Location, control: Control, env: Mapping[str, str], nobody: Cr
 
 def _gcs(location: Location, control: Control, env: Mapping[str, str], nobody: Credentials | None) -> Bucket:
     emulator = env.get("STORAGE_EMULATOR_HOST", "")
-    if emulator and not location.endpoint:  # as Google's own libraries: no credentials go to an emulator
+    if emulator and not location.endpoint:  # like Google's own libraries, send no credentials to an emulator
         endpoint, nobody = emulator if "://" in emulator else f"http://{emulator}", Credentials(Credential)
     else:
         endpoint = location.endpoint or ENDPOINT

@@ -1,6 +1,6 @@
-"""Reading a store's answer: HTTP/1.1, framed by length, in chunks, or until the connection ends.
+"""Parses HTTP/1.1 responses that are delimited by length, by chunks, or by the end of the connection.
 
-`http.client` reads heads with the parser for mail, which is slow enough to show when objects are small.
+`http.client` parses headers with the email parser, which is measurably slow for small objects.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ import re
 from http.client import HTTPException
 from io import BufferedReader
 
-LINE_BYTES_MAX, HEADERS_MAX = 16 << 10, 200  # metadata has 8 KiB at most, in a header each
+LINE_BYTES_MAX, HEADERS_MAX = 16 << 10, 200  # object metadata is at most 8 KiB, with one header per key
 _STATUS = re.compile(rb"HTTP/1\.([01]) ([1-5][0-9][0-9])[ \r\n]")
 _CHUNK = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t;\r\n]")
 _ENDS = (b"\r\n", b"\n")
 
 
 class Response:
-    """The head is read at once. Raises OSError and HTTPException, after which the connection is of no use."""
+    """Reads the head on construction. Raises OSError and HTTPException, after which the connection is unusable."""
 
     def __init__(self, incoming: BufferedReader, method: str) -> None:
         self._incoming = incoming
@@ -30,7 +30,7 @@ class Response:
         self._chunked = not empty and "chunked" in self.headers.get("transfer-encoding", "").lower()
         if length and not (length.isascii() and length.isdigit() and len(length) < 19):
             raise HTTPException("its answer has no proper length")
-        self._left = 0 if self._chunked else int(length or -1)  # of the content or of this chunk; -1: until the end
+        self._left = 0 if self._chunked else int(length or -1)  # in the body or chunk; -1 reads until close
         self._lasts = is_new and self._left >= 0 and self.headers.get("connection", "").lower() != "close"
 
     @property
@@ -38,7 +38,7 @@ class Response:
         return self._lasts and not self._left and not self._chunked
 
     def read_into(self, view: memoryview) -> int:
-        """Some bytes of the content; none after its last."""
+        """Read some of the body. Return 0 at its end."""
         if self._chunked and not self._left:
             self._next_chunk()
         if not self._left:
@@ -53,7 +53,7 @@ class Response:
         return count
 
     def read(self, bytes_max: int) -> bytes:
-        """The rest of the content, or a little more than `bytes_max` of it."""
+        """Read the rest of the body, stopping soon after `bytes_max`."""
         content = bytearray()
         if self._left or self._chunked:
             buffer = memoryview(bytearray(64 << 10))
@@ -70,7 +70,7 @@ class Response:
             self._chunked = False
 
     def _fields(self) -> dict[str, str]:
-        """Names in lower case; the values of one that is repeated joined by commas."""
+        """Read the headers. Names are lower-cased, and repeated headers are joined with commas."""
         fields: dict[str, str] = {}
         for _ in range(HEADERS_MAX):
             if (line := self._line()) in _ENDS:

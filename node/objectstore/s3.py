@@ -1,10 +1,10 @@
-"""Amazon S3, and the stores that speak like it (MinIO, Ceph, R2, SeaweedFS).
+"""Amazon S3 and compatible stores (MinIO, Ceph, R2, SeaweedFS).
 
-Operations and their fields: botocore's `data/s3/2006-03-01/service-2.json`, which holds the API reference.
+The operations follow the API reference in botocore's `data/s3/2006-03-01/service-2.json`.
 
-A list of unfinished uploads tells neither their metadata nor what they are uploads of. So ours carry their label as
-one more part, which is left out of the object: its ETag is the label's MD5. Where encryption makes ETags meaningless,
-the sizes of four such parts spell the label.
+A listing of unfinished uploads shows neither their metadata nor their content. spore therefore uploads its label as an
+extra part that is never committed, and recognizes it by its ETag. If encryption makes ETags opaque, the sizes of four
+such parts encode the label.
 """
 
 from __future__ import annotations
@@ -25,21 +25,22 @@ from node.objectstore.signatures import sign_v4
 from node.objectstore.values import BucketDeniedError, Info, InMemory, Missing, Replaces, Unavailable
 
 LABEL_PARTS = (10_000, 9_999, 9_998, 9_997)
-PADDING_BYTES_MAX = 4096  # of each: 12 bits
-COPY_BYTES_MAX = 1 << 30  # in one request: 5 GB would be allowed, and outlast our patience; 5 TiB are 5,120 of these
+PADDING_BYTES_MAX = 4096  # per label part, whose size encodes 12 bits
+COPY_BYTES_MAX = 1 << 30  # per request: the permitted 5 GB would exceed the timeout; 5 TiB needs 5,120 parts
 _MD5 = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
 _REGION = re.compile(r"[a-z0-9-]{1,64}")
 
 
 def url_at_aws(bucket: str, region: str) -> str:
-    """A name with dots does not fit the certificate of `*.s3.REGION.amazonaws.com`."""
+    """Return a bucket's URL. A name with dots needs path style, as `*.s3.REGION.amazonaws.com` does not cover it."""
     host = f"s3.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
     return f"https://{bucket}.{host}" if re.fullmatch(r"[a-z0-9-]+", bucket) else f"https://{host}/{bucket}"
 
 
 class S3(Bucket):
     META = "x-amz-meta-"
-    ENCODING: ClassVar[dict[str, str]] = {"encoding-type": "url"}  # of keys in lists: XML cannot hold all of them
+    # for keys in listings, since XML cannot hold every key
+    ENCODING: ClassVar[dict[str, str]] = {"encoding-type": "url"}
     region = "us-east-1"
 
     def _sign(self, request: Request, path: str, headers: dict[str, str], now: float) -> str:
@@ -49,7 +50,7 @@ class S3(Bucket):
         return query
 
     def mend(self, answer: Answer) -> bool:
-        """A bucket in another region says which: `S3RegionRedirectorv2` in `botocore/utils.py`."""
+        """Follow a redirect to the bucket's region, like `S3RegionRedirectorv2` in `botocore/utils.py`."""
         named = re.search(rb"<Region>([a-z0-9-]+)</Region>", answer.content)
         region = answer.headers.get("x-amz-bucket-region") or (named[1].decode() if named else "")
         if answer.status not in (301, 307, 400) or not _REGION.fullmatch(region):
@@ -61,7 +62,7 @@ class S3(Bucket):
         return True
 
     def _md5(self, headers: Mapping[str, str]) -> str:
-        """With KMS or a customer's key an ETag looks like an MD5, and is none."""
+        """Return the ETag if it is an MD5. With KMS or a customer key, it only looks like one."""
         etag = headers.get("etag", "").strip('"')
         opaque = "kms" in headers.get("x-amz-server-side-encryption", "")
         return etag if _MD5.fullmatch(etag) and not opaque else ""
@@ -88,7 +89,7 @@ class S3(Bucket):
         source = f"/{self.location.bucket}/{quote(info.key)}"
         headers = {"x-amz-copy-source": source, "x-amz-copy-source-if-match": f'"{info.etag}"'}
         if info.size <= COPY_BYTES_MAX:
-            self._ask("PUT", key, headers=headers)  # many stores that speak like S3 refuse a condition here
+            self._ask("PUT", key, headers=headers)  # many S3-compatible stores reject a condition here
             return
         label = hashlib.sha256(f"{source} {info.etag}".encode()).digest()[:LABEL_BYTES]
         upload = self.find_upload(key, label) or self.begin_upload(key, label, info.metadata)
@@ -100,8 +101,6 @@ class S3(Bucket):
                 answer = self._ask("PUT", key, {"partNumber": str(number), "uploadId": upload}, asked)
                 parts[number] = Part(end - first, self._document(answer, "Copy").findtext("ETag", "").strip('"'))
         self.complete(key, upload, [parts[number] for number in firsts], replaces, info.metadata)
-
-    # --- uploads in parts ---
 
     def find_upload(self, key: str, label: bytes) -> str | None:
         wanted = _label_parts(label)
@@ -151,7 +150,7 @@ class S3(Bucket):
         try:
             self._document(self._ask("POST", key, {"uploadId": upload}, headers, body), "Complete")
         except Unavailable as error:
-            if error.store_code == "ConditionalRequestConflict":  # such an upload has to be begun anew
+            if error.store_code == "ConditionalRequestConflict":  # the upload must be restarted
                 self._ask("DELETE", key, {"uploadId": upload})
             raise
 
@@ -161,9 +160,11 @@ class S3(Bucket):
                 self._ask("DELETE", key, {"uploadId": upload})
 
     def _labelled(self, key: str) -> Iterator[tuple[str, dict[int, Part]]]:
-        """Our unfinished uploads to this key with their parts, oldest first; none for who may only write."""
+        """Yield spore's unfinished uploads to this key with their parts, oldest first. Write-only credentials see
+        none.
+        """
         with suppress(BucketDeniedError):
-            # The key itself comes before all that begin with it, so the first page has its uploads.
+            # The key sorts before all longer keys with that prefix, so its uploads are on the first page.
             page = self._document(self._ask("GET", "", {"uploads": "", "prefix": key, **self.ENCODING}), "List")
             decoded = unquote_plus if page.findtext("EncodingType") == "url" else str
             rows = [row for row in page.iterfind("Upload") if key in (said := row.findtext("Key", ""), decoded(said))]

@@ -1,8 +1,8 @@
-"""Requests to a store: signed anew for each attempt, paced, and tried again while that may help.
+"""Sends requests to an object store, with rate limiting, retries, and a new signature for each attempt.
 
-What is tried again is what botocore retries in its standard mode (`botocore/retries/standard.py`: broken connections,
-500, 502, 503, 504, `SlowDown`, `RequestTimeout`), with 408 and 429 (`google/cloud/storage/retry.py`). Every request
-here may be repeated: writes carry their condition or their place.
+It retries what botocore's standard mode does (`botocore/retries/standard.py`: broken connections, 500, 502, 503, 504,
+`SlowDown`, `RequestTimeout`), plus 408 and 429 (`google/cloud/storage/retry.py`). All requests are idempotent, because
+each write has a condition or a part number.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from node.objectstore.values import (
 from protocol.backoff import backoff
 from protocol.errors import NO_REASON, Code, Reason
 
-PIECE_BYTES = 1 << 20  # read, hashed and sent at once: it stays in the processor's cache
-ANSWER_BYTES_MAX = 32 << 20  # 5,000 names of 1 KiB, escaped, with their properties
+PIECE_BYTES = 1 << 20  # read, hashed and sent at once, so that it stays in the CPU cache
+ANSWER_BYTES_MAX = 32 << 20  # a listing of 5,000 escaped names of 1 KiB, with their properties
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.05, 10.0
-SKEW_SECONDS = 120  # stores take 15 minutes; a difference below this is no reason for a refusal
-MENDINGS_MAX = 3  # of one request: the clock, the region, the credentials
-DAMAGES_MAX = 3  # bytes that arrive damaged so often are not damaged by chance
+SKEW_SECONDS = 120  # stores tolerate 15 minutes, so a smaller clock skew cannot explain a rejection
+MENDINGS_MAX = 3  # corrections per request: the clock, the region and the credentials
+DAMAGES_MAX = 3  # this many checksum errors are not transient
 
 PASSING_STATUSES = {408, 429, 500, 502, 503, 504}
 PASSING_CODES = {"SlowDown", "RequestTimeout", "InternalError", "ConditionalRequestConflict", "OperationAborted"}
@@ -61,16 +61,16 @@ _ERROR = re.compile(rb"\s*(<\?xml[^>]*>)?\s*<Error>")
 
 @dataclass(slots=True)
 class Body:
-    """A range of a source, as the content of a request."""
+    """A range of a source, as a request body."""
 
     source: Source
     first: int
     size: int
-    paced: bool = True  # objects' contents are; lists of parts are not
-    _small: memoryview | None = None  # all of it, once it has been read
+    paced: bool = True  # object content is rate limited; part lists are not
+    _small: memoryview | None = None  # caches a small body after the first read
 
     def pieces(self) -> Iterator[memoryview]:
-        """Each is good until the next is asked for."""
+        """Yield the body in pieces. Each is valid until the next is requested."""
         if self.size <= PIECE_BYTES:
             if self._small is None:
                 self._small = self._filled(memoryview(bytearray(self.size)), 0)
@@ -87,7 +87,7 @@ class Body:
         return view
 
     def md5(self) -> bytes:
-        """Of bytes that the source vouches for. The store takes no others, whatever is read for sending."""
+        """Hash the body and check that the source is unchanged. The store rejects any other bytes that are sent."""
         hasher = hashlib.md5(usedforsecurity=False)
         for piece in self.pieces():
             hasher.update(piece)
@@ -98,11 +98,11 @@ class Body:
 @dataclass(slots=True)
 class Request:
     method: str
-    key: str  # "": the bucket itself
+    key: str  # "" addresses the bucket itself
     query: Mapping[str, str] = field(default_factory=dict)
-    headers: Mapping[str, str] = field(default_factory=dict)  # names in lower case
+    headers: Mapping[str, str] = field(default_factory=dict)  # lower-case names
     body: Body | None = None
-    receive: Callable[[Response], None] | None = None  # reads the content of a good answer
+    receive: Callable[[Response], None] | None = None  # reads the body of a successful response
 
     @property
     def query_text(self) -> str:
@@ -112,7 +112,7 @@ class Request:
 @dataclass(frozen=True, slots=True)
 class Answer:
     status: int
-    headers: Mapping[str, str]  # names in lower case
+    headers: Mapping[str, str]  # lower-case names
     content: bytes
 
     @property
@@ -122,39 +122,41 @@ class Answer:
 
     @property
     def is_good(self) -> bool:
-        """S3 may say 200 and then fail: CompleteMultipartUpload in botocore's `data/s3/2006-03-01/service-2.json`."""
+        """S3 may send status 200 with an error: CompleteMultipartUpload in botocore's
+        `s3/2006-03-01/service-2.json`.
+        """
         return 200 <= self.status < 300 and not _ERROR.match(self.content)
 
 
 class Dialect(Protocol):
-    """What a session needs of its store."""
+    """The provider-specific operations that a session needs."""
 
     def named(self, key: str) -> str: ...
 
     def signed(self, request: Request, now: float) -> tuple[str, str, dict[str, str]]:
-        """The server (`https://host`), the target of the request's first line, and all headers."""
+        """Return the origin (`https://host`), the request target, and all headers."""
         ...
 
     def mend(self, answer: Answer) -> bool:
-        """Learn from a refusal, of the region or of credentials; whether another attempt would differ."""
+        """Correct the region or credentials after a rejection. Return whether a retry would differ."""
         ...
 
 
 class _CallersFault(Exception):
-    """Carries an error of the caller's disk past the place where those of the network are caught."""
+    """Wraps the caller's disk error, so that the handler for network errors does not catch it."""
 
 
 class Session:
-    """Of one bucket."""
+    """Sends the requests of one bucket."""
 
     def __init__(self, dialect: Dialect, control: Control, env: Mapping[str, str]) -> None:
         self._dialect = dialect
         self._control = control
-        self._skew_seconds = 0.0  # of the store's clock against ours
+        self._skew_seconds = 0.0  # the store's clock minus the local clock
         self.connections = Connections(env)
 
     def ask(self, request: Request) -> Answer:
-        """A good answer. Raises BucketError, and what the request's source or `receive` raises."""
+        """Return a successful response. Raises BucketError, and errors from the request's source or `receive`."""
         control, failing_since, failures, mendings, damages = self._control, 0.0, 0, 0, 0
         bucket = self._dialect.named("")
         while True:
@@ -184,7 +186,7 @@ class Session:
                     _number(answer.headers.get("retry-after", "")),
                 )
             control.check()
-            if not failures or request.headers is not headers:  # a download that has moved on begins anew
+            if not failures or request.headers is not headers:  # progress of a download resets the backoff
                 failing_since, failures = time.monotonic(), 0
             failures += 1
             left_seconds = failing_since + control.patience_seconds - time.monotonic()
@@ -215,9 +217,10 @@ class Session:
                 connection.close()
 
     def _exchange(self, connection: Connection, request: Request, head: bytes) -> tuple[Answer, bool]:
-        """With whether the connection can take another request."""
+        """Send a request. Return the response, and whether the connection is reusable."""
         sock, incoming = connection.opened()
-        with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):  # a refusal may come before the end
+        # the store may reject it before the body ends
+        with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
             if request.body is None or not request.body.size:
                 sock.sendall(head)
             else:
@@ -231,7 +234,7 @@ class Session:
         return answer, response.leaves_connection_usable and (request.body is None or answer.is_good)
 
     def _send(self, sock: socket.socket, head: bytes, body: Body) -> None:
-        """The head leaves with the first bytes: a small object is one write."""
+        """Send the head together with the first bytes, so that a small object takes one write."""
         pieces, control = body.pieces(), self._control
         while (piece := callers(lambda: next(pieces, None))) is not None:
             while piece:
@@ -242,7 +245,9 @@ class Session:
                 head, piece = b"", piece[count:]
 
     def _set_clock(self, answer: Answer, used_seconds: float) -> bool:
-        """Signatures carry the time. Where a refusal's date is far from ours, the store's clock counts from now on."""
+        """Adopt the store's clock for signatures if a rejection's date is far from local time. Return whether it
+        was.
+        """
         theirs = seconds_of(answer.headers.get("date", ""))
         if answer.status not in (400, 403) or not theirs or abs(theirs - time.time() - used_seconds) < SKEW_SECONDS:
             return False
@@ -263,7 +268,7 @@ class Session:
 
 
 def callers(work: Callable[..., Result], *arguments: object) -> Result:
-    """Do something of the caller's in the middle of a request: its full disk is no reason to ask the store again."""
+    """Run the caller's code during a request. Its OSError, such as a full disk, is raised instead of retried."""
     try:
         return work(*arguments)
     except OSError as error:
@@ -271,7 +276,7 @@ def callers(work: Callable[..., Result], *arguments: object) -> Result:
 
 
 def seconds_of(date: str) -> int:
-    """Since 1970, of a date as HTTP writes it; 0 of anything else."""
+    """Convert an HTTP date to Unix time. Return 0 if it is invalid."""
     try:
         return int(parsedate_to_datetime(date).timestamp())
     except (ValueError, OverflowError):

@@ -1,6 +1,6 @@
-"""Proofs of who asks: AWS Signature Version 4, which GCS takes under its own names, and Azure's Shared Key.
+"""Signs requests with AWS Signature Version 4, which GCS accepts under its own names, or Azure's Shared Key.
 
-The first as `SigV4Auth` in `botocore/auth.py` makes it, the second by
+The first follows `SigV4Auth` in `botocore/auth.py`, the second
 https://learn.microsoft.com/rest/api/storageservices/authorize-with-shared-key. Tests compare with botocore and Azurite.
 """
 
@@ -15,7 +15,7 @@ from functools import lru_cache
 
 from node.objectstore.credentials.renewal import Credential
 
-UNSIGNED = "UNSIGNED-PAYLOAD"  # contents are bound by their Content-MD5, which is signed
+UNSIGNED = "UNSIGNED-PAYLOAD"  # the signed Content-MD5 header protects the body
 _AZURE_HEADERS = (
     *("content-encoding", "content-language", "content-length", "content-md5", "content-type", "date"),
     *("if-modified-since", "if-match", "if-none-match", "if-unmodified-since", "range"),
@@ -33,13 +33,13 @@ def sign_v4(
     payload: str = UNSIGNED,
     dialect: str = "amz",
 ) -> None:
-    """Adds to the headers. Path and query are as they are sent, the query sorted; `scope` is region and service."""
+    """Add the signature to the headers. Pass the path and sorted query as sent. `scope` is (region, service)."""
     moment = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now))
     version = "AWS4" if dialect == "amz" else "GOOG4"
     headers[f"x-{dialect}-date"], headers[f"x-{dialect}-content-sha256"] = moment, payload
     if who.token:
         headers["x-amz-security-token"] = who.token
-    names = sorted(headers.keys() - {"user-agent", "accept-encoding"})  # which proxies change
+    names = sorted(headers.keys() - {"user-agent", "accept-encoding"})  # proxies modify these
     listed = ";".join(names)
     lines = "".join(f"{name}:{headers[name]}\n" for name in names)
     request = hashlib.sha256(f"{method}\n{path}\n{query}\n{lines}\n{listed}\n{payload}".encode()).hexdigest()
@@ -60,7 +60,7 @@ def _signer(secret: str, valid: str) -> hmac.HMAC:
 
 
 def sign_shared_key(method: str, path: str, query: Mapping[str, str], headers: dict[str, str], who: Credential) -> None:
-    """Adds to the headers. The credential's key is the account's name."""
+    """Add the signature to the headers. The credential's `key` is the account name."""
     usual = ["" if (value := headers.get(name, "")) == "0" else value for name in _AZURE_HEADERS]
     own = [f"{name}:{headers[name]}" for name in sorted(headers) if name.startswith("x-ms-")]
     asked = [f"{name}:{value}" for name, value in sorted(query.items())]

@@ -1,8 +1,7 @@
-"""A source of any size into one object. What an earlier attempt or another node has uploaded is not sent again.
+"""Resumable uploads of any size. Parts that an earlier attempt or another node uploaded are not sent again.
 
-Nothing is kept on this side: the store is asked which parts it has. How a source is cut follows from its size alone, so
-that all nodes cut alike. Limits: https://docs.aws.amazon.com/AmazonS3/latest/userguide/qfacts.html, which GCS shares
-and Azure exceeds.
+There is no local state: the store lists its parts. Part boundaries depend only on the size, so all nodes agree on them.
+The limits are S3's (https://docs.aws.amazon.com/AmazonS3/latest/userguide/qfacts.html); GCS and Azure allow as much.
 """
 
 from __future__ import annotations
@@ -28,21 +27,21 @@ from node.objectstore.values import (
     Unavailable,
 )
 
-VERSION = "sporeversion"  # in metadata: which state of its source an object has
-PART_BYTES = 8 << 20  # times the streams: what is sent again after a death. The AWS CLI cuts alike
-WHOLE_BYTES_MAX = 2 * PART_BYTES  # up to here one request does: parts cost four more
-PARTS_MAX = 9_990  # of 10,000: the last numbers carry the label
+VERSION = "sporeversion"  # a metadata key that identifies the state of the source
+PART_BYTES = 8 << 20  # a crash loses one part per stream; the AWS CLI uses the same size
+WHOLE_BYTES_MAX = 2 * PART_BYTES  # smaller objects use one request, because a multipart upload costs four more
+PARTS_MAX = 9_990  # of 10,000; the last part numbers hold the label
 OBJECT_BYTES_MAX = 5 << 40
 STREAMS = 8
 
 
 def part_bytes(size: int) -> int:
-    """Whole MiB; at most 525 of them, where 5 GiB would be allowed."""
+    """Return the part size in whole MiB. It is at most 525 MiB, of the permitted 5 GiB."""
     return max(PART_BYTES, -(-size // (PARTS_MAX << 20)) << 20)
 
 
 def ranges(size: int) -> list[tuple[int, int]]:
-    """First byte and size of each part; one, where there are no parts."""
+    """Return the offset and size of each part. A small object has one."""
     if size <= WHOLE_BYTES_MAX:
         return [(0, size)]
     step = part_bytes(size)
@@ -58,10 +57,10 @@ def upload(
     metadata: Mapping[str, str] | None = None,
     streams: int = STREAMS,
 ) -> Info:
-    """Returns when the object is there, whole, every byte verified by the store.
+    """Upload an object, and return when it is complete and the store has verified every byte.
 
-    `version` must differ whenever the bytes do, as a digest does: parts of the same version are taken as they are.
-    Raises Conflict when something else than `replaces` lies there, unless it is this very version.
+    `version` must change whenever the content does, because existing parts of the same version are reused. Raises
+    ObjectConflictError if the key holds neither `replaces` nor this version.
     """
     if source.size <= WHOLE_BYTES_MAX:
         return bucket.put(key, Body(source, 0, source.size), replaces, {**(metadata or {}), VERSION: version})
@@ -72,7 +71,7 @@ def upload(
         if not parted.find():
             parted.begin()
         with ThreadPoolExecutor(streams, "bucket") as threads:
-            for _ in threads.map(parted.send, parted.lacking()):  # after an error the rest is cancelled
+            for _ in threads.map(parted.send, parted.lacking()):  # an error cancels the remaining parts
                 pass
     except Missing:
         if (there := parted.finished()) is None:
@@ -82,7 +81,7 @@ def upload(
 
 
 class PartedUpload:
-    """One object that is built of parts, by any number of nodes. One begins, all send, any completes."""
+    """A multipart upload that nodes can share: one begins it, all send parts, and any completes it."""
 
     def __init__(
         self, bucket: Bucket, key: str, source: Source, version: str, metadata: Mapping[str, str] | None = None
@@ -98,7 +97,7 @@ class PartedUpload:
         self._parts: dict[int, Part] = {}
 
     def find(self) -> bool:
-        """Whether it has been begun; learns which parts are there."""
+        """Look for an existing upload and load its parts. Return whether there is one."""
         self._id, self._parts = self._bucket.find_upload(self._key, self._label) or "", {}
         if self._id:
             self.look()
@@ -108,11 +107,11 @@ class PartedUpload:
         self._id, self._parts = self._bucket.begin_upload(self._key, self._label, self._metadata), {}
 
     def look(self) -> None:
-        """Ask the store what others have sent. Raises Missing when the upload has ended."""
+        """Refresh the list of uploaded parts. Raises ObjectMissingError if the upload has ended."""
         self._parts.update(self._bucket.parts(self._key, self._id))
 
     def lacking(self) -> list[int]:
-        """Numbers of parts, from 1."""
+        """Return the numbers of the missing parts, counted from 1."""
         sizes = {number: part.size for number, part in list(self._parts.items())}
         return [number for number, (_, size) in enumerate(self._ranges, 1) if sizes.get(number) != size]
 
@@ -121,7 +120,7 @@ class PartedUpload:
         self._parts[number] = self._bucket.put_part(self._key, self._id, number, body)
 
     def complete(self, replaces: Replaces) -> Info:
-        """When nothing is lacking."""
+        """Complete the upload. No part may be missing."""
         parts = [self._parts[number] for number in range(1, len(self._ranges) + 1)]
         self._source.check()
         try:
@@ -130,27 +129,29 @@ class PartedUpload:
         except (Stopped, Unavailable):
             raise
         except BucketError:
-            if self.finished() is None:  # else another node was quicker, or the answer to our own request was lost
+            if self.finished() is None:  # otherwise another node completed it, or the response was lost
                 raise
         with suppress(BucketError):
             self._bucket.drop_uploads(self._key)
         try:
             there = self._bucket.stat(self._key)
-        except BucketDeniedError:  # who may only write has the store's word
+        except BucketDeniedError:  # write-only credentials must rely on the store's confirmation
             return Info(self._key, self._source.size, "", metadata=self._metadata)
         if there is None or not self._is_ours(there):
             raise BucketError(f"{self._bucket.named(self._key)} is not what was uploaded just now")
         return there
 
     def _require(self, replaces: Replaces) -> None:
-        """GCS takes no condition for this, and some stores that speak like S3 ignore it."""
+        """Check the write condition here, because GCS lacks it for this request and some S3-compatible stores ignore
+        it.
+        """
         if replaces != ANYTHING:
             there = self._there()
             if (there and there.etag) != (replaces.etag if isinstance(replaces, Info) else None):
                 raise Conflict(f"{self._bucket.named(self._key)} was written by somebody else meanwhile")
 
     def finished(self) -> Info | None:
-        """The object, if it is there in this version."""
+        """Return the object if it exists in this version."""
         there = self._there()
         return there if there is not None and self._is_ours(there) else None
 
@@ -158,7 +159,9 @@ class PartedUpload:
         return there.size == self._source.size and self._metadata.items() <= there.metadata.items()
 
     def _there(self) -> Info | None:
-        """To who may not list, S3 says 403 of an object that is not there (HeadObject in its API reference)."""
+        """Stat the key. Without the list permission, S3 returns 403 for a missing object (HeadObject in its
+        reference).
+        """
         with suppress(BucketDeniedError):
             return self._bucket.stat(self._key)
         return None

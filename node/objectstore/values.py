@@ -1,4 +1,4 @@
-"""What callers and stores say to each other: objects, sources of bytes, errors, and the hold on running requests."""
+"""The types of the object store client: object attributes, byte sources, errors and request control."""
 
 from __future__ import annotations
 
@@ -9,85 +9,85 @@ from typing import Final, Literal, Protocol
 
 from protocol.errors import NO_REASON, Code, SporeError
 
-PATIENCE_SECONDS = 60.0  # of trying again without success: a store's restart fits, and a wrong endpoint is told soon
+PATIENCE_SECONDS = 60.0  # of failing retries: outlasts a store's restart, yet reports a wrong endpoint soon
 ANYTHING: Final = "anything"
 
 
 class BucketError(SporeError):
-    """What went wrong, as one sentence that names the object or the bucket, and never a secret."""
+    """An object store request failed. The message names the object or bucket, and never contains a secret."""
 
     code = Code.BUCKET_ERROR
 
 
 class Missing(BucketError):
-    """There is no such object, or no such unfinished upload."""
+    """The object or unfinished upload does not exist."""
 
     code = Code.NOT_FOUND
 
 
 class Conflict(BucketError):
-    """The object is not the one that the caller expected: somebody else has written it."""
+    """Another writer has changed the object."""
 
     code = Code.CONFLICT
 
 
 class BucketDeniedError(BucketError):
-    """The store does not let these credentials do this."""
+    """The credentials lack permission for this request."""
 
     code = Code.BUCKET_DENIED
 
 
 class BucketUnusableError(BucketError):
-    """No request can succeed: there is no such bucket, or there are no credentials that the store knows."""
+    """No request can succeed: the bucket does not exist, or there are no valid credentials."""
 
 
 class Unavailable(BucketError):
-    """The store did not answer, or asked for patience, for as long as it was tried. Later it may work."""
+    """The store was unreachable or throttling for the whole retry period. A later attempt may succeed."""
 
     code = Code.BUCKET_UNAVAILABLE
     store_code = ""  # the error code in the last response, such as `SlowDown`
 
 
 class Stopped(BucketError):
-    """The caller gave up."""
+    """The caller aborted the request."""
 
     code = Code.CANCELLED
 
 
 @dataclass(frozen=True, slots=True)
 class Info:
-    """One object, as the store describes it."""
+    """The attributes of an object."""
 
     key: str
     size: int
     etag: str  # without quotes
-    modified: int = 0  # seconds since 1970
-    md5: str = ""  # in hex: of the bytes, or `MD5-N` of the MD5s of N parts. A list may be wrong in it, `stat` is not
-    generation: str = ""  # of GCS
-    metadata: Mapping[str, str] = field(default_factory=dict)  # not in lists
+    modified: int = 0  # Unix time
+    md5: str = ""  # hex MD5, or `MD5-N` over N parts' MD5s; reliable from `stat`, not from a listing
+    generation: str = ""  # GCS only
+    metadata: Mapping[str, str] = field(default_factory=dict)  # empty in listings
 
 
-Replaces = Info | Literal["anything"] | None  # what a write may take the place of; None: nothing
+Replaces = Info | Literal["anything"] | None  # what a write may overwrite; None requires that the key is absent
 
 
 class Source(Protocol):
-    """Bytes that are read by ranges, by several threads, and perhaps twice. A `Blob` of the depot is one."""
+    """Bytes that several threads read by range, possibly twice. A blob store's `Blob` is one."""
 
     @property
     def size(self) -> int: ...
 
     def read_into(self, view: memoryview, offset: int) -> int:
-        """Fill `view` from `offset` on; the count is shorter only at the end."""
+        """Fill `view` from `offset`, and return the count, which is short only at the end."""
         ...
 
     def check(self) -> None:
-        """Raises when the bytes are no longer what they were. What it raises reaches the caller as it is."""
+        """Raise if the bytes have changed. The exception reaches the caller unchanged."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class InMemory:
-    """A source of few bytes."""
+    """A small in-memory source."""
 
     content: bytes
 
@@ -101,24 +101,23 @@ class InMemory:
         return len(piece)
 
     def check(self) -> None:
-        """Memory does not change."""
+        """Do nothing: the content is immutable."""
 
 
 class Control:
-    """The caller's hold on all requests of one bucket: it paces them, counts for them, and ends them.
+    """Rate-limits, counts and aborts all requests of one bucket. A bulk `Job` can hold it, because it has `abort`.
 
-    `pace` is asked before bytes are sent, says how many of them may go, and returns when they may: `Throttle.allow`.
-    `abort` makes it something that a `Job` of the bulk path can hold.
+    `pace(n)` blocks before a send and returns how many bytes may be sent, like `Throttle.allow`.
     """
 
     def __init__(self, pace: Callable[[int], int] = int, patience_seconds: float = PATIENCE_SECONDS) -> None:
         self.pace = pace
         self.patience_seconds = patience_seconds
-        self.sent_bytes = self.received_bytes = self.retries = 0  # of objects' contents, with what went twice
-        self.trouble = NO_REASON  # why the last request is being tried again; empty once one has succeeded
+        self.sent_bytes = self.received_bytes = self.retries = 0  # object content, including retransmissions
+        self.trouble = NO_REASON  # why the last request is being retried; cleared by a success
         self.stopped = threading.Event()
         self._lock = threading.Lock()
-        self._cuts: set[Callable[[], None]] = set()  # bounded by the threads
+        self._cuts: set[Callable[[], None]] = set()  # bounded by the number of threads
 
     def count(self, sent_bytes: int = 0, received_bytes: int = 0, retries: int = 0) -> None:
         with self._lock:
@@ -127,7 +126,7 @@ class Control:
             self.retries += retries
 
     def abort(self) -> None:
-        """From any thread: requests end with `Stopped`, now and from now on."""
+        """Make current and future requests raise RequestAbortedError. Any thread may call this."""
         with self._lock:
             self.stopped.set()
             for cut in self._cuts:
@@ -138,7 +137,7 @@ class Control:
             raise Stopped("it was stopped")
 
     def hold(self, cut: Callable[[], None]) -> None:
-        """`abort` calls it, until it is released."""
+        """Register a function that `abort` calls, until `release`."""
         with self._lock:
             self.check()
             self._cuts.add(cut)

@@ -1,4 +1,4 @@
-"""The three ways of a transfer, each as a sorted list of entries and a `Move` for one of them."""
+"""The three directions of a transfer. Each lists its entries in sorted order and opens a `FileCopy` for each."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from node.transfer.partition import Entry
 from node.transfer.rpc_client import ArtifactSource, Line
 from protocol.errors import Code, code_of
 
-ASKED_MAX = 32  # so few files are asked for one by one: the list of their prefix may have millions
+ASKED_MAX = 32  # up to this many files are checked one by one, because their prefix may list millions
 
 
 class Way(ABC):
-    """Raises Refusal and BucketError where nothing at all can be moved."""
+    """A source and a destination. Raises TransferError and BucketError if nothing at all can be copied."""
 
     view = ""  # equal on nodes that share the work
     may_replace = True
@@ -37,7 +37,7 @@ class Way(ABC):
         self._only_below = tuple(name for name in order.only if name.endswith("/"))
 
     def entries(self) -> Iterator[Entry]:
-        """Of the source. A folder that cannot be read may have anything in it, so it matches."""
+        """Yield the selected source entries. An unreadable directory always matches, since it may contain anything."""
         for entry in self._all():
             named = not self._only or entry.name in self._only or entry.name.startswith(self._only_below)
             is_folder = entry.name.endswith("/") and entry.info is None
@@ -46,7 +46,7 @@ class Way(ABC):
                 yield entry
 
     def paired(self) -> Iterator[Entry]:
-        """The same, with what a list of the destination says of each."""
+        """Yield the same entries, each with its object from a listing of the destination."""
         return self.entries()
 
     @abstractmethod
@@ -54,10 +54,10 @@ class Way(ABC):
 
     @abstractmethod
     def open(self, entry: Entry) -> Move | None:
-        """None of a dry run, where nothing is in the file's place."""
+        """Open the copy of one entry. Returns None in a dry run if the destination's directory does not exist."""
 
     def settle(self) -> None:  # noqa: B027 - only downloads have anything to do
-        """What was moved survives a power cut."""
+        """Make the copied files durable."""
 
 
 class FromFolder(Way):
@@ -79,14 +79,14 @@ class FromFolder(Way):
         entries, folder = self.entries(), self.bucket.location.folder
         first = list(islice(entries, ASKED_MAX + 1))
         objects, listed, there = self.bucket.objects(folder), False, None
-        with suppress(BucketDeniedError):  # who may only write
+        with suppress(BucketDeniedError):  # write-only credentials cannot list
             if len(first) > ASKED_MAX:
                 there, listed = next(objects, None), True
         for entry in chain(first, entries):
             key = folder + entry.name
             while there is not None and there.key < key:
                 previous, there = there, next(objects, None)
-                if there is not None and there.key < previous.key:  # S3's directory buckets list in no order
+                if there is not None and there.key < previous.key:  # S3 directory buckets list in no order
                     there, listed = None, False
             yield entry._replace(info=there if there and there.key == key else None, listed=listed)
 
@@ -136,11 +136,11 @@ class ToFolder(Way):
         self.view = upload_dir.view_of(self._root)
 
     def _one_object(self) -> Info | None:
-        """What the address names, unless it is a prefix. An empty object of its name only marks a folder."""
+        """Return the object that the URL names, or None for a prefix. An empty object may be a directory marker."""
         location, denied = self.bucket.location, None
         try:
             one = self.bucket.stat(location.prefix) if location.prefix != location.folder else None
-        except BucketDeniedError as error:  # who may read only below it
+        except BucketDeniedError as error:  # the credentials may cover only the keys under the prefix
             one, denied = None, error
         if one is not None and one.size:
             return one
@@ -157,7 +157,7 @@ class ToFolder(Way):
             return
         folder = self.bucket.location.folder
         for info in self.bucket.objects(folder):
-            if info.size or not info.key.endswith("/"):  # else it only marks a folder
+            if info.size or not info.key.endswith("/"):  # skip directory markers
                 name = info.key.removeprefix(folder) or "/"
                 yield Entry(name, info.size, info, problem=self._problem(info, name))
 
@@ -179,7 +179,7 @@ class ToFolder(Way):
         if not self.order.dry:
             descriptor = os.open(self._root, os.O_RDONLY)
             try:
-                sync_all(descriptor)  # of names; the bytes of each file were synced before it got one
+                sync_all(descriptor)  # syncs the names; each file's content was synced before it was linked
             finally:
                 os.close(descriptor)
 

@@ -1,6 +1,6 @@
-"""A folder that is written. A key is a stranger's word: no name leaves the folder, and no link in it is followed.
+"""Writes downloads to a directory. Keys are untrusted: no path escapes the directory, and no symlink is followed.
 
-A file gets its name when it is whole, verified and on the disk. What had that name is kept as `NAME~TIME`.
+A file is renamed into place once it is complete, verified and synced. A replaced file is kept as `NAME~TIME`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NAME_BYTES_MAX = 255
 
 
 def problem_of(name: str) -> str:
-    """Why this cannot be a path below a folder; "" if it can."""
+    """Return why a key cannot be a path under the directory, or "" if it can."""
     words = name.split("/")
     if {"", ".", ".."} & set(words) or "\0" in name:
         return "its name is no path inside a folder"
@@ -38,13 +38,15 @@ def problem_of(name: str) -> str:
 
 
 def stamp_ns(info: Info) -> int:
-    """The mtime of a download: the object's, with microseconds that follow from its ETag. So a file whose size and
-    mtime fit has come from this very object and has not been written since."""
+    """Return the mtime for a download: the object's, with microseconds derived from its ETag.
+
+    A file with matching size and mtime was therefore downloaded from this object and not modified since.
+    """
     return info.modified * 10**9 + (1 + zlib.crc32(info.etag.encode()) % 999_999) * 1000
 
 
 class Spot:
-    """Where one file lands: its open folder, and its name there. Close it. Raises Refusal, OSError."""
+    """The open parent directory and the name of one download. Close it after use. Raises TransferError and OSError."""
 
     def __init__(self, root: str, name: str, access: Access, make: bool) -> None:
         self.path = f"{root}/{name}"
@@ -74,12 +76,12 @@ class Spot:
             return None
 
     def opened(self) -> int:
-        """What has its name now, for reading."""
+        """Open the existing file at this path for reading."""
         return os.open(self.name, READING, dir_fd=self.folder)
 
     def require_space(self, size: int) -> None:
         access, disk = self._access, os.fstatvfs(self.folder)
-        if not disk.f_blocks:  # a file system that does not say
+        if not disk.f_blocks:  # the file system does not report its size
             return
         left = disk.f_bavail * disk.f_frsize - size
         used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + size
@@ -88,7 +90,7 @@ class Spot:
             raise Refusal(f"{self.path} does not fit on its disk without using the reserved space", Code.DISK_FULL)
 
     def temp_file(self) -> tuple[int, str]:
-        """An empty file, and its name. Where the file system can, it has none, and so no death leaves it behind."""
+        """Create a temp file and return its descriptor and name. The name is "" with O_TMPFILE, which leaks nothing."""
         if hasattr(os, "O_TMPFILE"):
             with suppress(OSError):
                 return os.open(".", os.O_RDWR | os.O_TMPFILE, 0o666, dir_fd=self.folder), ""
@@ -96,13 +98,13 @@ class Spot:
         return os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=self.folder), name
 
     def publish(self, descriptor: int, folder: int, temp_file: str, info: Info, overwrite: bool) -> str:
-        """Give a whole file its name. Returns the path at which what had that name is kept, if anything is."""
+        """Move a complete file into place. Return the path where the replaced file is kept, or ""."""
         if is_database_in_use(descriptor, self.path) and not self._logs_are_downloads():
             raise Refusal(f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE)
         os.utime(descriptor, ns=(time.time_ns(), stamp_ns(info)))
         os.fsync(descriptor)
         source = temp_file or f"/proc/self/fd/{descriptor}"
-        with suppress(OSError):  # the name is taken, or the file system has no links
+        with suppress(OSError):  # the name exists, or the file system has no hard links
             os.link(source, self.name, src_dir_fd=folder, dst_dir_fd=self.folder)
             if temp_file:
                 os.unlink(temp_file, dir_fd=folder)
@@ -126,7 +128,9 @@ class Spot:
         return True
 
     def _may_go(self, new: int, overwrite: bool) -> bool:
-        """Whether what has the name need not be kept. Bytes decide: not every file system keeps our mtime."""
+        """Return whether the existing file may be discarded. Compares content, since some file systems round the
+        mtime.
+        """
         with suppress(OSError), open(self.opened(), "rb") as old:
             if is_database_in_use(old.fileno(), self.path):
                 raise Refusal(f"{self.path} is a database in use; its log would damage the download", Code.FILE_IN_USE)

@@ -1,4 +1,4 @@
-"""What a dry run says beyond its counts: how long it would take, what it would cost, and who would do it for less."""
+"""Estimates the duration and cost of a dry run's transfer, and finds a node that would be cheaper."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from node.transfer.jobs import Order, State
 from node.transfer.runner import FILES_A_STREAM
 from protocol.placement.prices import cost
 
-ASSUMED_RATE = 125_000_000  # 1 Gbit/s, of a node that has no limit
-REQUEST_SECONDS = 0.05  # assumed for one small object
+ASSUMED_RATE = 125_000_000  # 1 Gbit/s, for a node without a rate limit
+REQUEST_SECONDS = 0.05  # assumed latency per small object
 
 
 def estimate(order: Order, states: Mapping[str, State], facts: Head) -> dict[str, Any]:
-    """`facts` are the agent's, if there is one."""
+    """Return the estimate. `facts` has the agent's rates and prices, and is empty without an agent."""
     rows: list[dict[str, Any]] = []
     for node, state in sorted(states.items()):
         known = facts.get("nodes", {}).get(node, {})
@@ -38,7 +38,7 @@ def estimate(order: Order, states: Mapping[str, State], facts: Head) -> dict[str
 
 
 def _cheaper(order: Order, states: Mapping[str, State], facts: Head, size_bytes: int, total: float) -> Head | None:
-    """Among the nodes that could do all of it from what they have."""
+    """Return the cheapest node that could do the whole transfer from its own data, if it saves money."""
     nodes, able = facts["nodes"], set(states)
     if len({state.view for state in states.values() if state.view}) > 1:
         return None

@@ -1,4 +1,4 @@
-"""One file on its way up or down. Both ways have the steps of an upload in parts, so that both are shared alike."""
+"""Uploads or downloads one file. Both follow the steps of a multipart upload, so nodes can share either."""
 
 from __future__ import annotations
 
@@ -30,32 +30,32 @@ class Opened(Source, Protocol):
 
 
 class Move(Protocol):
-    """Raises BucketError, Refusal, OSError. `send` is for many threads."""
+    """The copy of one file. `send` is thread-safe. Methods raise BucketError, TransferError and OSError."""
 
     size: int
-    replaces: bool  # something else has its name
-    kept: str  # where that lies now
+    replaces: bool  # the destination has other content under this name
+    kept: str  # the path where the replaced file is kept
 
     def is_there(self) -> bool:
-        """Whether the destination has these bytes; asked before anything else."""
+        """Return whether the destination already has this content. Call it first."""
         ...
 
     def whole(self) -> None:
-        """All at once, where there are no parts."""
+        """Copy a small file in one request."""
         ...
 
     def find(self) -> bool:
-        """Whether somebody has begun it."""
+        """Return whether any node has begun the multipart copy."""
         ...
 
     def has_ended(self) -> bool:
-        """After `find`: whether it is not found because somebody has completed it."""
+        """After `find` returned False, return whether another node has completed the copy."""
         ...
 
     def begin(self) -> None: ...
 
     def look(self) -> None:
-        """Learn what others have sent. Raises Missing when it has been ended."""
+        """Refresh the list of finished parts. Raises ObjectMissingError if the copy was completed or aborted."""
         ...
 
     def lacking(self) -> list[int]: ...
@@ -77,7 +77,7 @@ class Up:
 
     def is_there(self) -> bool:
         if not self._known:
-            with suppress(BucketDeniedError):  # who may only write
+            with suppress(BucketDeniedError):  # write-only credentials cannot stat
                 self._there = self._bucket.stat(self._key)
         self._known = False
         if self._there is not None and is_same(self._bucket, self._there, self._source, self._source.version):
@@ -95,7 +95,7 @@ class Up:
         try:
             upload(self._bucket, self._key, self._source, self._source.version, self._there)
         except Conflict:
-            if not self.is_there():  # else it has come after the list was made, from a node with the same file
+            if not self.is_there():  # otherwise a node with the same file uploaded it after the listing
                 raise
 
     def find(self) -> bool:
@@ -125,8 +125,11 @@ class Up:
 
 
 class Down:
-    """The parts of a large file are written into one file in a folder of its own, beside a note of each that is on the
-    disk, which holds its MD5. That file's name is the object's label and a random word, the upload's id so to speak."""
+    """Downloads one object. The parts of a large one are written to a single file in a temporary directory.
+
+    That file's name is a hash of the object's size and ETag plus a random suffix, and acts as the upload ID. Each
+    synced part has an empty marker file, whose name contains the part's MD5.
+    """
 
     def __init__(self, bucket: Bucket, info: Info, spot: Spot, overwrite: bool) -> None:
         self._bucket, self._info, self._spot, self._overwrite = bucket, info, spot, overwrite
@@ -181,7 +184,7 @@ class Down:
         return status is not None and (status.st_size, status.st_mtime_ns) == (self.size, stamp_ns(self._info))
 
     def begin(self) -> None:
-        self._drop()  # what was fetched of an earlier object
+        self._drop()  # discard the parts of an earlier object
         self._spot.require_space(self.size)
         with suppress(FileExistsError):
             os.mkdir(self._partial, dir_fd=self._spot.folder)
@@ -229,7 +232,7 @@ class Down:
         self._spot.close()
 
     def _fetch(self, descriptor: int, first: int, size: int) -> bytes:
-        """Its MD5."""
+        """Download a byte range and return its MD5."""
         at, hasher = first, hashlib.md5(usedforsecurity=False)
 
         def write(piece: memoryview) -> None:
@@ -243,9 +246,10 @@ class Down:
         return hasher.digest()
 
     def _verify(self, file: FileSource) -> None:
-        """Where the object says what its bytes are: not where another tool has cut it into parts of its own sizes."""
+        """Check the file against the object's MD5. This is impossible if another tool chose the part sizes."""
         there = self._described()
-        cut_by_us = VERSION in there.metadata and there.md5.endswith(f"-{len(self._ranges)}")  # a copy is cut anew
+        # a server-side copy changes the parts
+        cut_by_us = VERSION in there.metadata and there.md5.endswith(f"-{len(self._ranges)}")
         telling = there.md5 and ("-" not in there.md5 or cut_by_us)
         if file.size != self.size or (telling and not has_md5(file, there.md5)):
             self._drop()

@@ -1,10 +1,10 @@
-"""Orders and states as replicated records without bytes. Each node has a few places for orders, used in turn.
+"""Stores transfer jobs and worker states as control records. Each node reuses a few job slots in turn.
 
-    spore/transfer-orders/ASKER/N          the order; written by the asker, ended by whoever has watched its end
-    spore/transfer-states/ASKER/N/NODE     how that node stands
-    spore/transfer-pages/…/K               what of either did not fit into its record: names to try again, failures
+    spore/transfer-orders/ASKER/N          the job; written by the requester, ended by any node that sees it finish
+    spore/transfer-states/ASKER/N/NODE     that node's state
+    spore/transfer-pages/…/K               overflow of either record: names to retry, or failures
 
-The text is JSON, deflated. Its record says how many pages follow and their checksum, for they may arrive later.
+The content is compressed JSON. The first record has the page count and a checksum, because pages may arrive later.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 ORDERS, STATES, PAGES = (f"{RESERVED_KIND}/transfer-{word}" for word in ("orders", "states", "pages"))
-PLACES = 8  # of one node: transfers that it has ordered and that run at once
-ORDERS_MAX = 10_000  # of a fleet
-PAGE_CHARACTERS = 1900  # the meta of a record has 2,048 bytes
-PAGES_MAX = 64  # some 5,000 failures; every node gets them
+PLACES = 8  # concurrent jobs that one node can submit
+ORDERS_MAX = 10_000  # per cluster
+PAGE_CHARACTERS = 1900  # a record's metadata is limited to 2,048 bytes
+PAGES_MAX = 64  # about 5,000 failures; every node stores them
 TEXT_BYTES_MAX = 32 << 20
 
 
@@ -39,7 +39,7 @@ def pages_of(content: Any) -> list[str]:
 
 
 async def write(context: AgentContext, name: str, pages: list[str]) -> None:
-    """Raises ApiError."""
+    """Write a record and its overflow pages. Raises ApiError."""
     head = (("text", pages[0]), ("pages", len(pages)), ("sum", _sum(pages)))
     metas = {**{_page(name, at): (("text", page),) for at, page in enumerate(pages) if at}, name: head}
     answers = await asyncio.gather(
@@ -50,7 +50,7 @@ async def write(context: AgentContext, name: str, pages: list[str]) -> None:
 
 
 def read(context: AgentContext, name: str) -> Any:
-    """None where there is none, or not all of it has come."""
+    """Return a record's content, or None if it is missing or not all pages have arrived."""
     head = _meta(context.manifest.versions(name))
     count = head.get("pages")
     if not isinstance(count, int) or count > PAGES_MAX:

@@ -1,6 +1,6 @@
-"""What follows from everybody's words: who shares a node's work, whether all have come so far, and how it has ended.
+"""Derives a job's status from all worker states: who shares the work, which phase is reached, and the result.
 
-Workers and the command reckon this alike, each from its own agent's records and members. Nothing here does anything.
+These are pure functions. Workers and the command each apply them to their own agent's records and membership.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from node.mirror.endpoint.channel import Head
 from node.transfer.jobs import CLOSED, EVERYTHING, FAILED, MOVING, OVER, SENT, SHARED, STOPPED, Failure, Order, State
 from protocol.errors import Code, Reason
 
-ANSWER_SECONDS = 20.0  # for a node that is alive to say anything; one of an older release never does
-RETURN_SECONDS = 30.0  # for the only node that sees a folder to come back
+ANSWER_SECONDS = 20.0  # for a live node to publish its first state; an older release never does
+RETURN_SECONDS = 30.0  # for the only node that sees a directory to come back
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """Of one transfer, at one moment."""
+    """A snapshot of one transfer job."""
 
     order: Order
     states: Mapping[str, State]
@@ -40,46 +40,45 @@ class Standing:
         return sorted({state.view for state in self.states.values() if state.view})
 
     def is_one_folder(self) -> bool:
-        """Whether all nodes are taken to see the same, those too that have not said what they see."""
+        """Return whether all nodes are assumed to see the same directory, including those that have not reported."""
         seen = [state.view for state in self.states.values() if state.view]
         return len(set(seen)) == 1 and (len(seen) > 1 or len(self.order.nodes) == 1 or seen[0].startswith(SHARED))
 
     def by_name(self, view: str) -> bool:
-        """Once any two have seen different lists."""
+        """Return whether the group partitions by name hash, as it does once two listings have differed."""
         states = [state for state in self.states.values() if state.view == view]
         return any(state.by_name for state in states)
 
     def all_have(self, own: State, *phases: str) -> bool:
-        """Whether the whole team goes by the same plan as this node, and is in one of these phases."""
+        """Return whether the whole worker group uses this node's plan and is in one of these phases."""
         states = [self.states.get(node, State()) for node in own.team]
         return all((state.team, state.by_name) == (own.team, own.by_name) and state.phase in phases for state in states)
 
     def last_word(self, view: str) -> State | None:
-        """Of a node that has seen all of its team close, and has their failures."""
+        """Return the state of a node that saw its whole group finish. It has the group's failures."""
         ended = (state for _, state in sorted(self.states.items()) if (state.view, state.phase) == (view, OVER))
         return next(ended, None)
 
     def failures_of(self, own: State) -> list[Failure]:
         assert self.all_have(own, CLOSED)
         found = (failure for node in own.team for failure in self.states[node].failures)
-        return sorted({failure.name or failure: failure for failure in found}.values())  # in a sweep, all meet the same
-
-    # --- for the command ---
+        # a sweep repeats failures on each node
+        return sorted({failure.name or failure: failure for failure in found}.values())
 
     def is_at_work(self) -> bool:
         return any(self.team(view) for view in self.views() if self.last_word(view) is None)
 
     def is_untold(self) -> bool:
-        """Whether the last figures of a node are still on their way."""
+        """Return whether some node's final figures have not arrived yet."""
         return any(self.states[node].phase in (MOVING, SENT) for view in self.views() for node in self.team(view))
 
     def is_awaited(self) -> bool:
-        """Whether a folder is unfinished whose nodes are only away."""
+        """Return whether a directory is unfinished and its nodes have not failed, so they may return."""
         unfinished = {view for view in self.views() if self.last_word(view) is None}
         return any(state.view in unfinished and state.phase != FAILED for state in self.states.values())
 
     def absent(self) -> dict[str, Reason]:
-        """The nodes that have not seen their part to its end, and why."""
+        """Return the nodes that did not finish their share, with the reason."""
         found = {}
         for node in self.order.nodes:
             state = self.states.get(node)
@@ -95,7 +94,9 @@ class Standing:
         return found
 
     def failures(self) -> list[Failure]:
-        """When nobody is at work any more. An absent node's part counts as done only if others see its folder."""
+        """Return the failures after all work has stopped. An absent node's share is done only if others see its
+        directory.
+        """
         last = {view: state for view in self.views() if (state := self.last_word(view))}
         found = [failure for state in last.values() for failure in state.failures]
         one_for_all = bool(last) and self.is_one_folder()

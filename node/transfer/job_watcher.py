@@ -1,4 +1,4 @@
-"""The agent's ear for transfers. Until an order comes, nothing else of them is loaded."""
+"""Polls the manifest for new transfer jobs. The transfer code is imported when the first job arrives."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
     from node.transfer.supervisor import JobSupervisor
 
-LOOK_SECONDS = 0.5  # whether anything was committed; only then are the orders read
+LOOK_SECONDS = 0.5  # between checks for new commits; jobs are read only after a commit
 
 
 class JobWatcher:
-    """Of one agent; on its event loop."""
+    """Runs on the agent's event loop."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
-        self._heard: dict[str, int] = {}  # the stamp of each order's record
+        self._heard: dict[str, int] = {}  # the newest timestamp seen of each job record
 
     @cached_property
     def _shifts(self) -> JobSupervisor:

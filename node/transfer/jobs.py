@@ -1,4 +1,4 @@
-"""What is asked of a transfer, and what each node says of its part. All of it travels as JSON."""
+"""A transfer job and each worker's state. Both are replicated as JSON, so their field names are a wire format."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from typing import Any, NamedTuple, Self
 from node.objectstore.locations import is_url
 from protocol.errors import Code, SporeError
 
-NODE_MARK = "{node}"  # in either address: the name of the node that does the work
-EVERYTHING = ""  # as the name of a failure: whatever was not reached
+NODE_MARK = "{node}"  # in either address, replaced by the name of the worker's node
+EVERYTHING = ""  # the name of a failure that covers all files not yet processed
 STOPPED = "it was stopped"
-STREAMS_MAX = 32  # with four small files for each, 160 threads
-SHARED = "shared"  # how the view of a folder begins that other nodes are taken to see, too
-FAILURES_MAX = 100_000  # that are kept by name: 20 MB
+STREAMS_MAX = 32  # with four small files per stream, 160 threads
+SHARED = "shared"  # prefix of a view that other nodes are assumed to see too
+FAILURES_MAX = 100_000  # failures kept by name: 20 MB
 
-# The phases of a node. After `sent` it closes the large objects that it began; `over` speaks for its whole team.
+# A worker's phases. After `sent`, it completes the multipart objects that it began. `over` applies to its whole group.
 JOINED, READY, MOVING, SENT, CLOSED, OVER, FAILED = "joined", "ready", "moving", "sent", "closed", "over", "failed"
 
 
 class Refusal(SporeError):
-    """A file, or the whole transfer, cannot be moved; the sentence says why."""
+    """A file, or the whole transfer, cannot be copied."""
 
     def __init__(self, message: str, code: Code = Code.INVALID_REQUEST) -> None:
         super().__init__(message)
@@ -29,13 +29,13 @@ class Refusal(SporeError):
 
 
 class Failure(NamedTuple):
-    name: str  # below source and destination
+    name: str  # relative to source and destination
     error: str
     node: str = ""
 
 
 class Chunk(NamedTuple):
-    """What one node has moved in one go."""
+    """The totals of one node's pass."""
 
     start_ms: int
     end_ms: int
@@ -49,20 +49,20 @@ class Chunk(NamedTuple):
 class Order:
     source: str
     destination: str
-    artifacts: bool = False  # the source is a glob of their names
-    nodes: tuple[str, ...] = ()  # none: the user's own process
+    artifacts: bool = False  # the source is a glob of artifact names
+    nodes: tuple[str, ...] = ()  # empty runs the job in the user's process
     match: str = ""
-    only: tuple[str, ...] = ()  # of `--retry`
+    only: tuple[str, ...] = ()  # the names for `--retry`
     dry: bool = False
     overwrite: bool = False
-    shared: bool = False  # the user says that all nodes see one folder
+    shared: bool = False  # the user asserts that all nodes see the same directory
     streams: int = 8
     patience_seconds: float = 60.0
-    limit: int = 0  # bytes a second that each node sends; 0: as its agent says
-    rates: tuple[int, ...] = ()  # of the nodes, in bytes a second, by which they share; 0: no limit
-    run: str = ""  # tells this order from an earlier one in its place
+    limit: int = 0  # upload bytes per second per node; 0 uses the agent's limit
+    rates: tuple[int, ...] = ()  # each node's bytes per second, which weight the partition; 0 is unlimited
+    run: str = ""  # distinguishes this job from earlier ones in the same slot
     who: str = ""
-    at: int = 0  # seconds since 1970
+    at: int = 0  # Unix time
     ended: bool = False
 
     @property
@@ -91,7 +91,7 @@ class Order:
 
     @classmethod
     def read(cls, said: Any) -> Self:
-        """Raises ValueError. A field of a later release is refused: without it another thing would be done."""
+        """Parse a job. Raises ValueError, also for an unknown field: ignoring it could change what the job does."""
         blank = cls("", "")
         try:
             given: Any = {name: tuple(value) if isinstance(value, list) else value for name, value in said.items()}
@@ -107,32 +107,32 @@ class Order:
 
 @dataclass(slots=True)
 class State:
-    """Of one node."""
+    """The progress of one worker."""
 
     run: str = ""
     phase: str = JOINED
-    view: str = ""  # of the folder: nodes with the same view share the work
-    team: list[str] = field(default_factory=list)  # among whom it is shared, as this node goes by it
-    by_name: bool = False  # see `shares`
-    listing: str = ""  # a hash of all names and sizes, once they have been gone through
-    files: int = 0  # of the whole source, so far as it is counted
+    view: str = ""  # identifies the directory; nodes with the same view share the work
+    team: list[str] = field(default_factory=list)  # the worker group that this node partitions among
+    by_name: bool = False  # see `partition`
+    listing: str = ""  # a hash of all names and sizes, set when the listing is complete
+    files: int = 0  # in the whole source, once counted
     size_bytes: int = 0
     counted: bool = False
-    done_bytes: int = 0  # of its share under this team: moved, there already, or failed
-    flying_bytes: int = 0  # that have left or come of unfinished requests
-    chunks: list[Chunk] = field(default_factory=list)  # of a dry run: what it would move
+    done_bytes: int = 0  # of its share in this group: copied, already present, or failed
+    flying_bytes: int = 0  # transferred by unfinished requests
+    chunks: list[Chunk] = field(default_factory=list)  # in a dry run, what would be copied
     failed: int = 0
-    failures: list[Failure] = field(default_factory=list)  # once it is closed
-    kept: list[str] = field(default_factory=list)  # the first of the files that were set aside
-    holders: list[str] | None = None  # nodes that hold all artifacts
-    trouble: str = ""  # why it waits, or why it has failed
+    failures: list[Failure] = field(default_factory=list)  # set in the phase `closed`
+    kept: list[str] = field(default_factory=list)  # the first few replaced files that were kept
+    holders: list[str] | None = None  # nodes that hold all the artifacts
+    trouble: str = ""  # why the worker is waiting or has failed
 
     def plain(self) -> dict[str, Any]:
         return {each.name: getattr(self, each.name) for each in fields(self)}
 
     @classmethod
     def read(cls, said: Any) -> Self:
-        """Raises ValueError."""
+        """Parse a state, ignoring unknown fields. Raises ValueError."""
         try:
             state = cls(**{each.name: said[each.name] for each in fields(cls) if each.name in said})
             state.chunks = [Chunk(*map(int, chunk[: len(Chunk._fields)])) for chunk in state.chunks]

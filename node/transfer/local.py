@@ -1,4 +1,4 @@
-"""A transfer in this process, with this user's rights and credentials; and what a worker begins with, too."""
+"""Runs a transfer in this process, with the user's permissions and credentials. Workers reuse `prepared`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from node.transfer.runner import PROBLEMS, Pass
 def prepared(
     order: Order, node: str, location: Location, access: Access, line: Line | None, anonymous: bool = False
 ) -> Iterator[Way]:
-    """With a line, what is sent counts against the budgets of its agent. Raises what is in `PROBLEMS`."""
+    """Open the bucket and yield the direction. With an RPC client, the agent's rate limits apply. Raises `PROBLEMS`."""
     with ExitStack() as stack:
         paces: list[Callable[[int], int]] = []
         if order.limit:
@@ -40,7 +40,7 @@ def prepared(
 
 
 def _through_all(paces: list[Callable[[int], int]], size: int) -> int:
-    """What the first allows is asked of the others until they have allowed all of it."""
+    """Apply several rate limiters: the first chooses the size, and the others must each grant all of it."""
     size = paces[0](size) if paces else size
     for other in paces[1:]:
         left = size
@@ -50,7 +50,7 @@ def _through_all(paces: list[Callable[[int], int]], size: int) -> int:
 
 
 def run(way: Way, node: str, state: State) -> Exception | None:
-    """`state` follows it, and has all failures afterwards. Returns what ended it early, if anything did."""
+    """Run one pass, recording progress and failures in `state`. Return the error that aborted it, if any."""
     state.view, state.team, state.phase = way.view, [node], MOVING
     work = Pass(way, Shares([node], {}, by_name=False), node, state)
     try:
@@ -65,7 +65,7 @@ def run(way: Way, node: str, state: State) -> Exception | None:
 
 
 def download(location: Location, folder: Path, overwrite: bool = False) -> list[Failure]:
-    """Bring what lies at an address into a folder, unless it is there already; what could not be brought."""
+    """Download a URL into a directory, skipping files that are already there. Return the failures."""
     order, state = Order(str(location), os.path.join(folder.absolute(), ""), overwrite=overwrite), State()
     try:
         with prepared(order, "", location, of_this_login(), None) as way:

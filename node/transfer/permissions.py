@@ -1,6 +1,6 @@
-"""Which buckets a node uses, with its own credentials, at the word of another. Only its own hosts file decides.
+"""Decides, from this node's own hosts file, which buckets it may access with its credentials for another node.
 
-Neither credentials nor endpoints travel: an endpoint of the asker's choice would be handed this node's tokens.
+A job carries neither credentials nor endpoints: an endpoint chosen by the requester would receive this node's tokens.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from protocol.fleet import Routing
 
 
 def allowed(routing: Routing, url: str, writes: bool) -> Location:
-    """The address, with the settings that the hosts file has for its bucket. Raises Refusal, ValueError.
+    """Return the location with its settings from the hosts file. Raises TransferError and ValueError.
 
-    Buckets in `allowed_paths` are as folders there. Those of `allowed_external_storage` may be read.
+    Buckets in `allowed_paths` follow the same rules as directories. Those in `allowed_external_storage` are readable.
     """
     wanted = read_location(url)
     rights = [(storage, False) for storage, _ in configured_buckets(routing)]

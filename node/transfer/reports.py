@@ -1,4 +1,4 @@
-"""The report of a transfer, in the fields of OSMO Data Express's `result_all.json`; and its failures, read again."""
+"""Writes transfer reports in the format of OSMO Data Express's `result_all.json`, and reads them for `--retry`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Report = dict[str, Any]
 
 
 def report_of(order: Order, states: Mapping[str, State], failures: Sequence[Failure]) -> Report:
-    """A chunk is what one node has moved in one go. The fields after `benchmark_results` are spore's own."""
+    """Build the report. A chunk is one node's pass. The fields after `benchmark_results` are spore's own."""
     chunks = sorted((chunk, node) for node, state in states.items() for chunk in state.chunks)
     moved = [(chunk, node) for chunk, node in chunks if chunk.size_bytes or chunk.files]
     size_bytes = sum(chunk.size_bytes for chunk, _ in chunks)
@@ -37,7 +37,7 @@ def report_of(order: Order, states: Mapping[str, State], failures: Sequence[Fail
 
 
 def totals(states: Mapping[str, State]) -> tuple[int, int] | None:
-    """Files and bytes of the source, of each folder once; None until all have been counted."""
+    """Return the source's files and bytes, counting each directory once, or None until all are counted."""
     fullest_last = sorted(states.values(), key=lambda state: state.files)
     counted = {state.view: (state.files, state.size_bytes) for state in fullest_last if state.counted}
     if not counted or any(state.view and state.view not in counted for state in states.values()):
@@ -55,7 +55,8 @@ def _result(number: int, chunk: Chunk, node: str) -> Report:
         "start_time_ms": chunk.start_ms,
         "end_time_ms": chunk.end_ms,
         "duration_ms": duration_ms,
-        "average_mbps": chunk.size_bytes * 8000 // (duration_ms << 20),  # of 2^20 bits, as in OSMO's own example
+        # in units of 2^20 bits, as in OSMO's own example
+        "average_mbps": chunk.size_bytes * 8000 // (duration_ms << 20),
         "total_bytes_transferred": chunk.size_bytes,
         "total_number_of_files": chunk.files,
         "chunk_number": number,
@@ -64,9 +65,9 @@ def _result(number: int, chunk: Chunk, node: str) -> Report:
 
 
 def order_to_retry(content: bytes, origin: str) -> Order | None:
-    """None when nothing has failed. Raises Refusal."""
+    """Return a job for the failures in a report, or None if there are none. Raises TransferError."""
     try:
-        report = json.loads(content)  # which knows of byte order marks
+        report = json.loads(content)  # handles byte order marks
         names = sorted({failure["name"] for failure in report["failures"]})
         places = {"source": report["source"], "destination": report["destination"]}
         order = Order.read({**report["order"], **places, "only": [] if EVERYTHING in names else names})

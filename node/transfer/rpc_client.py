@@ -1,4 +1,4 @@
-"""A transfer's connection to the agent of its machine: for the egress budget, for artifacts, and for the records."""
+"""A transfer's RPC connection to the local agent, for rate limits, artifacts and job records."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.mirror.endpoint.channel import Broken, Channel, Head
 
-UNLIMITED_SECONDS = 1.0  # for which "no limit" holds, so that `spore limit` is felt soon
-AGAIN_SECONDS = 0.5  # between looks for an agent that has gone
+UNLIMITED_SECONDS = 1.0  # how long "no limit" is cached, so that `spore limit` takes effect soon
+AGAIN_SECONDS = 0.5  # between attempts to reconnect to the agent
 
 
 class Line:
-    """For many threads, one at a time. Raises CommandError when it is made, then Refused and Broken."""
+    """A thread-safe connection. Connecting raises CommandError; calls raise EndpointError and ChannelBrokenError."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -41,7 +41,7 @@ class Line:
             return self._channel.receive()
 
     def artifacts(self, glob: str) -> Iterator[list[Any]]:
-        """Of each: the name of its object, size, digest, the name of its record, and its holders."""
+        """Yield the object name, size, digest, record name and holders of each matching artifact."""
         with closing(another(self.directory)) as line:
             while page := line.ask("artifacts", glob=glob)["page"]:
                 yield from page
@@ -55,7 +55,7 @@ def another(directory: Path) -> Line:
 
 
 class Pace:
-    """The node's egress budget as a `Control` takes it. While the agent is away, its last rate is kept."""
+    """Applies the node's egress limit to a `RequestControl`. While the agent is down, the last known rate applies."""
 
     def __init__(self, directory: Path, url: str) -> None:
         self._directory, self._url = directory, url
@@ -95,7 +95,7 @@ class Pace:
 
 
 class ArtifactSource:
-    """The bytes of an artifact, which the agent reads, checks, and fetches first if it has to."""
+    """Reads an artifact through the agent, which verifies it and fetches it first if necessary."""
 
     def __init__(self, directory: Path, record: str, digest: str, size: int) -> None:
         self._directory, self._record = directory, record
@@ -115,7 +115,7 @@ class ArtifactSource:
         return filled
 
     def check(self) -> None:
-        """The agent has checked each piece."""
+        """Do nothing: the agent has verified each piece."""
 
     def close(self) -> None:
         if self._line is not None:

@@ -1,7 +1,7 @@
-"""One node's way through the list: of its share, what is there already stays, and the rest is moved.
+"""One worker's pass over the listing: copies the files of its share that are not yet at the destination.
 
-A large file that several nodes share is begun by the owner of its first part, and ended by whoever finds no part
-lacking. When all have sent, that owner `close`s it: so it ends whole or as a failure, whatever became of the others.
+When nodes share a large file, the owner of the first part begins it, and any node that finds no part missing completes
+it. After all have sent, that owner retries it in `close`, so it ends complete or as a failure even if the others died.
 """
 
 from __future__ import annotations
@@ -21,28 +21,30 @@ from node.transfer.file_copy import Move
 from node.transfer.jobs import FAILURES_MAX, Chunk, Failure, Refusal, State, the_rest
 from node.transfer.partition import Entry, Shares
 
-FILES_A_STREAM = 4  # small files wait for answers, not for the link
-SILENCES_MAX, DENIALS_MAX = 3, 200  # in a row, after which the next million would fare no better
-KEPT_MAX = 10  # set-aside files that are named
-COUNT_SECONDS = 2.0  # a pass that takes longer gets a total, which costs a second list
-LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.05, 2.0  # whether another node has begun an object
+FILES_A_STREAM = 4  # small files are bound by latency, not bandwidth
+SILENCES_MAX, DENIALS_MAX = 3, 200  # consecutive errors after which the whole pass is aborted
+KEPT_MAX = 10  # kept files that are reported by name
+COUNT_SECONDS = 2.0  # a longer pass gets a total, at the cost of a second listing
+LOOK_SECONDS_MIN, LOOK_SECONDS_MAX = 0.05, 2.0  # polling for another node to begin an object
 WATCH_SECONDS = 0.2
 PROBLEMS = (BucketError, Refusal, Refused, Broken, OSError)
 
 
 class Pass:
-    """`state` follows it. `may_begin` says whether a node is still to begin what it has to."""
+    """One pass, which reports progress in `state`. `may_begin(node)` says whether that node may still begin its
+    objects.
+    """
 
     def __init__(
         self, way: Way, shares: Shares, node: str, state: State, may_begin: Callable[[str], bool] = bool
     ) -> None:
         self._way, self._shares, self._node, self._state, self._may_begin = way, shares, node, state, may_begin
         self._control, self._streams = way.bucket.control, way.order.streams
-        self.interrupted = threading.Event()  # what is on its way is finished, and nothing more is begun
+        self.interrupted = threading.Event()  # finishes the requests in flight and starts no more
         self._lock = threading.Condition()
         self._flying_bytes = self._silences = self._denials = self._successes = 0
         self._fatal: BaseException | None = None
-        self._open: dict[str, Entry] = {}  # shared files that we began: one for each 64 MiB at most
+        self._open: dict[str, Entry] = {}  # shared files that this node began: at most one per 64 MiB
         self._failures: list[Failure] = []
         self._retries, self._earlier_bytes = self._control.retries, self._wire_bytes()
         self._parts = ThreadPoolExecutor(self._streams, "part")
@@ -50,13 +52,13 @@ class Pass:
         state.chunks = [*(() if way.order.dry else state.chunks), Chunk(_now_ms(), _now_ms())]
 
     def send(self) -> None:
-        """Raises what ends the whole of it."""
+        """Copy this node's share. Raises any error that aborts the whole pass."""
         if not self._state.counted and self._node == min(self._state.team, default=self._node):
             threading.Thread(target=self._count, name="count", daemon=True).start()
         self._perform(self._jobs())
 
     def sweep(self) -> None:
-        """Through the shares of the others, who may not see what this node sees."""
+        """Copy the other nodes' shares too, because their listings may lack files that this node sees."""
         others = (entry for entry in self._way.paired() if self._node not in self._shares.owners(entry))
         self._perform((entry, partial(self._move, entry, [self._node])) for entry in others)
 
@@ -72,8 +74,6 @@ class Pass:
     def end(self) -> None:
         self.interrupted.set()
         self._parts.shutdown(wait=False, cancel_futures=True)
-
-    # --- the list ---
 
     def _jobs(self) -> Iterator[tuple[Entry, Callable[[], None]]]:
         state, files, size_bytes, holders = self._state, 0, 0, None
@@ -93,7 +93,7 @@ class Pass:
         state, files, size_bytes = self._state, 0, 0
         if self.interrupted.wait(COUNT_SECONDS):
             return
-        with suppress(*PROBLEMS):  # which the pass itself meets and tells
+        with suppress(*PROBLEMS):  # the pass itself reports these errors
             for entry in self._way.entries():
                 if state.counted or self.interrupted.is_set():
                     return
@@ -103,7 +103,7 @@ class Pass:
                     state.files, state.size_bytes, state.counted = files, size_bytes, True
 
     def _perform(self, jobs: Iterator[tuple[Entry, Callable[[], None]]]) -> None:
-        """Threads take the jobs in their order. So no two nodes wait for each other to begin an object."""
+        """Run the jobs in threads, in listing order, so that two nodes never wait for each other to begin an object."""
         taking, large = threading.Lock(), threading.Semaphore(self._streams)
 
         def work() -> None:
@@ -134,13 +134,11 @@ class Pass:
         if self._fatal is not None:
             raise self._fatal
 
-    # --- one file ---
-
     def _move(self, entry: Entry, owners: list[str], closes: bool = False) -> None:
         first = owners[0] == self._node
         sizes = dict(enumerate((size for _, size in ranges(entry.size)), 1))
         ours = {number: size for number, size in sizes.items() if owners[(number - 1) % len(owners)] == self._node}
-        left = {} if closes else dict(ours)  # what progress has not been told of
+        left = {} if closes else dict(ours)  # parts not yet counted as progress
         if first and len(ours) < len(sizes) and not self._way.order.dry:
             self._open[entry.name] = entry._replace(listed=False)
         try:
@@ -153,7 +151,7 @@ class Pass:
                     self._carry(entry, move, owners, left, closes)
             self._silences, self._denials, self._successes = 0, 0, self._successes + 1
         except PROBLEMS as problem:
-            # Of a shared file its first owner tries the rest when it closes, and says then what has failed.
+            # For a shared file, the first owner retries the rest in `close` and reports the failure then.
             self._fail(entry, problem, listed=closes or (first and entry.name not in self._open))
         self._note(done_bytes=0 if self.interrupted.is_set() else sum(left.values()))
 
@@ -177,7 +175,7 @@ class Pass:
         self._note(files=first, replaced=first and move.replaces, kept=move.kept)
 
     def _in_parts(self, move: Move, owners: list[str], left: dict[int, int]) -> bool:
-        """Whether it is whole now."""
+        """Copy this node's parts. Return whether the file is now complete."""
         if not self._join(move, owners[0]):
             return move.has_ended()
         sizes = ranges(move.size)
@@ -197,13 +195,15 @@ class Pass:
             if move.lacking():
                 return False
             move.complete()
-        except Missing:  # another node has ended it, or somebody has dropped it
+        except Missing:  # another node has completed or aborted it
             if not move.is_there():
                 raise
         return True
 
     def _join(self, move: Move, first: str) -> bool:
-        """Find it, or begin it if that is ours to do. False when nobody will, or it has ended."""
+        """Find the multipart copy, or begin it as its first owner. Return False if it is complete or nobody will begin
+        it.
+        """
         pause_seconds = LOOK_SECONDS_MIN
         while True:
             expected = self._may_begin(first)
@@ -219,7 +219,7 @@ class Pass:
             pause_seconds = min(LOOK_SECONDS_MAX, pause_seconds * 1.5)
 
     def _all_of(self, works: list[Callable[[], None]]) -> None:
-        """Returns or raises only when none of them runs any more: their file is closed next."""
+        """Run the functions concurrently. Never returns or raises while one runs, because their file is closed next."""
         futures = [self._parts.submit(work) for work in works]
         try:
             for future in futures:
@@ -230,7 +230,7 @@ class Pass:
 
     @contextmanager
     def _flying(self, size: int) -> Iterator[None]:
-        """Bounds what a death sends twice: a part for each stream."""
+        """Limit the bytes in flight to one part per stream, which bounds what a crash sends twice."""
         with self._lock:
             while self._flying_bytes and self._flying_bytes + size > self._streams * PART_BYTES:
                 self._lock.wait()
@@ -242,10 +242,8 @@ class Pass:
                 self._flying_bytes -= size
                 self._lock.notify_all()
 
-    # --- what is told ---
-
     def _watch(self) -> None:
-        """On a slow link a part takes minutes, and progress has to move meanwhile."""
+        """Update the progress during requests, because a part can take minutes on a slow link."""
         self._note()
         unfinished = self._wire_bytes() - self._earlier_bytes - self._state.chunks[-1].size_bytes
         self._state.flying_bytes = max(0, min(unfinished, self._flying_bytes))

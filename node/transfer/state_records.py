@@ -1,4 +1,4 @@
-"""The records in which nodes say how they stand with an order."""
+"""Reads and writes the records that hold each worker's state."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def states_of(context: AgentContext, place: str, order: Order) -> dict[str, Stat
 
 
 async def tell(context: AgentContext, place: str, state: State) -> None:
-    """Where the failures are too many for a record's pages, the rest stands as one."""
+    """Publish this node's state. Failures that do not fit into the record's pages are summarized as one."""
     failures = sorted(state.failures, key=lambda failure: failure.name != EVERYTHING)
     count = len(failures)
     while len(pages := await asyncio.to_thread(job_records.pages_of, state.plain())) > job_records.PAGES_MAX and count:

@@ -1,7 +1,6 @@
-"""An agent starts a worker for each order that names its node, and again if that one dies.
+"""Starts a worker for each job that names this node, and restarts a worker that dies.
 
-The worker is a process of its own, so that no transfer takes the agent's memory, its interpreter or its locks on
-databases.
+A worker is a separate process, so that it shares neither memory, the GIL nor database locks with the agent.
 """
 
 from __future__ import annotations
@@ -26,23 +25,23 @@ from protocol.errors import Code
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-LOOK_SECONDS = 0.25  # whether the worker lives, and still has its rights
-SETTLE_SECONDS = 5.0  # after the agent's start, for it to hear who is alive and what has ended meanwhile
-ORDER_SECONDS_MAX = 30 * 86_400  # a node that returns later than this does not take up an order again
-LIVES_MAX = 3  # of a worker that dies without having moved anything
-WORKERS_MAX = 8  # with 43 threads each, unless more streams are asked for; the systemd unit allows 512
+LOOK_SECONDS = 0.25  # between checks that the worker is alive and its permissions are unchanged
+SETTLE_SECONDS = 5.0  # after startup, to learn which nodes are alive and which jobs have ended
+ORDER_SECONDS_MAX = 30 * 86_400  # a returning node does not resume older jobs
+LIVES_MAX = 3  # consecutive worker crashes without progress
+WORKERS_MAX = 8  # each has 43 threads by default; the systemd unit allows 512
 
 
 class JobSupervisor:
-    """Of one agent; on its event loop."""
+    """Runs on the agent's event loop."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
-        self._runs: dict[str, str] = {}  # by place
+        self._runs: dict[str, str] = {}  # by job slot
         self._workers = 0
 
     def hear(self, place: str, said: Any) -> None:
-        with suppress(ValueError):  # of a later release: the asker is told that this node does not answer
+        with suppress(ValueError):  # a job from a later release: the requester sees that this node does not answer
             order = Order.read(said)
             is_due = not order.ended and time.time() - order.at < ORDER_SECONDS_MAX
             if is_due and order.run != self._runs.get(place) and self._context.node in order.nodes:
@@ -85,7 +84,7 @@ class JobSupervisor:
                 raise Refusal(f"its worker has died {LIVES_MAX} times; see the agent's log", Code.PROGRAM_FAILED)
 
     async def _one_life(self, place: str, order: Order) -> bool:
-        """Whether it has ended by itself. When the hosts file changes its rights, it begins anew with those."""
+        """Run the worker once and return whether it exited normally. Kills it if its permissions change."""
         context, given = self._context, await asyncio.to_thread(self._given, place, order)
         command, fleet = [*python_running("node.transfer.worker"), given], context.fleet
         with subprocess.Popen(command, stdin=subprocess.PIPE, env=context.env) as worker:  # noqa: ASYNC220
@@ -100,7 +99,7 @@ class JobSupervisor:
         return worker.returncode == 0
 
     def _given(self, place: str, order: Order) -> str:
-        """Raises Refusal, ValueError."""
+        """Return the worker's JSON argument. Raises TransferError and ValueError."""
         context = self._context
         routing = context.fleet.routing_for(context.node)
         location = allowed(routing, order.of_node(context.node).url, writes=not order.down)

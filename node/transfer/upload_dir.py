@@ -1,4 +1,4 @@
-"""A folder that is read: its files in the order of a bucket's list, and one of them as a steady source."""
+"""Lists a directory in a bucket's key order, and opens its files as upload sources."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from node.transfer.partition import Entry
 from protocol.errors import Code, code_of
 from storage.mounts import MOUNTS_FILE, network_file_system
 
-PARTIAL = ".spore-part-"  # how the names of unfinished downloads begin
-SORTED_MAX = 200_000  # names of one folder in memory: 20 MB. More are sorted in runs, on the disk
-SETTLE_SECONDS, SETTLE_LOOKS = 0.02, 110  # for the clock of a file system to move on: the coarsest ticks in 2 s
+PARTIAL = ".spore-part-"  # prefix of the names of unfinished downloads
+SORTED_MAX = 200_000  # names of one directory sorted in memory (20 MB); more are merge-sorted on disk
+SETTLE_SECONDS, SETTLE_LOOKS = 0.02, 110  # waiting for the file system's clock to tick, at worst 2 s
 
 
 def walk(root: str, access: Access) -> Iterator[Entry]:
-    """What cannot be read is among them, with its `problem`. Links to files count as those files."""
+    """Yield all files, following symlinks to files. An unreadable path is yielded with its `problem`."""
     narrows, folders = access.narrows_below(root, READ), [("", _names(root))]
     while folders:
         below, names = folders[-1]
@@ -48,7 +48,7 @@ def walk(root: str, access: Access) -> Iterator[Entry]:
 
 
 def entry_of(path: str, name: str) -> Entry | None:
-    """None when it has just gone."""
+    """Return the entry of a file, or None if it was just deleted."""
     try:
         status = os.stat(path)
     except OSError as problem:
@@ -62,7 +62,7 @@ def entry_of(path: str, name: str) -> Entry | None:
 
 
 def _names(folder: str) -> Iterator[str]:
-    """With a slash after those of folders, for `a/b` comes after `a.txt` in a bucket."""
+    """Yield sorted names. Directories get a trailing slash, because a bucket lists `a/b` after `a.txt`."""
     with os.scandir(folder) as found:
         wanted = (each for each in found if not (is_ours(each.name) or each.name.startswith(PARTIAL)))
         yield from in_order(each.name + "/" * each.is_dir(follow_symlinks=False) for each in wanted)
@@ -81,7 +81,7 @@ def in_order(names: Iterable[str]) -> Iterator[str]:
 
 
 class FileSource:
-    """An open file, good for as long as its stat stays. Close it."""
+    """An open file that is valid while its stat is unchanged. Close it after use."""
 
     def __init__(self, descriptor: int, path: str) -> None:
         self._descriptor, self._path = descriptor, path
@@ -93,7 +93,7 @@ class FileSource:
 
     @property
     def version(self) -> str:
-        """Programs can set a file's mtime back, but not its ctime."""
+        """Identify the content by stat. This includes the ctime, which programs cannot set back."""
         return _version(self.status)
 
     def read_into(self, view: memoryview, offset: int) -> int:
@@ -111,7 +111,7 @@ class FileSource:
 
 
 def opened(path: str, access: Access) -> FileSource:
-    """Raises Refusal, OSError. The rights are those of what was opened, wherever a link has led."""
+    """Open a file, checking permissions on the path after symlink resolution. Raises TransferError and OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
     try:
         if access.who and access.right(os.readlink(f"/proc/self/fd/{descriptor}")) < READ:
@@ -137,7 +137,7 @@ def is_database_in_use(descriptor: int, path: str) -> bool:
 
 
 def view_of(path: str) -> str:
-    """Equal on nodes that see the same folder at this path. In doubt it differs, which costs work and loses nothing."""
+    """Identify a directory across nodes. In doubt the views differ, which repeats work but loses nothing."""
     there = next(each for each in (Path(path), *Path(path).parents) if each.exists())
     status, place = there.stat(), ""
     with suppress(OSError, StopIteration):

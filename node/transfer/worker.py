@@ -1,8 +1,8 @@
-"""The process that does one node's part of a transfer. Its agent starts it, and it ends with its agent.
+"""The process that runs one node's share of a transfer. It exits when its agent does.
 
-A team goes through the list once under each plan, which is its live members. A pass begins when all have the same plan,
-so that nothing is sent twice. When a member dies, the others finish their own shares and then go through the list
-again without it. When one comes, they stop at once and begin anew with it.
+A worker group makes one pass per plan, which is the set of its live members. A pass starts when all agree on the plan,
+so that nothing is sent twice. If a member dies, the others finish their shares and repeat the pass without it. If a
+member joins, they stop at once and restart with it.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from node.transfer.partition import Shares
 from node.transfer.rpc_client import Line
 from node.transfer.runner import PROBLEMS, Pass
 
-WAIT_SECONDS, LOOK_SECONDS = 0.05, 0.25  # between looks at the others: while it waits for them, and while it works
-TELL_SECONDS = 1.0  # between words of progress, for each ten nodes: every word reaches every node
-AGREE_SECONDS = 10.0  # for all to see the same members; then work goes on, at the risk of some of it being done twice
-STILL_SECONDS = 120.0  # a node that stands still so long is not waited for to begin an object: it may wait for us
+WAIT_SECONDS, LOOK_SECONDS = 0.05, 0.25  # polling of the others' states: while waiting, and while copying
+TELL_SECONDS = 1.0  # between progress updates, per ten nodes, because each update reaches every node
+AGREE_SECONDS = 10.0  # for all to agree on the members; then work proceeds and may be duplicated
+STILL_SECONDS = 120.0  # stop waiting for a stalled node to begin an object: it may be waiting for this one
 
 
 class _Ended(Exception):
-    """The order was withdrawn, or another node has seen the end."""
+    """The job was cancelled, or another node has reported its end."""
 
 
 class Worker:
@@ -42,9 +42,9 @@ class Worker:
         self._line, self._place, self._node = line, place, line.node
         self.state = State(run)
         self._told: tuple[str, float] = ("", 0.0)
-        self._progress: dict[str, tuple[int, float]] = {}  # of the others: their bytes, and since when
+        self._progress: dict[str, tuple[int, float]] = {}  # by node: its done bytes, and when they last changed
         self._standing = self._look()
-        if earlier := self._standing.states.get(self._node):  # of a life before this one
+        if earlier := self._standing.states.get(self._node):  # from before a restart of the worker
             self.state.chunks, self.state.kept = earlier.chunks, earlier.kept
 
     def work(self, location: Location, access: Access) -> None:
@@ -61,7 +61,7 @@ class Worker:
         self._tell()
 
     def _round(self, way: Way) -> bool:
-        """One pass under one plan; whether the whole team has done it."""
+        """Run one pass under one plan. Return whether the whole group completed it."""
         state, order = self.state, self._standing.order
         state.team, state.by_name = self._plan()
         state.listing, state.failures = "", []
@@ -97,7 +97,7 @@ class Worker:
         return self._plan() != (self.state.team, self.state.by_name)
 
     def _agree(self) -> bool:
-        """Whether the plan still stands. One that is busy under another plan is waited for, however long."""
+        """Wait for agreement and return whether the plan is still current. No timeout applies while a member copies."""
         state, until = self.state, time.monotonic() + AGREE_SECONDS
         state.phase = READY
 
@@ -112,7 +112,7 @@ class Worker:
         return not self._is_outdated()
 
     def _meet(self, *phases: str) -> bool:
-        """Enter the first of these phases, and wait for the team; False when the plan changes before."""
+        """Enter the first of these phases and wait for the group. Return False if the plan changes first."""
         self.state.phase = phases[0]
         self._wait(lambda: self._standing.all_have(self.state, *phases) or self._is_outdated())
         return self._standing.all_have(self.state, *phases)
@@ -127,7 +127,7 @@ class Worker:
         return is_with_us and now - since < STILL_SECONDS
 
     def _beside(self, work: Pass, step: Callable[[], None]) -> None:
-        """Do a step in a thread, and go on looking and telling."""
+        """Run a step in a thread, while polling the others and publishing progress."""
         problems: list[BaseException] = []
 
         def guarded() -> None:
@@ -171,7 +171,7 @@ class Worker:
             self._told = state.phase, time.monotonic()
 
     def part(self) -> None:
-        """Its last figures, when another has ended the transfer."""
+        """Publish the final figures after another node has ended the transfer."""
         if self.state.chunks and self._standing.last_word(self.state.view) is None:
             self._line.ask("tell", place=self._place, state=self.state.plain())
 
@@ -179,7 +179,7 @@ class Worker:
 def main() -> None:
     given = json.loads(sys.argv[1])
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
-        score.write("1000")  # where memory runs out, this ends before an agent or a job does (proc(5))
+        score.write("1000")  # the OOM killer picks this process before an agent or a job (proc(5))
     threading.Thread(target=_end_with_agent, daemon=True).start()
     with suppress(_Ended, Broken, Refused):
         worker = Worker(Line(Path(given["directory"])), given["place"], given["run"])
@@ -187,7 +187,7 @@ def main() -> None:
             worker.work(Location(**given["location"]), Access(**given["access"]))
         except _Ended:
             worker.part()
-    os._exit(0)  # threads that still wait for a store have nothing to save
+    os._exit(0)  # threads that still wait for the object store have nothing to save
 
 
 def _end_with_agent() -> None:

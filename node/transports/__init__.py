@@ -1,14 +1,13 @@
-"""The ways by which an artifact's bytes come here, chosen for each fetch and replaced in order when one fails.
+"""The transports that download an artifact. They are chosen per fetch and tried in order.
 
-Every way is a pull by the receiver: it knows what it lacks, has reserved the room, and writes into its own staging,
-chunk by verified chunk. So a transfer that breaks off is resumed by whatever way comes next, and it does not matter
-what an external program wrote: until it is hashed again it counts for nothing (`scratch`).
+The receiver always pulls: it knows the missing chunks, has reserved the space, and writes verified chunks to staging.
+The next transport therefore resumes an interrupted download. An external program's output is rehashed (`scratch`).
 
-    choice      which ways there are for this artifact now, in which order, and why: a pure function
-    table       the transports: a new one is a file and a line there
-    carrier     tries the ways in order, and says so in the log and to `spore where NAME --transfers`
-    p2p_http    our own bulk protocol, from any node whose port can be reached
-    aria2       `aria2c`, for what is large and lies on several reachable nodes
-    rsync       `rsync` over SSH, from a node whose port cannot be reached while its SSH can
-    relay       by way of a node that both sides reach: it stores and forwards, and counts what it carries
+    selection   a pure function that lists the usable transports in order, with reasons
+    registry    the table of transports
+    failover    tries them in order, and reports to the log and `spore where NAME --transfers`
+    p2p_http    spore's bulk protocol, from any node whose port is reachable
+    aria2       `aria2c`, for large artifacts on several reachable nodes
+    rsync       `rsync` over SSH, from a node whose port is unreachable
+    relay       store and forward through a node that reaches both sides
 """

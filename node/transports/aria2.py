@@ -1,8 +1,8 @@
-"""`aria2c`, for what is large and lies on several nodes that are reached: one process for an order, driven by its RPC.
+"""Downloads large artifacts from several nodes with `aria2c`, using one process per fetch, controlled by RPC.
 
-It fetches `/v1/blob/{digest}` from all of them at once with our client certificate; each of them paces itself by its
-own budget. aria2 compares a server's certificate with a host name, which nodes do not have, so it believes any server:
-whoever answers gets no secret from us, and what it sends counts only once it is hashed again.
+aria2 fetches `/v1/blob/{digest}` from all sources with this node's client certificate. Each source applies its own rate
+limit. Server certificates are not checked, because aria2 would match them against host names, which nodes lack. This is
+safe: the server receives no secret, and the download is rehashed.
 """
 
 from __future__ import annotations
@@ -27,16 +27,14 @@ from node.transports.subprocesses import LOOK_SECONDS, Program, ProgramFailedErr
 from protocol.values import NodeId
 from storage.errors import StoreError
 
-START_SECONDS = 10.0  # until its RPC answers
+START_SECONDS = 10.0  # for the RPC server to respond
 STALL_SECONDS = 60.0  # without a byte from any source
-SOURCES_MAX = 8  # connections in all: more would only move the bottleneck to our disk
+SOURCES_MAX = 8  # more connections would only move the bottleneck to the local disk
 CONFIG = "aria2.conf"
 _JSON = {"Content-Type": "application/json"}
 
 
 class Aria2:
-    """One `aria2c` for each order; it ends with it."""
-
     def __init__(self, kit: TransportContext) -> None:
         self._kit = kit
 
@@ -59,7 +57,7 @@ class Aria2:
             return sentence_of(error)
 
     def _download(self, order: Order, nodes: tuple[NodeId, ...], scratch: Scratch) -> None:
-        """Fetch the file. Raises ProgramFailedError."""
+        """Download the file. Raises ProgramFailedError."""
         addresses = [address for node in nodes[:SOURCES_MAX] if (address := self._kit.address_of(node))]
         urls = [f"https://{address}/v1/blob/{order.record.digest.hex()}" for address in addresses]
         rpc = _Rpc(_free_port(), secrets.token_urlsafe(24))
@@ -71,7 +69,7 @@ class Aria2:
             self._follow(order, rpc, number, program)
 
     def _configure(self, order: Order, folder: Path, rpc: _Rpc, count: int) -> None:
-        """Its options, in a file that nobody else reads: the RPC's secret is among them."""
+        """Write aria2's options to a private file, because they include the RPC secret."""
         identity = self._kit.identity
         options: dict[str, object] = {
             "dir": folder,
@@ -103,7 +101,7 @@ class Aria2:
         path.write_text("".join(f"{name}={value}\n" for name, value in options.items()))
 
     def _follow(self, order: Order, rpc: _Rpc, number: str, program: Program) -> None:
-        """Until the download is complete. Raises ProgramFailedError, Cancelled."""
+        """Wait until the download is complete. Raises ProgramFailedError and TransferCancelledError."""
         before, moved_at = 0, time.monotonic()
         while True:
             order.job.go_on()
@@ -129,7 +127,7 @@ class _Rpc:
         self.secret = secret
 
     def call(self, method: str, *arguments: object) -> Any:
-        """The result. Raises ProgramFailedError."""
+        """Call a method and return its result. Raises ProgramFailedError."""
         params = [f"token:{self.secret}", *arguments]
         body = json.dumps({"jsonrpc": "2.0", "id": "spore", "method": f"aria2.{method}", "params": params})
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=START_SECONDS)

@@ -1,4 +1,4 @@
-"""What every transport gets and gives: an order for one artifact, the agent's tools, and the shape of a transport."""
+"""The transport interface, its fetch request and its context."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from protocol.values import Digest, NodeId, Record
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """One artifact that is to come, and the hold that the outside has on its coming."""
+    """One artifact to download, with its progress meter and cancellation handle."""
 
     fetch: Fetch
     meter: Meter
@@ -30,33 +30,33 @@ class Order:
 
     @property
     def headers(self) -> dict[str, str]:
-        """What goes with every request for bytes."""
+        """The headers of every request for payload."""
         return {PRIORITY_HEADER: self.fetch.priority}
 
 
 @dataclass(frozen=True, slots=True)
 class TransportContext:
-    """What transports use of the agent; the callables are safe from any thread."""
+    """The agent's services that transports use. The callables are thread-safe."""
 
     node: NodeId
     blobstore: BulkBlobStore
     connections: Connections
-    workshop: Path  # a folder of our own on the file system of staging, for what programs write
-    reserve: Callable[[Digest, int], str]  # room for what a program writes, under a key of its own; "" or why not
+    workshop: Path  # scratch directory for external programs, on the same file system as staging
+    reserve: Callable[[Digest, int], str]  # reserves scratch space under a key; returns "" or why it cannot
     release: Callable[[Digest], None]
-    identity: Path  # the folder of ca.pem, node.pem, node.key
+    identity: Path  # the directory of ca.pem, node.pem and node.key
     fleet: Callable[[], Fleet]
     address_of: Callable[[NodeId], str | None]
     on_wrong_bytes: Callable[[str, Digest, str], None]
 
 
 class Transport(Protocol):
-    """One way. `fetch` blocks in a thread; it may raise StreamBrokenError when the order was cancelled."""
+    """A download method. `fetch` blocks in a thread, and may raise StreamBrokenError when it is cancelled."""
 
     def missing(self) -> str:
-        """Why it cannot be used on this machine; "" when it can."""
+        """Return why this transport is unusable on this machine, or "" if it is usable."""
         ...
 
     def fetch(self, order: Order, nodes: tuple[NodeId, ...]) -> str:
-        """Bring what is missing into staging; "" when all is there, else the reason in a sentence."""
+        """Download the missing chunks to staging. Return "" if the artifact is complete, else the reason."""
         ...

@@ -1,7 +1,6 @@
-"""Trying the ways to an artifact in order, and telling why each was chosen and how it ended.
+"""Tries an artifact's transports in order, and records why each was chosen and how it ended.
 
-What one way brought stays in staging, so the next one fetches the rest. The newest choices are kept for
-`spore where NAME --transfers`.
+Verified chunks stay in staging, so the next transport fetches only the rest.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from protocol.errors import Code, Reason
 from protocol.values import Digest, NodeId, Record
 from storage.errors import StoreError
 
-CHOICES_MAX = 1_000  # remembered, newest last
+CHOICES_MAX = 1_000  # remembered for `spore where NAME --transfers`
 UNDER_WAY, ARRIVED = "under way", "arrived"
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One way that was tried for one artifact: shown by `where --transfers`."""
+    """One attempt to download an artifact with one transport."""
 
     digest: Digest
     transfer: int
@@ -45,7 +44,10 @@ class Choice:
 
 
 class Failover:
-    """Fetches by whatever way works. `relays` names nodes with a session now; `refused` says why a port is avoided."""
+    """Fetches with the first transport that works.
+
+    `relays` returns the nodes with an open session. `refused` returns why a node's port should be avoided, or "".
+    """
 
     def __init__(
         self,
@@ -63,24 +65,24 @@ class Failover:
         self._choices: deque[Choice] = deque(maxlen=CHOICES_MAX)
 
     def missing(self) -> dict[str, str]:
-        """The transports that cannot be used on this machine, each with the reason: for `status`."""
+        """Return, for `status`, the transports that are unusable on this machine, with the reason."""
         reasons = {name: transport.missing() for name, transport in self.transports.items()}
         return {name: why for name, why in reasons.items() if why}
 
     def choices(self, digest: Digest) -> list[Choice]:
-        """What was tried for an artifact lately, oldest first."""
+        """Return the recent attempts for an artifact, oldest first."""
         with self._lock:
             return [choice for choice in self._choices if choice.digest == digest]
 
     def pulled(self, record: Record, transfer: int, nodes: tuple[NodeId, ...], whole: bool) -> None:
-        """A swarm has ended: its pieces came over our own protocol, from all that had some."""
+        """Record the end of a swarm download, which always uses the bulk protocol."""
         why = Reason(Code.SELECTED, "large: pulled piece by piece from all reachable holders")
         outcome = ARRIVED if whole else "it did not come whole; what came is kept"
         with self._lock:
             self._choices.append(Choice(record.digest, transfer, P2P_HTTP, nodes, why, time.time(), outcome))
 
     def fetch(self, effect: Fetch, meter: Meter, job: Job) -> str:
-        """Bring it into staging; "" or why it did not come. Raises StreamBrokenError when the order was cancelled."""
+        """Download to staging. Return "" on success, else the reason. Raises StreamBrokenError when cancelled."""
         reasons: list[str] = []
         for way in ways(self._situation(effect)):
             why = self._try(way, Order(effect, meter, job), bool(reasons))

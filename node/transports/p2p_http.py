@@ -1,4 +1,4 @@
-"""Our own bulk protocol: chunk lists and ranges over mutual TLS, each chunk verified (`node.bulk.fetcher`)."""
+"""The default transport: spore's bulk protocol over mutual TLS (`node.bulk.fetcher`). It needs only the peer's port."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ from protocol.values import NodeId
 
 
 class P2pHttp:
-    """The transport that needs nothing but the peer's port."""
-
     def __init__(self, kit: TransportContext) -> None:
         self._kit = kit
 

@@ -1,4 +1,4 @@
-"""The transports there are. A new one is a file with a class like these, a line here, and its rule in `choice.ways`."""
+"""The table of transports. A new transport needs a `Transport` class, an entry here, and a rule in `selection`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""The gossip relay: bytes come by way of a node that both sides reach, when neither side can dial the other.
+"""Downloads through a relay node that reaches both sides, when neither side can dial the other.
 
-The carrier is asked (`POST /v1/relay/{digest}`), fetches the artifact into its own staging as it would for a user,
-says how far it is, and then serves it to us until we say that we have it or have not asked for a while (`relay_desk`).
-It never becomes a holder, and what it carries is bounded, counted and shown.
+On `POST /v1/relay/{digest}`, the relay fetches the artifact into its staging and reports progress. It serves the
+artifact until the requester confirms it or stops asking (see `relay_server`). The relay never becomes a holder.
 """
 
 from __future__ import annotations
@@ -18,19 +17,19 @@ from node.transports.base import Order, TransportContext
 from protocol.errors import Code, SporeError
 from protocol.values import NodeId
 
-ASK_SECONDS = 0.5  # between questions how far the carrier is
-STALL_SECONDS = 60.0  # without news of more bytes from the carrier
+ASK_SECONDS = 0.5  # between polls of the relay's progress
+STALL_SECONDS = 60.0  # without progress at the relay
 _ANSWER_BYTES_MAX = 4_096
 
 
 class RelayRejectedError(SporeError):
-    """The carrier does not bring it; the message is its sentence."""
+    """The relay cannot deliver the artifact."""
 
     code = Code.PEER_REJECTED
 
 
 class Relay:
-    """Asks one carrier after the other."""
+    """Tries the relay nodes in order."""
 
     def __init__(self, kit: TransportContext) -> None:
         self._kit = kit
@@ -61,7 +60,7 @@ class Relay:
             return sentence_of(error)
 
     def _until_there(self, order: Order, node: NodeId) -> None:
-        """Until the carrier has it. Raises RelayRejectedError, StreamBrokenError."""
+        """Wait until the relay has the artifact. Raises RelayRejectedError and StreamBrokenError."""
         before, moved_at = -1, time.monotonic()
         while True:
             order.meter.enter(CONNECTING)
@@ -71,7 +70,7 @@ class Relay:
             done = told.get("bytes_done")
             if isinstance(done, int) and done > before:
                 before, moved_at = done, time.monotonic()
-                order.meter.moved(0)  # it moves, though not here yet
+                order.meter.moved(0)  # progress at the relay prevents the stall timeout
             if time.monotonic() - moved_at > STALL_SECONDS:
                 raise RelayRejectedError(f"{node} was asked to carry it and got no further for {STALL_SECONDS:.0f} s")
             time.sleep(ASK_SECONDS)

@@ -1,7 +1,7 @@
-"""The carrier's side of the relay: what others asked us to bring, how far it is, and serving it to them.
+"""The relay's side of the `relay` transport: fetches artifacts for other nodes and serves them from staging.
 
-Bounded: `max_relays` errands at a time, room reserved as for every fetch, and an errand that nobody asks after for a
-minute is dropped. Nothing that is carried makes this node a holder. `status`, the log and two metrics show it.
+At most `max_relays` jobs run at once, each with reserved space. A job that nobody polls for a minute is dropped.
+Relaying never makes this node a holder. `status`, the log and two metrics report it.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from protocol.values import Digest, NodeId, Record
 from storage.blobstore.blobs import Blob
 from storage.blobstore.partials import Partial
 
-FORGOTTEN_SECONDS = 60.0  # whoever waits for an errand asks every half second
+FORGOTTEN_SECONDS = 60.0  # a waiting requester polls every half second
 COMING, HERE, FAILED = "coming", "here", "failed"
 
 
 class StagingBlobStore(Protocol):
-    """What is served here: verified bytes in staging that are nobody's holding."""
+    """Access to verified blobs in staging, which have no replica record."""
 
     def open_staged(self, record: Record) -> Blob | None: ...
 
@@ -36,12 +36,12 @@ class StagingBlobStore(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Errand:
-    """One artifact that is brought for others."""
+    """One artifact that is being relayed."""
 
     digest: Digest
     future: Future[Record]
     asked_at: dict[NodeId, float] = field(default_factory=dict)
-    done: bool = False  # somebody had it from here
+    done: bool = False  # a requester has received it
 
     @property
     def state(self) -> str:
@@ -58,7 +58,7 @@ class Errand:
 
 
 class RelayServer:
-    """Thread-safe. `bring` starts a fetch into staging and returns its future; `progress` tells how far it is."""
+    """Thread-safe. `bring` starts a fetch into staging and returns its future. `progress` returns the bytes done."""
 
     def __init__(
         self,
@@ -77,11 +77,11 @@ class RelayServer:
         self._report = report
         self._lock = threading.Lock()
         self._errands: dict[Digest, Errand] = {}
-        self.carried = 0  # artifacts handed over since the start
+        self.carried = 0  # artifacts delivered since startup
         self.carried_bytes = 0
 
     def ask(self, peer: NodeId, digest: Digest) -> tuple[int, dict[str, object]]:
-        """A peer wants these bytes carried, or asks how far they are: the status and body of the answer."""
+        """Start or poll a relay job for a peer. Return the status and body of the response."""
         errand, why = self._errand(peer, digest)
         if errand is None:
             return 503, {"error": why}
@@ -94,7 +94,7 @@ class RelayServer:
         return 503, {"error": f"{self._node} could not bring it: {errand.why()}"}
 
     def finish(self, peer: NodeId, digest: Digest) -> tuple[int, dict[str, object]]:
-        """The peer has it: count it, and keep it no longer than others want it."""
+        """Count a delivery, and drop the artifact unless other peers are waiting for it."""
         with self._lock:
             errand = self._errands.get(digest)
             record = errand.record() if errand else None
@@ -110,7 +110,7 @@ class RelayServer:
         return 200, {"here": True}
 
     def open_blob(self, peer: NodeId, digest: Digest) -> Blob | None:
-        """The bytes of an errand, for whom it was run."""
+        """Open a relayed artifact, if this peer requested it."""
         record = self._for(peer, digest)
         return self._blobstore.open_staged(record) if record else None
 
@@ -122,7 +122,7 @@ class RelayServer:
             return partial.leaves()
 
     def tidy(self) -> None:
-        """Drop what nobody asks after any more; to be called now and then."""
+        """Drop the jobs that nobody polls any more. Call it periodically."""
         oldest = time.monotonic() - FORGOTTEN_SECONDS
         with self._lock:
             for errand in self._errands.values():
@@ -132,7 +132,7 @@ class RelayServer:
             self._drop(errand)
 
     def facts(self) -> list[dict[str, object]]:
-        """For `status`: every errand under way."""
+        """Return the running jobs, for `status`."""
         with self._lock:
             errands = list(self._errands.values())
         return [

@@ -1,8 +1,8 @@
-"""`rsync` over SSH, from a node whose own port cannot be reached while its SSH can.
+"""Downloads with `rsync` over SSH, from a node whose bulk port is unreachable.
 
-Two programs, one after the other. `spore lend DIGEST` runs over there: its agent says in which file the bytes lie,
-sets a share of its egress budget aside, and tells the chunk list; we believe the list only if it hashes to the digest.
-Then `rsync` brings the file, at the rate that was set aside, beginning from what staging has verified already.
+First, `spore lend DIGEST` runs on the source. Its agent exports the file, reserves egress bandwidth, and prints the
+chunk list, which must hash to the digest. Then `rsync` copies the file at that rate, resuming from the chunks in
+staging.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from protocol.errors import Code, Reason
 from protocol.values import NodeId
 from storage.errors import StoreError, WrongBytesError
 
-LEND_SECONDS = 60.0  # the peer may have to hash the file for its chunk list: then it says that it works
-STALL_SECONDS = 60.0  # without a byte: ssh has its own limit of 30 s for a host that does not answer
-PARTIAL = "partial"  # rsync's --partial-dir, below the folder of the order
+LEND_SECONDS = 60.0  # the source may have to hash the file for its chunk list
+STALL_SECONDS = 60.0  # without a byte; ssh has its own 30 s timeout for a silent host
+PARTIAL = "partial"  # rsync's --partial-dir, inside the scratch directory
 
 
 class Rsync:
@@ -67,17 +67,17 @@ class Rsync:
             return sentence_of(error)
 
     def _judged(self, order: Order, node: NodeId, why: Reason) -> str:
-        """What came and was not what its digest says is told of, as for every source."""
+        """Report the source if the download failed verification."""
         if why.code is Code.CHECKSUM_MISMATCH:
             self._kit.on_wrong_bytes(node, order.record.digest, f"{node} sent wrong bytes over rsync: {why}")
         return why
 
     def _borrow(self, order: Order, node: NodeId, scratch: Scratch) -> dict[str, Any]:
-        """Ask the agent over there where the bytes lie. Raises ProgramFailedError, ValueError."""
+        """Run `spore lend` on the source and return the export. Raises ProgramFailedError and ValueError."""
         ssh = reach(self._kit.fleet().host(node), self._kit.identity.parent).ssh
         words = [*shlex.split(ssh.command), "lend", order.record.digest.hex(), "--to", self._kit.node, "--json"]
         words += ["--priority", order.fetch.priority, *(["--dir", ssh.dir] if ssh.dir else [])]
-        arguments = ["ssh", "-F", CONFIG, ALIAS, "--", shlex.join(words)]  # sshd gives it to a shell: quoted for that
+        arguments = ["ssh", "-F", CONFIG, ALIAS, "--", shlex.join(words)]  # quoted, because sshd passes it to a shell
         with Program(arguments, order.job, scratch.folder) as program:
             answer = program.wait(LEND_SECONDS)
         try:
@@ -113,7 +113,7 @@ class Rsync:
                 raise
 
     def _keep_partial(self, order: Order, scratch: Scratch) -> None:
-        """A transfer that broke off: whatever came and verifies stays in staging."""
+        """After an interrupted download, move the chunks that pass verification to staging."""
         found = scratch.folder / PARTIAL / scratch.file.name
         if found.is_file() and not scratch.file.exists():
             found.rename(scratch.file)
@@ -122,7 +122,7 @@ class Rsync:
 
 def _options(loan: dict[str, Any]) -> list[str]:
     rate = loan.get("bytes_per_second")
-    limit = [f"--bwlimit={max(1, int(rate) // 1024)}"] if rate else []  # KiB/s; 0 would mean none
+    limit = [f"--bwlimit={max(1, int(rate) // 1024)}"] if rate else []  # KiB/s; 0 would mean unlimited
     return [
         "--rsh", f"ssh -F {CONFIG}",
         f"--partial-dir={PARTIAL}", "--no-whole-file", "--ignore-times",
@@ -131,7 +131,7 @@ def _options(loan: dict[str, Any]) -> list[str]:
 
 
 def _growth(order: Order, scratch: Scratch) -> Iterator[bool]:
-    """At each step: whether more has been written; the meter follows."""
+    """Yield, at each poll, whether more was written. Also updates the meter."""
     seen = scratch.size()
     while True:
         now = scratch.size()

@@ -1,8 +1,8 @@
-"""The lender's side of rsync: `spore lend DIGEST`, run over SSH by a node that cannot reach our port.
+"""The source's side of the rsync transport: `spore lend DIGEST`, which the downloader runs over SSH.
 
-It names a file that holds exactly these bytes: a hard link below `.spore/lent/`, so that no user's path needs quoting
-and an upload that takes long does not lose its file; or a small file made for it. A share of the egress budget is set
-aside for as long as the file takes at that rate, since it is rsync that sends, not we.
+It exports the artifact as a hard link under `.spore/lent/`, so that no user path needs quoting and a long download does
+not lose its file. Artifacts without a file are written there. Because rsync bypasses the throttle, a share of the
+egress limit is reserved for as long as the file takes at that rate.
 """
 
 from __future__ import annotations
@@ -23,18 +23,19 @@ from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.folder_blob import FolderBlob
 from storage.errors import StoreError
 
-LENT_SECONDS = 86_400.0  # a link is kept this long: a slow link and a large file take hours
-SHARES: dict[Priority, float] = {"low": 0.1, "normal": 0.25, "high": 0.5, "critical": 0.8}  # of what is not lent yet
+LENT_SECONDS = 86_400.0  # lifetime of an export: a large file takes hours on a slow link
+# of the unreserved bandwidth
+SHARES: dict[Priority, float] = {"low": 0.1, "normal": 0.25, "high": 0.5, "critical": 0.8}
 
 
 class NothingToExportError(SporeError):
-    """These bytes are not here; the message is a sentence."""
+    """This node cannot export the artifact."""
 
     code = Code.NOT_FOUND
 
 
 class RsyncExporter:
-    """Of one agent; its methods block."""
+    """Exports artifacts for rsync. Its methods block."""
 
     def __init__(self, blobstore: BlobStore, throttle: Throttle) -> None:
         self._blobstore = blobstore
@@ -42,7 +43,7 @@ class RsyncExporter:
         self._folder = blobstore.store.own / "lent"
 
     def lend(self, digest: Digest, priority: Priority) -> Iterator[dict[str, object]]:
-        """The facts of the loan, then the chunk list in pages. Raises NothingToExportError."""
+        """Yield the export's path, size and rate, then the pages of the chunk list. Raises NothingToExportError."""
         self.tidy()
         try:
             path, size = self._lent(digest)
@@ -55,11 +56,11 @@ class RsyncExporter:
             yield {"leaves": b"".join(leaves[first : first + LIST_PAGE_CHUNKS]).hex()}
 
     def tidy(self) -> None:
-        """Remove what was lent long ago."""
+        """Delete expired exports."""
         oldest = time.time() - LENT_SECONDS
         with suppress(OSError):
             for path in sorted(self._folder.iterdir()):
-                if path.lstat().st_ctime < oldest:  # made, or linked, then
+                if path.lstat().st_ctime < oldest:  # creating or linking a file sets its ctime
                     path.unlink()
 
     def _lent(self, digest: Digest) -> tuple[Path, int]:
@@ -74,14 +75,14 @@ class RsyncExporter:
                 path.write_bytes(whole(blob))
             elif isinstance(blob, FileBlob):
                 path = self._linked(self._blobstore.store.root / blob.place.path, path)
-            elif isinstance(blob, FolderBlob):  # rsync sends files, so its archive has to be one for a while
+            elif isinstance(blob, FolderBlob):  # rsync needs the archive as a file
                 self._blobstore.space.require_local(blob.size)
                 with path.open("xb") as archive:
                     write_blob(blob, archive.fileno())
             return path, blob.size
 
     def _linked(self, original: Path, link: Path) -> Path:
-        """The link; the file itself where the file system has no links, or lets us make none to another's file."""
+        """Hard-link the file and return the link. Return the original path if linking is unsupported or denied."""
         with suppress(OSError):
             os.link(original, link, follow_symlinks=False)
             return link

@@ -1,8 +1,7 @@
-"""Where external programs write, and how what they wrote becomes staging: hashed again, chunk by chunk.
+"""Scratch directories for external programs, and the import of their output into staging.
 
-A program's file lies in a folder of its own beside staging, with room reserved for it. Nothing of it counts until
-`absorb` has read a chunk back and found that it is what the artifact's chunk list says; wrong chunks are left out, and
-the next way fetches them.
+Each download has its own directory and reserved space. `absorb` verifies each chunk against the chunk list before it
+copies the chunk to staging. The next transport fetches the chunks that fail.
 """
 
 from __future__ import annotations
@@ -17,12 +16,10 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
 
-from storage.hashing import list_matches
-
 from node.bulk.progress import DISK
 from node.bulk.stream import reason_for
 from node.transports.base import Order, TransportContext
-from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, chunk_length
+from protocol.chunks import CHUNK_BYTES, chunk_count, chunk_digest, chunk_length, list_matches
 from protocol.errors import NO_REASON, Code, Reason, SporeError
 from protocol.values import ChunkRange, Digest
 from storage.blobstore.partials import ChunkedPartial, Partial
@@ -34,14 +31,14 @@ FILE = "content"
 
 
 class ScratchRejectedError(SporeError):
-    """There is no place for what a program would write; the message is a sentence."""
+    """No scratch directory or space is available."""
 
     code = Code.IO_ERROR
 
 
 @dataclass(frozen=True, slots=True)
 class Scratch:
-    """The folder of one order."""
+    """The scratch directory of one download."""
 
     folder: Path
 
@@ -50,7 +47,7 @@ class Scratch:
         return self.folder / FILE
 
     def size(self) -> int:
-        """Bytes written so far, wherever the program keeps them while it works."""
+        """Return the bytes written so far, including the program's temp files."""
         found = 0
         for path in self.folder.rglob("*"):
             with contextlib.suppress(OSError):
@@ -61,7 +58,7 @@ class Scratch:
 
 @contextlib.contextmanager
 def scratch_for(kit: TransportContext, order: Order) -> Iterator[Scratch]:
-    """A folder with room for the artifact. It is removed afterwards. Raises ScratchRejectedError."""
+    """Yield a directory with space for the artifact, and remove it afterwards. Raises ScratchRejectedError."""
     record = order.record
     key = scratch_key(record.digest)
     folder = kit.workshop / record.digest.hex()
@@ -94,7 +91,7 @@ def _owned(folder: Path) -> Iterator[Scratch]:
 
 
 def prepare(kit: TransportContext, order: Order, path: Path) -> None:
-    """Make a file of full size that holds what staging has verified already, for a program that resumes from it."""
+    """Create a full-size file with the chunks already verified in staging, from which a program can resume."""
     record = order.record
     with contextlib.closing(kit.blobstore.partial(record)) as partial:
         if not isinstance(partial, ChunkedPartial) or not partial.leaves_known:
@@ -109,7 +106,7 @@ def prepare(kit: TransportContext, order: Order, path: Path) -> None:
 
 
 def _present(size: int, missing: tuple[ChunkRange, ...]) -> Iterator[tuple[int, int]]:
-    """(first byte, byte after the last) of what is not missing."""
+    """Yield (first byte, byte after the last) of each range that is not missing."""
     at = 0
     for stripe in missing:
         first = stripe.first * CHUNK_BYTES
@@ -135,17 +132,17 @@ def _copy(source: StagedBytes, target: int, at: int, end: int) -> None:
 
 
 def sweep(workshop: Path) -> None:
-    """At the start of an agent: what the last life's programs left behind."""
+    """Delete the scratch directories of the agent's previous run."""
     shutil.rmtree(workshop, ignore_errors=True)
 
 
 def scratch_key(digest: Digest) -> Digest:
-    """The name under which room for a program's file is reserved, beside that of staging itself."""
+    """Return the key that reserves scratch space, distinct from the digest, which reserves staging space."""
     return blake2b(digest, digest_size=32, person=b"spore.scratch").digest()
 
 
 def absorb(kit: TransportContext, order: Order, scratch: Scratch) -> Reason:
-    """Take what a program wrote into staging; "" when the artifact is complete now, else the reason in a sentence."""
+    """Verify a program's output and copy it to staging. Return an empty reason if the artifact is now complete."""
     try:
         with _opened(scratch.file) as source:
             return (_absorb_small if order.record.size <= CHUNK_BYTES else _absorb)(kit, order, source)
@@ -187,7 +184,7 @@ def _absorb(kit: TransportContext, order: Order, source: int) -> Reason:
 
 
 def _wrong_chunks(order: Order, partial: Partial, source: int) -> Iterator[bool]:
-    """For each chunk that was missing, whether it still is."""
+    """Import each missing chunk, and yield whether it is still missing."""
     leaves = partial.leaves() or ()
     for stripe in partial.missing():
         for index in range(stripe.first, stripe.first + stripe.count):

@@ -1,7 +1,6 @@
-"""Which ways lead to an artifact now, in the order in which they are tried, each with the reason in a sentence.
+"""Chooses the transports for an artifact and their order, each with a reason.
 
-Pure: whoever asks has looked at addresses, breakers, programs and sessions before. docs/transports.md shows this as a
-picture.
+This is a pure function: the caller supplies the state of addresses, circuit breakers, programs and sessions.
 """
 
 from __future__ import annotations
@@ -13,26 +12,26 @@ from protocol.errors import Code, Reason
 from protocol.values import NodeId
 
 P2P_HTTP, ARIA2, RSYNC, RELAY = "p2p_http", "aria2", "rsync", "relay"
-ARIA2_BYTES_MIN = 100_000_000  # below, starting a program and copying what it wrote costs more than it wins
-ARIA2_SOURCES_MIN = 2  # from one source our own protocol is as fast, and verifies as it reads
-RELAYS_MAX = 3  # nodes asked to carry; who is not reached by these is in another half of the fleet
+ARIA2_BYTES_MIN = 100_000_000  # below this, starting a program and copying its output costs more than it saves
+ARIA2_SOURCES_MIN = 2  # from one source, the bulk protocol is as fast and verifies as it reads
+RELAYS_MAX = 3  # a source that none of these can reach is in another network partition
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A node that holds the bytes, as it can be reached from here. `port` and `ssh` are "" or say why not."""
+    """A holder of the artifact. `port` and `ssh` are "" if usable from here, else the reason why not."""
 
     node: NodeId
     port: str = ""
     ssh: str = "no SSH entry in the hosts file"
-    near: bool = False  # the same provider: what it sends costs its owner least
+    near: bool = False  # same provider, so its egress is cheapest
 
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What a choice depends on. `missing`: transports that cannot be used on this machine, each with the reason."""
+    """The inputs of `ways`. `missing` maps the transports that are unusable on this machine to the reason."""
 
-    wanted_bytes: int  # of the artifact, without what staging has already
+    wanted_bytes: int  # excluding the chunks already in staging
     sources: tuple[Source, ...]
     relays: tuple[NodeId, ...] = ()
     missing: Mapping[str, str] | None = None
@@ -40,7 +39,7 @@ class Situation:
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """One transport and the nodes it asks, in order; made by `ways`, tried by the carrier, told to people."""
+    """A transport, the nodes that it should try in order, and the reason for choosing it."""
 
     transport: str
     nodes: tuple[NodeId, ...]
@@ -48,9 +47,9 @@ class Way:
 
 
 def ways(situation: Situation) -> tuple[Way, ...]:
-    """The ways in order. At worst one that will fail and say why: a fetch never ends without having tried."""
+    """Return the routes in order. An unreachable source gets one too, so that a fetch always tries and reports why."""
     missing = situation.missing or {}
-    sources = sorted(situation.sources, key=lambda source: not source.near)  # stable: near ones first
+    sources = sorted(situation.sources, key=lambda source: not source.near)  # stable sort, near sources first
     reached = tuple(source.node for source in sources if not source.port)
     found: list[Way] = []
     if situation.wanted_bytes > ARIA2_BYTES_MIN and len(reached) >= ARIA2_SOURCES_MIN and ARIA2 not in missing:
@@ -65,7 +64,7 @@ def ways(situation: Situation) -> tuple[Way, ...]:
             holders = ", ".join(source.node for source in sources)
             found.append(_selected(RELAY, carriers, f"{', '.join(carriers)} may reach {holders}"))
     unreached = tuple(source.node for source in sources if source.port)
-    if unreached:  # last, and cheap while its breaker is open: the port may be back
+    if unreached:  # tried last in case the port is back; cheap while the breaker is open
         why = Reason(Code.PEER_UNREACHABLE, "; ".join(source.port for source in sources if source.port))
         found.append(Way(P2P_HTTP, unreached, why))
     return tuple(found)

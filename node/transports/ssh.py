@@ -1,7 +1,7 @@
-"""SSH for transports: one configuration file for each use, with the host's own key pinned and nothing else believed.
+"""Writes a temporary SSH configuration for each use, which trusts only the host's pinned key.
 
-The file names the host, so that arguments hold no option and no shell is needed; the user's own configuration, agents,
-passwords and known hosts play no part.
+The file names the host, so arguments need no options and no shell. The user's own configuration, SSH agent, passwords
+and known hosts are not used.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from pathlib import Path
 
 from protocol.fleet import Host, Ssh, split_address
 
-ALIAS = "spore-peer"  # the name of the host within the file, whatever its node and address are called
+ALIAS = "spore-peer"  # the host's name in the configuration file
 CONNECT_SECONDS = 10
 ALIVE_SECONDS = 10
 CONFIG, KNOWN_HOSTS = "ssh_config", "known_hosts"
-# Since 3.2.4 rsync escapes remote paths for the shell over there; before, that was left to whoever calls it. With these
-# every version leaves it to `remote` (rsync(1), "--old-args" and RSYNC_OLD_ARGS). Not `-s`, which `rrsync` refuses.
+# rsync escapes remote paths for the remote shell only since 3.2.4. These variables make every version leave that to
+# `remote` (rsync(1), "--old-args" and RSYNC_OLD_ARGS). `-s` is not used, because `rrsync` rejects it.
 RSYNC_ENVIRONMENT = {"RSYNC_OLD_ARGS": "1", "RSYNC_PROTECT_ARGS": "0"}
 _KEY = re.compile(r"(ssh-ed25519|ecdsa-sha2-nistp(?:256|384|521)|ssh-rsa) [A-Za-z0-9+/=]{40,2000}")
 
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """How a host is reached over SSH."""
+    """The SSH connection settings of a host."""
 
     user: str | None
     host: str
@@ -35,7 +35,7 @@ class Reach:
 
 
 def why_not(host: Host, folder: Path) -> str:
-    """Why SSH is not tried for a host; "" when it is."""
+    """Return why SSH cannot be used for a host, or "" if it can."""
     if host.ssh is None:
         return "no SSH entry in the hosts file"
     if host.ssh.host_key is None:
@@ -48,7 +48,7 @@ def why_not(host: Host, folder: Path) -> str:
 
 
 def reach(host: Host, folder: Path) -> Reach:
-    """How to reach it; relative keys lie in the node's folder. Raises ValueError with a sentence."""
+    """Return a host's SSH settings. Relative key paths start at the data directory. Raises ValueError."""
     ssh = host.ssh
     if ssh is None or ssh.host_key is None:
         raise ValueError("its SSH entry has no host_key to pin")
@@ -67,12 +67,12 @@ def reach(host: Host, folder: Path) -> Reach:
 
 
 def remote(path: str) -> str:
-    """A path over there as an argument of rsync. With backslashes, since `rrsync` knows no other quotes."""
+    """Format a remote path for rsync. It is escaped with backslashes, the only quoting that `rrsync` supports."""
     return f"{ALIAS}:" + re.sub(r"[^\w/.,:=@%+-]", r"\\\g<0>", path)
 
 
 def configure(target: Reach, folder: Path) -> None:
-    """Write the two files into a folder of one order; programs are started there with `-F ssh_config`."""
+    """Write the configuration and known-hosts files to `folder`. Run ssh there with `-F ssh_config`."""
     (folder / KNOWN_HOSTS).write_text(f"{ALIAS} {target.host_key}\n")
     user = [f"User {target.user}"] if target.user else []
     lines = [

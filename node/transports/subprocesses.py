@@ -1,7 +1,7 @@
-"""Running an external program for one order: an argument list, no shell, bounded time, and an end that is certain.
+"""Runs an external program without a shell, with a stall timeout and guaranteed termination.
 
-The program gets a session of its own, so that everything it starts (ssh below rsync) ends with it: when the order is
-cancelled, when the agent stops, and when it says nothing for too long.
+The program runs in its own session, so that its children (ssh under rsync) are killed with it on cancellation, shutdown
+or a stall.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from node.bulk.client import Job
 from node.bulk.stream import sentence_of
 from protocol.errors import Code, Reason, SporeError
 
-OUTPUT_BYTES_MAX = 8 << 20  # of an answer that is read whole: chunk lists of 100 GB are 3.2 MB, 6.4 in hexadecimal
-KILL_SECONDS = 2.0  # between the polite signal and the other one
-LOOK_SECONDS = 0.2  # between looks at how far a program is
+OUTPUT_BYTES_MAX = 8 << 20  # the chunk list of 100 GB is 3.2 MB, or 6.4 MB in hexadecimal
+KILL_SECONDS = 2.0  # between SIGTERM and SIGKILL
+LOOK_SECONDS = 0.2  # between progress checks
 
 
 class ProgramFailedError(SporeError):
-    """A program ended badly, or did not end; the message is a sentence with its last words."""
+    """A program failed or stalled. The message includes its last output."""
 
     code = Code.PROGRAM_FAILED
 
 
 class Program:
-    """One running program. Use it with `with`; on leaving it is ended if it still runs."""
+    """A running program. As a context manager, it kills the program on exit."""
 
     def __init__(self, arguments: Sequence[str], job: Job, cwd: Path, env: Mapping[str, str] | None = None) -> None:
-        """Start it. Raises ProgramFailedError, or Cancelled when the order has ended already."""
+        """Start the program. Raises ProgramFailedError."""
         self.name = Path(arguments[0]).name
         self._job = job
         self._output = bytearray()
@@ -69,8 +69,10 @@ class Program:
         self.close()
 
     def wait(self, seconds: float, moved: Callable[[], bool] = lambda: False) -> bytes:
-        """Its output, once it has ended well. `moved` is asked now and then whether it got further; after `seconds`
-        in which it did not, it is ended. Raises ProgramFailedError, Cancelled."""
+        """Wait for success and return the output. Raises ProgramFailedError and TransferCancelledError.
+
+        The program is killed if `moved`, which is polled, reports no progress for `seconds`.
+        """
         until = time.monotonic() + seconds
         while True:
             try:
@@ -97,16 +99,16 @@ class Program:
         return sentence_of(" · ".join([line for line in lines if line][-3:]) or "it said nothing")
 
     def abort(self) -> None:
-        """From any thread: end it at once."""
+        """Send SIGTERM. Any thread may call this."""
         self._signal(signal.SIGTERM)
 
     def close(self) -> None:
-        """End it and all it started, and wait until it has ended."""
+        """Kill the program and its children, and wait for it to exit."""
         if self.process.poll() is None:
             self._signal(signal.SIGTERM)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self.process.wait(KILL_SECONDS)
-        self._signal(signal.SIGKILL)  # whatever of its session is left
+        self._signal(signal.SIGKILL)  # any remaining children
         self.process.wait()
 
     def _signal(self, number: signal.Signals) -> None:
@@ -122,6 +124,6 @@ class Program:
 
 
 def lacking(*names: str) -> str:
-    """Which of these programs are not installed, in a sentence; "" when all are."""
+    """Return a message that names the programs that are not installed, or "" if all are."""
     absent = [name for name in names if shutil.which(name) is None]
     return Reason(Code.PROGRAM_FAILED, f"{' and '.join(absent)} not installed") if absent else ""

@@ -1,14 +1,14 @@
-"""The two ends of a mirror: a `sender` that reads a `tree`, a `receiver` that keeps a `place`, a `channel` between.
+"""The two endpoints of a mirror: a `sender` reads a `tree`, and a `receiver` writes to a `destination`.
 
-This package uses the standard library of Python 3.8 and nothing else, because it is also sent over SSH to machines on
-which nothing of ours is installed. `service` is what runs on the far machine, started by sshd or by an agent.
+This package uses only the standard library of Python 3.8, because it is sent over SSH to hosts without spore. sshd or
+an agent starts `service` on the remote host.
 
-A burst goes like this. The sender offers the stat of what has changed. The receiver compares it with its `ledger` and
-its disk, and says what it wants. The sender reads each `original`; the bytes are verified in `staging`. Then
-`publication` gives them their names. docs/protocol.md has the messages, docs/formats.md the files.
+Files are synced in batches over a `channel`. The sender offers the stat of each changed path. The receiver compares it
+with its `index` and its disk, and requests the files that differ. The sender reads them (`source_file`), the receiver
+verifies them in `staging`, and `commit` renames them into place. docs/internals/ describes the messages and files.
 """
 
-# In the order in which they import each other.
+# Each module imports only from those before it.
 MODULES = (
     "channel", "disk", "access", "folder", "tree", "source_file", "sender",
     "index", "destination", "staging", "generations", "commit", "receiver", "service",

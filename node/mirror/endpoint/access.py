@@ -1,4 +1,4 @@
-"""Where an end may read and write. An agent states it; over SSH, and on the user's side, the login's rights decide."""
+"""The paths that an endpoint may read and write. An agent sets them; otherwise the login's permissions apply."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from typing import NamedTuple
 from node.mirror.endpoint.channel import Refused
 
 NONE, READ, WRITE = 0, 1, 2
-STATE = ".spore-mirror"  # how the name of a receiver's own folder ends
-_KEPT = re.compile(rf"{re.escape(STATE)}/(?=earlier-|found-|previous)")  # users' files in it
-CLOSED = 0o077  # what has none of these bits is for its owner alone
+STATE = ".spore-mirror"  # suffix of the name of a receiver's state directory
+# users' files that were saved in the state directory
+_KEPT = re.compile(rf"{re.escape(STATE)}/(?=earlier-|found-|previous)")
+CLOSED = 0o077  # a file with none of these mode bits is private to its owner
 
 
 def is_ours(name: str) -> bool:
-    """Whether a name is one that never travels, and is never written to."""
+    """Return whether a name is reserved for spore. Such paths are never sent or written."""
     lower = name.lower()
     return lower == ".spore" or lower.endswith(STATE)
 
@@ -25,15 +26,15 @@ def is_within(path: str, folder: str) -> bool:
 
 
 class Access(NamedTuple):
-    """`rights` are by real path, and the longest one that a path lies in counts."""
+    """Permissions by real path. The longest entry of `rights` that contains a path applies."""
 
-    home: str  # what `~` means, and where relative paths begin
+    home: str  # the expansion of `~` and the base of relative paths
     rights: dict[str, int]
-    who: str = ""  # user@node, as the agents vouch for it
-    guest: bool = False  # neither root nor the agent's user on the node that asks
-    free_bytes_min: int = 64 << 20  # a disk without a byte stops every program on its machine
-    capped_device: int = -1  # the disk that holds artifacts
-    cap_percent: float = 100.0  # of that disk: large files do not fill it further
+    who: str = ""  # user@node, as authenticated by the agents
+    guest: bool = False  # the requester is neither root nor the agent's user on its node
+    free_bytes_min: int = 64 << 20  # a completely full disk would stop every program on the host
+    capped_device: int = -1  # the device that stores artifacts
+    cap_percent: float = 100.0  # large files do not fill that device beyond this
 
     def right(self, path: str) -> int:
         return self.rights.get(self.opened_by(path), NONE)
@@ -42,14 +43,14 @@ class Access(NamedTuple):
         return max((folder for folder in self.rights if is_within(path, folder)), key=len, default="")
 
     def narrows_below(self, folder: str, right: int) -> bool:
-        """Whether anything in this folder has less than this right."""
+        """Return whether any path under `folder` has a lower permission than `right`."""
         return any(given < right and is_within(path, folder) for path, given in self.rights.items())
 
     def spelled_out(self, path: str) -> str:
         return os.path.join(self.home, path[1:].lstrip("/") if is_within(path, "~") else path)
 
     def resolve(self, path: str, right: int) -> str:
-        """The real path, where every link has been followed. Raises Refused unless it has this right."""
+        """Return the real path, with all symlinks resolved. Raises EndpointError unless it has this permission."""
         real = os.path.realpath(self.spelled_out(path))
         if self.right(real) == READ < right:
             raise Refused(f"{real} may only be read: it is not `writable` in `allowed_paths`, or holds artifacts")
@@ -64,7 +65,7 @@ class Access(NamedTuple):
         return real
 
     def folders_to(self, path: str) -> list[str]:
-        """The path and those above it, up to the one that gives it its right, without that."""
+        """Return the path and its ancestors, up to but excluding the entry of `rights` that contains it."""
         top, found = self.opened_by(path), []
         while len(path) > max(len(top), 1):
             found.append(path)

@@ -1,4 +1,4 @@
-"""Messages between the two ends, over any pair of descriptors: a JSON head, then bytes."""
+"""Messages between two endpoints over a pair of file descriptors. A message is a JSON header and a binary body."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ import zlib
 from typing import Any, Callable, Dict
 
 VERSION = 1
-GREETING = b"\nspore-mirror\n"  # before the first answer, since a login script may print whatever it likes
-CHATTER_BYTES_MAX = 64 << 10  # of such a script
-HEAD_BYTES_MAX = 256 << 20  # the paths of a million files
-BODY_BYTES_MAX = 4 << 20  # senders put about 1 MiB into a message
-PLAIN_BYTES_MAX = 2048  # longer heads are lists of paths, which zlib shrinks to a fifth
+GREETING = b"\nspore-mirror\n"  # precedes the first response, to skip the output of login scripts
+CHATTER_BYTES_MAX = 64 << 10  # limit on that output
+HEAD_BYTES_MAX = 256 << 20  # enough for the paths of a million files
+BODY_BYTES_MAX = 4 << 20
+PLAIN_BYTES_MAX = 2048  # longer headers are path lists, which zlib compresses to a fifth
 _LENGTHS = struct.Struct(">II")
 
 Head = Dict[str, Any]
 
 
 class Broken(Exception):
-    """The other end cannot be reached, or is gone; later it may work."""
+    """The other endpoint is unreachable or has disconnected. A retry may succeed."""
 
 
 class Refused(Exception):
-    """This cannot work until somebody changes something; the sentence says what."""
+    """The request cannot succeed until somebody changes what the message names."""
 
 
 def reason(problem: Exception) -> str:
@@ -33,13 +33,13 @@ def reason(problem: Exception) -> str:
 
 
 class Channel:
-    """For one thread. `pace` returns how many of so many bytes may leave, when they may."""
+    """A connection for one thread. `pace(n)` blocks until it may send, and returns how many of n bytes."""
 
     def __init__(self, incoming: int, outgoing: int, pace: Callable[[int], int] = int) -> None:
         self._incoming, self._outgoing, self._pace = incoming, outgoing, pace
         self._poll = select.poll()
         self._poll.register(incoming, select.POLLIN)
-        self.patience_seconds: float | None = None  # for the next byte; None: for as long as the connection stands
+        self.patience_seconds: float | None = None  # read timeout; None waits while the connection is open
         self.moved_bytes = 0
 
     def send(self, head: Head, body: bytes = b"") -> None:
@@ -55,11 +55,11 @@ class Channel:
                 self.moved_bytes += count
                 rest = rest[count:]
         except OSError:
-            self.check()  # it may have said why
+            self.check()  # the other endpoint may have sent an error first
             raise Broken("the connection has ended") from None
 
     def receive(self) -> tuple[Head, bytes]:
-        """The next message. Raises Refused if that is an error, and Broken."""
+        """Return the next message. Raises EndpointError or ChannelBrokenError if the message is an error."""
         head_bytes, body_bytes = _LENGTHS.unpack(self._read(_LENGTHS.size))
         if head_bytes > HEAD_BYTES_MAX or body_bytes > BODY_BYTES_MAX:
             raise Broken("the other end sent a message that is too long")
@@ -79,7 +79,7 @@ class Channel:
         return self.receive()[0]
 
     def open(self, request: Head) -> Head:
-        """Say what the far end is to do; its answer."""
+        """Send the initial request and return the response."""
         self.send({"version": VERSION, **request})
         seen = bytearray(self._read(len(GREETING)))
         while not seen.endswith(GREETING):
@@ -89,7 +89,7 @@ class Channel:
         return self.receive()[0]
 
     def check(self) -> None:
-        """Between bursts: raises if the other end is gone."""
+        """Raise if the other endpoint has disconnected. Call it between batches."""
         if self._poll.poll(0):
             self.receive()
 

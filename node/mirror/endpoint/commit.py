@@ -1,4 +1,4 @@
-"""The moment of a burst: folders, then new files, then changed ones, deletions last. Nobody's work is overwritten."""
+"""Commits a batch: directories, new files, changed files, then deletions. Edits at the destination are preserved."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, NEW, Outcome
 from node.mirror.endpoint.staging import Staging, sync_folders
 from node.mirror.endpoint.tree import FILE, FOLDER, file_entry
 
-FOUND, PREVIOUS = "found-", "previous"  # in the receiver's own folder
+FOUND, PREVIOUS = "found-", "previous"  # subdirectories of the state directory
 DATABASE_IN_USE = "the database of this name is in use at the destination"
 
 
 class Publication:
-    """Publishes in `folder`, and adds to `rows` what the ledger is to note afterwards."""
+    """Renames staged files into `folder`, and collects in `rows` the updates for the sync index."""
 
     def __init__(self, place: Place, folder: Folder, staging: Staging, rows: dict[str, Row | None], outcome: Outcome):
         self._place, self._folder, self._staging, self._rows, self._outcome = place, folder, staging, rows, outcome
@@ -71,7 +71,7 @@ class Publication:
         self._outcome.changes[path] = change, entry.size
 
     def _would_meet_log(self, path: str, staged: str) -> bool:
-        """Return whether a staged file is a database to which SQLite would apply a log that is left at its path."""
+        """Return whether a staged file is a database to which SQLite would apply a leftover log at its path."""
         above, name = self._folder.at(path)
         for ending in SQLITE_LOGS:
             with suppress(OSError):
@@ -81,7 +81,7 @@ class Publication:
         return False
 
     def _make_way(self, path: str, status: os.stat_result, coming: str) -> str:
-        """See to it that a rename to this path destroys nothing; what kind of change that is."""
+        """Move or save the existing file, so that a rename to `path` loses nothing. Return the kind of change."""
         there = self._place.digest(self._folder, path, status)
         if self._folder.has_log(path):
             raise OSError(DATABASE_IN_USE)
@@ -104,24 +104,25 @@ class Publication:
         return CONFLICT
 
     def _is_expendable(self, path: str, status: os.stat_result, digest: str) -> bool:
-        """Whether it is what was sent, still at this moment, and no program has it open to write more."""
+        """Return whether the file is still what this source sent, and no program has it open for writing."""
         ours = self._place.is_replaceable(path, digest)
         if not (ours and stat.S_ISREG(status.st_mode)):
             return ours
         with open(self._folder.open(path), "rb", buffering=0) as file:
-            if self._place.whole and digest_of(file.fileno(), status.st_size) != digest:  # its stamp has no ctime
+            # with `--whole`, the stat signature omits the ctime
+            if self._place.whole and digest_of(file.fileno(), status.st_size) != digest:
                 return False
             return not has_writer(file.fileno()) and file_entry(os.fstat(file.fileno())) == file_entry(status)
 
     def _save(self, path: str, status: os.stat_result) -> None:
-        """Before a file goes that may be the last of its bytes: one that we did not bring, or an earlier result."""
+        """Save a file that may be the only copy of its content: a pre-existing file, or an earlier result."""
         place, row = self._place, self._place.ledger.rows[path]
         if not stat.S_ISREG(status.st_mode) or is_gits(path) or (place.manner.mirror and not row.found):
             return
         kept = f"{self._found if row.found else PREVIOUS}/{path}"
         above, name = self._folder.at(path)
         with Folder(descend(place.state, kept.partition("/")[0], make=True)) as top:
-            os.fchmod(top.descriptor, 0o700)  # the folders that it lay in may have been closed
+            os.fchmod(top.descriptor, 0o700)  # the file's original directories may have been private
             _clear_way(top, os.path.join(os.path.dirname(path), name))
         with Folder(descend(place.state, os.path.dirname(kept), make=True)) as into:
             _name_again(above, name, into.descriptor, name, linked=True)
@@ -153,18 +154,18 @@ class Publication:
         self._rows[path] = None
 
     def _was_respelled(self, path: str, status: os.stat_result) -> bool:
-        """Where a file system ignores case, the old name of `readme` → `README` is the new file."""
+        """Detect a rename such as `readme` to `README`: on a case-insensitive file system both name the new file."""
         other = self._spellings.get(path.lower())
         now = self._folder.status(other) if other else None
         return now is not None and os.path.samestat(now, status)
 
     def _remove(self, path: str, status: os.stat_result) -> bool:
-        """A folder stays while anything is in it."""
+        """Remove a file or an empty directory. Return False for a directory that is not empty."""
         above, name = self._folder.at(path)
         try:
             (os.rmdir if stat.S_ISDIR(status.st_mode) else os.unlink)(name, dir_fd=above)
         except FileNotFoundError:
-            pass  # it was saved by a rename
+            pass  # `_save` has renamed it
         except OSError as error:
             if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                 raise
@@ -173,7 +174,7 @@ class Publication:
 
 
 def _clear_way(top: Folder, path: str) -> None:
-    """The file before goes. A folder of its name, or a file where a folder must be, gets another name."""
+    """Free a path: delete the file there, and rename a directory there or a file in place of a parent directory."""
     for each in accumulate(path.split("/"), joined):
         status = top.status(each)
         if status is None:
@@ -186,12 +187,12 @@ def _clear_way(top: Folder, path: str) -> None:
 
 
 def _name_again(above: int, name: str, into: int, other: str, linked: bool) -> None:
-    """With `linked`, by a second name, so that the first is never missing."""
+    """Rename a file. With `linked`, try a hard link first, so that the original name is never missing."""
     if linked:
         try:
             os.link(name, other, src_dir_fd=above, dst_dir_fd=into, follow_symlinks=False)
             return
-        except FileExistsError:  # a mirror inside this one, or around it, has just kept a file there
+        except FileExistsError:  # a nested or enclosing mirror has just saved a file there
             raise
         except OSError:
             pass  # another user's file, or a file system without hard links

@@ -1,4 +1,4 @@
-"""Where a receiver writes: the folder, its own folder in or beside it, whose place it is, and what lies there now."""
+"""The destination of a receiver: its directory, state directory, owner and current contents."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from node.mirror.endpoint.folder import READING, Folder, descend
 from node.mirror.endpoint.index import Ledger, Row
 from node.mirror.endpoint.sender import Manner
 
-A_FOLDER, A_LINK = "folder", "link:"  # in the place of a digest
+A_FOLDER, A_LINK = "folder", "link:"  # stored instead of a digest
 OWNER = "owner"
 _FORBIDDEN = re.compile(rf"\0|/(?:\.?\.?|\.spore)/|{re.escape(STATE)}/", re.IGNORECASE)
 
@@ -27,7 +27,7 @@ def manner_of(request: Head) -> Manner:
 
 
 def shortened(name: str) -> str:
-    """Short enough to have 55 bytes added to it."""
+    """Shorten a file name, so that a suffix of 55 bytes still fits."""
     encoded = os.fsencode(name)
     return name if len(encoded) <= 200 else encoded[:180].decode(errors="ignore") + sha256(encoded).hexdigest()[:16]
 
@@ -38,7 +38,7 @@ def beside(path: str) -> str:
 
 
 def owner_of(path: str) -> str:
-    """Whose mirror lies at this path; empty where nobody's does."""
+    """Return the owner of the mirror at `path`, or "" if there is none."""
     return _owner_in(f"{path}/{STATE}") or _owner_in(beside(path))
 
 
@@ -49,7 +49,9 @@ def _owner_in(state: str) -> str:
 
 
 class Place:
-    """From a request to receive. `folder` and `state` stand from `enter` until its stack closes."""
+    """The destination that a `receive` request names. `folder` and `state` are open from `enter` until its stack
+    closes.
+    """
 
     folder: Folder
     state: int
@@ -79,12 +81,12 @@ class Place:
         self.writer = sha256(os.fsencode(request["source"] if shared else self.owner)).hexdigest()[:12]
         self._mode = request["mode"] & 0o777 | 0o700
         self._entered = False
-        self._free: set[str] = set()  # folders that belong to no mirror of somebody else
+        self._free: set[str] = set()  # directories known not to be inside another user's mirror
         self.ledger = Ledger()
         self.exists = True
 
     def enter(self, stack: ExitStack) -> None:
-        """Take the place for one burst, waiting for whoever has it. A dry run makes and locks nothing."""
+        """Lock the destination for one batch, waiting if it is locked. A dry run creates and locks nothing."""
         dry, first = self.manner.dry, not self._entered
         self._entered = True
         if first and self.access.guest:
@@ -114,7 +116,8 @@ class Place:
             with Folder(descend(None, above, make=True)) as parent, suppress(FileExistsError):
                 if not self._only:
                     os.mkdir(name, self._mode, dir_fd=parent.descriptor)
-        if self.whole and not os.path.lexists(self.state_path):  # it may have been mirrored file by file so far
+        # the state is inside the directory if it was mirrored without `--whole`
+        if self.whole and not os.path.lexists(self.state_path):
             with Folder(descend(None, above)) as parent, suppress(FileNotFoundError):
                 apart = os.path.basename(self.state_path)
                 os.rename(STATE, apart, src_dir_fd=parent.inner(name), dst_dir_fd=parent.descriptor)
@@ -135,7 +138,7 @@ class Place:
             _write(self.state, OWNER, os.fsencode(self.owner))
 
     def _recover(self) -> None:
-        """A receiver ended while it renamed: the bytes say how far it came."""
+        """After a crash during a commit, find out by digest which files were renamed into place."""
         rows = {}
         for path, (writer, digest) in self.ledger.coming.items():
             with suppress(OSError):
@@ -144,10 +147,8 @@ class Place:
                     rows[path] = Row(writer, digest)
         self.ledger.note(self.state, rows)
 
-    # --- single paths ---
-
     def require_writable(self, path: str, with_all_below: bool = False) -> None:
-        """Raises OSError for a path that the other end has no business with."""
+        """Raise OSError unless the sender may write this path."""
         if _FORBIDDEN.search(f"/{path}/"):
             raise OSError(errno.EPERM, "this name is not allowed")
         full = f"{self.root}/{path}"
@@ -171,13 +172,13 @@ class Place:
         return row if row and row.writer == self.writer else None
 
     def stamp(self, status: os.stat_result) -> str:
-        """While it stays, the content does. A switch of the whole folder changes the ctime of every file."""
+        """Return a stat signature that changes with the content. `--whole` omits the ctime, which each swap changes."""
         if stat.S_ISDIR(status.st_mode):
             return A_FOLDER
         return f"{status.st_size:x}.{status.st_mtime_ns:x}.{status.st_ino if self.whole else status.st_ctime_ns:x}"
 
     def digest(self, folder: Folder, path: str, status: os.stat_result) -> str:
-        """Of what lies there now; empty for what cannot be read, which equals nothing."""
+        """Return the digest of the current file, or "" if it is unreadable, which matches no digest."""
         row = self.ledger.rows.get(path)
         if row and row.stamp == self.stamp(status):
             return row.digest
@@ -191,7 +192,7 @@ class Place:
         return ""
 
     def is_replaceable(self, path: str, digest: str) -> bool:
-        """Whether this is what our source has sent. Git's index counts as that, since `git status` writes it anew."""
+        """Return whether this source sent the content. Git's index always qualifies: `git status` rewrites it."""
         row = self.own_row(path)
         return row is not None and (row.digest == digest or f"/{path}".endswith("/.git/index"))
 

@@ -1,4 +1,4 @@
-"""What both ends ask of files and file systems. `storage.files` has the reasons, but cannot be sent over SSH."""
+"""File system calls for both endpoints. Some repeat `storage.files`, which cannot be sent over SSH."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from hashlib import sha256
 from typing import Iterator
 
 PIECE_BYTES = 1 << 20
-SMALL_BYTES = 256 << 10  # up to here a file travels whole, many in a message: comparing would cost a round trip
-BLOCK_BYTES, HINT_BYTES = 4096, 8  # as between artifacts (protocol/links/block_delta.py)
-HINTED_BYTES = 64 * PIECE_BYTES  # whose hints are asked for at once: 128 KiB
+SMALL_BYTES = 256 << 10  # smaller files are sent whole, many per message: a delta would cost a round trip
+BLOCK_BYTES, HINT_BYTES = 4096, 8  # as in protocol/links/block_delta.py
+HINTED_BYTES = 64 * PIECE_BYTES  # the span of one request for block checksums, which returns 128 KiB
 SYNCED_AS_A_WHOLE = frozenset({0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x01021994})  # see storage/files.py
 ASKING_THEIR_SERVER = frozenset({0x6969, 0x517B, 0xFF534D42, 0xFE534D42})  # see storage/blobstore/leases.py
 SQLITE_HEADER = b"SQLite format 3\0"
 SQLITE_LOGS = ("-wal", "-journal")
-TICK_NS, COARSE_TICK_NS = 20_000_000, 2_000_000_000  # of file times: two jiffies at least; FAT and old NFS
+TICK_NS, COARSE_TICK_NS = 20_000_000, 2_000_000_000  # timestamp granularity: at least two jiffies; FAT and old NFS
 RENAME_EXCHANGE = 2  # linux/fs.h
 LINUX = sys.platform == "linux"
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def pieces(descriptor: int, start: int, end: int) -> Iterator[bytes]:
-    """Fewer bytes where the file ends before."""
+    """Yield a byte range in pieces. Stops early at the end of the file."""
     for at in range(start, end, PIECE_BYTES):
         piece = os.pread(descriptor, min(PIECE_BYTES, end - at), at)
         if not piece:
@@ -57,16 +57,16 @@ def hints_of(piece: bytes) -> bytes:
 
 
 def is_settled(status: os.stat_result) -> bool:
-    """Whether another write would change this stat: within one tick of the file system's clock it need not."""
+    """Return whether another write would change this stat. A write within the same clock tick might not."""
     return abs(time.time_ns() - status.st_ctime_ns) > (TICK_NS if status.st_ctime_ns % 10**9 else COARSE_TICK_NS)
 
 
 def has_writer(descriptor: int) -> bool:
-    """Whether the kernel says that some program has this file open for writing."""
+    """Return whether the kernel reports that a program has this file open for writing."""
     if not LINUX:
         return False
     try:
-        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # the usual signal of a lease would end this process
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # the default signal of a lease would kill this process
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
     except OSError as error:
         return error.errno == errno.EAGAIN and _file_system(descriptor) not in ASKING_THEIR_SERVER
@@ -75,7 +75,7 @@ def has_writer(descriptor: int) -> bool:
 
 
 def sync_all(descriptor: int) -> bool:
-    """Make all of a file system durable with one call, where that can be relied on; whether it was done."""
+    """Sync the whole file system if `syncfs` is reliable for it. Return whether it was synced."""
     release = [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]]
     if not LINUX or release < [5, 8] or _file_system(descriptor) not in SYNCED_AS_A_WHOLE:
         return False
@@ -84,7 +84,7 @@ def sync_all(descriptor: int) -> bool:
 
 
 def exchange(folder: int, name: str, other_folder: int, other: str) -> None:
-    """Two names change places in one step."""
+    """Swap two directory entries atomically."""
     if not hasattr(_LIBC, "renameat2"):
         raise OSError(errno.ENOSYS, "this system cannot exchange two folders")
     _checked(_LIBC.renameat2(folder, os.fsencode(name), other_folder, os.fsencode(other), RENAME_EXCHANGE))

@@ -1,4 +1,4 @@
-"""A folder that no link leads out of: whatever lies below it is reached by descriptors, one name at a time."""
+"""Symlink-safe access to a directory tree: each path is opened through descriptors, one component at a time."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from contextlib import suppress
 from node.mirror.endpoint.disk import SQLITE_HEADER, SQLITE_LOGS
 
 LISTING = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
-READING = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # a pipe in the place of a file keeps nobody waiting
-_PASSING = LISTING | getattr(os, "O_PATH", 0)  # folders above may be closed to listing
+READING = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # opening a FIFO must not block
+_PASSING = LISTING | getattr(os, "O_PATH", 0)  # ancestors may be unreadable
 ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
@@ -20,12 +20,12 @@ def joined(folder: str, name: str) -> str:
 
 
 def is_gits(path: str) -> bool:
-    """Whether it is git's bookkeeping, and none of the contents that git, LFS or annex keep."""
+    """Return whether a path is git metadata, as opposed to objects of git, LFS or annex."""
     return "/.git/" in f"/{path}" and "/objects/" not in path
 
 
 def descend(start: int | None, path: str, make: bool = False) -> int:
-    """A descriptor of the folder at `path`, below `start` or below "/". Raises OSError, at a link too."""
+    """Open the directory at `path`, relative to `start` or "/". Raises OSError, also if a component is a symlink."""
     at = os.open("/", _PASSING) if start is None else os.dup(start)
     try:
         for name in filter(None, path.split("/")):
@@ -40,11 +40,11 @@ def descend(start: int | None, path: str, make: bool = False) -> int:
 
 
 class Folder:
-    """Owns its descriptor; for one thread. With `only`, every path means the one file of that name."""
+    """Owns a directory descriptor, for one thread. With `only`, every path refers to the file of that name."""
 
     def __init__(self, descriptor: int, only: str = "") -> None:
         self.descriptor, self._only = descriptor, only
-        self._last: tuple[str, int] | None = None  # paths mostly come folder by folder
+        self._last: tuple[str, int] | None = None  # cached, because paths mostly arrive grouped by directory
 
     def __enter__(self) -> Folder:
         return self
@@ -54,13 +54,13 @@ class Folder:
         os.close(self.descriptor)
 
     def forget(self) -> None:
-        """Folders may have been moved."""
+        """Close the cached subdirectory, which may have been moved."""
         if self._last:
             os.close(self._last[1])
         self._last = None
 
     def inner(self, path: str) -> int:
-        """A descriptor of a folder below, good until the next call."""
+        """Return a descriptor of a subdirectory, valid until the next call."""
         if not path:
             return self.descriptor
         if self._last is None or self._last[0] != path:
@@ -73,7 +73,7 @@ class Folder:
         return self.inner(above), name
 
     def status(self, path: str) -> os.stat_result | None:
-        """None where nothing is. Raises OSError where that is not known."""
+        """Return the lstat of a path, or None if it does not exist. Raises OSError for other failures."""
         try:
             above, name = self.at(path)
             return os.lstat(name, dir_fd=above)
@@ -99,6 +99,6 @@ class Folder:
         return False
 
     def has_log(self, path: str) -> bool:
-        """Whether this is an SQLite database of which a part may stand in a file beside it."""
+        """Return whether the path is an SQLite database with a WAL or journal beside it."""
         above, name = self.at(path)
         return any(os.access(name + log, os.F_OK, dir_fd=above) for log in SQLITE_LOGS) and self.is_database(path)

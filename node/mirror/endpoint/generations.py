@@ -1,7 +1,7 @@
-"""`--whole`: a burst is published in a twin of the folder, made of hard links, which then takes the folder's place.
+"""`--whole`: commits a batch to a hard-linked clone of the directory, then swaps the two atomically.
 
-A job that stands in the folder stays in the earlier one. Of that, only files are ever removed that the mirror has
-brought and nobody has changed, or that have another name; whatever else a job has written stays.
+A job whose working directory is the destination stays in the earlier generation. Pruning a generation deletes only
+unmodified files that the mirror sent and files that have another hard link, so the job's output is kept.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from node.mirror.endpoint.folder import READING, Folder, descend, joined
 from node.mirror.endpoint.staging import Staging, sync_folders
 
 EARLIER = "earlier-"
-EARLIER_KEPT = 3  # besides those in which a process is seen to stand
+EARLIER_KEPT = 3  # generations kept, besides those that a process uses as its working directory
 
 
 @contextmanager
 def twin(place: Place, staging: Staging) -> Iterator[Folder]:
-    """The folder that will be the place when the block has ended."""
+    """Yield a clone of the destination, and swap it in when the block ends."""
     name = f"{EARLIER}{time.time_ns()}"
     found = list(_walk(place.folder))
     staged = [os.lstat(each.name, dir_fd=staging.descriptor) for each in staging.ready.values() if each.name]
@@ -60,7 +60,7 @@ def _link_all(folder: Folder, found: list[tuple[str, os.stat_result]], made: Fol
 
 
 def _carry_over(old: Folder, before: dict[str, os.stat_result], made: Folder) -> None:
-    """What a job has made or replaced while the twin was built. What cannot be carried stays in the earlier folder."""
+    """Link files that a job created or replaced during the cloning. On failure they stay in the old generation."""
     for path, status in _walk(old):
         known = before.get(path)
         if known is None or known.st_ino != status.st_ino:
@@ -75,7 +75,7 @@ def _carry_over(old: Folder, before: dict[str, os.stat_result], made: Folder) ->
 
 
 def _walk(folder: Folder) -> Iterator[tuple[str, os.stat_result]]:
-    """A folder comes before what is in it."""
+    """Yield all entries, each directory before its contents."""
     waiting = [""]
     while waiting:
         above = waiting.pop()
@@ -100,7 +100,7 @@ def _prune(state: int) -> None:
 
 
 def _remove_known(state: int, name: str, known: set[str]) -> None:
-    """Names are counted just before each goes: the other name may have been in this folder too."""
+    """Prune a generation. Link counts are read just before each unlink, because both links may be in it."""
     with Folder(descend(state, name)) as folder:
         for path, status in reversed(list(_walk(folder))):
             with suppress(OSError):

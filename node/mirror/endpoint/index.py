@@ -1,6 +1,6 @@
-"""What a receiver has put into its place, file by file. It tells a file that may be replaced from somebody's work.
+"""The sync index lists the files that a receiver wrote, to distinguish them from edits at the destination.
 
-Losing it, or its last lines, loses no file: what it does not know is compared by digest, and kept if it differs.
+Losing the index or its last lines loses no data: an unlisted file is compared by digest and kept if it differs.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from typing import Any, Mapping, NamedTuple
 from node.mirror.endpoint.folder import READING, joined
 
 NAME = "ledger"
-SPARE_ROWS = 10_000  # beyond twice the rows that count, before it is written anew
+SPARE_ROWS = 10_000  # the file is compacted at twice the live rows plus this many
 _WRITING = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
 
 
 class Row(NamedTuple):
-    """One path as it was verified: who sent it, its stat in that source (see `Entry`), and its `stamp` here."""
+    """A verified path: its sender, its stat at the source (see `Entry`), and its stat signature here (`stamp`)."""
 
     writer: str
     digest: str
@@ -26,26 +26,26 @@ class Row(NamedTuple):
     mtime_ns: int = 0
     mark: str = ""
     stamp: str = ""
-    found: bool = False  # this source did not bring it, so it may be the original
+    found: bool = False  # the file existed before this source sent it, so it may be the original
 
     def fits(self, status: os.stat_result) -> bool:
-        """Whether a file has the size and time with which it was sent."""
+        """Return whether a file still has the size and mtime that were sent."""
         return (self.size, self.mtime_ns) == (status.st_size, status.st_mtime_ns)
 
 
 class Ledger:
-    """Lines of JSON in the folder `state`. Whoever writes holds the lock of the place."""
+    """A JSON-lines file in the state directory. Writers must hold the destination's lock."""
 
     def __init__(self) -> None:
         self.rows: dict[str, Row] = {}
-        self.coming: dict[str, list[str]] = {}  # writer and digest of what may or may not have been renamed
-        self.by_stat: dict[tuple[int, int], str] = {}  # size and time survive a move
+        self.coming: dict[str, list[str]] = {}  # writer and digest of each path whose rename is in progress
+        self.by_stat: dict[tuple[int, int], str] = {}  # detects moves, which preserve size and mtime
         self.disks: dict[str, int] = {}  # see `Tree.disks`
-        self._first = b""  # line: each ledger has its own
+        self._first = b""  # the header line, which is unique to each index file
         self._read_bytes = self._written_rows = 0
 
     def catch_up(self, state: int) -> None:
-        """Read what was added: other receivers may serve the same place."""
+        """Read new lines, which other receivers for the same destination may have appended."""
         with suppress(FileNotFoundError), open(os.open(NAME, READING, dir_fd=state), "rb") as file:
             first = file.readline()
             if first != self._first:
@@ -53,7 +53,7 @@ class Ledger:
                 self._first, self._read_bytes, self._written_rows = first, 0, 0
             file.seek(self._read_bytes)
             for line in file:
-                with suppress(ValueError, TypeError, AttributeError):  # a line that a crash has cut off
+                with suppress(ValueError, TypeError, AttributeError):  # a line truncated by a crash
                     self._apply(json.loads(line))
             self._read_bytes = file.tell()
 
@@ -62,14 +62,14 @@ class Ledger:
             self._append(state, {"coming": coming})
 
     def note(self, state: int, rows: Mapping[str, Row | None]) -> None:
-        """None forgets a path. What was announced is settled by this."""
+        """Append rows, and clear the renames in progress. A row of None removes its path."""
         if rows or self.coming:
             self._append(state, {"rows": rows})
         if self._written_rows > 2 * len(self.rows) + SPARE_ROWS:
             self._write_anew(state)
 
     def follow_disks(self, state: int, disks: dict[str, int]) -> None:
-        """What came from a disk that is unmounted now, or from a source that was replaced, may be the last of it."""
+        """Mark the files of an unmounted disk or a replaced source as `found`: they may be the only copies."""
         if disks != self.disks:
             away = tuple(joined(folder, "") for folder, inode in self.disks.items() if disks.get(folder) != inode)
             rows = {path: row._replace(found=True) for path, row in self.rows.items() if path.startswith(away)}

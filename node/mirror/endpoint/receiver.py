@@ -1,4 +1,4 @@
-"""The end that gets the files: says what it wants of an offer, stages what comes, and publishes it at a commit."""
+"""The receiving endpoint: answers offers, stages the incoming files, and commits them."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from node.mirror.endpoint.sender import CHANGED, CONFLICT, DELETED, HELD_BACK, I
 from node.mirror.endpoint.staging import DAMAGED, Assembly, SpaceBudget, Staged, Staging, dress
 from node.mirror.endpoint.tree import ENTRIES_MAX, FILE, FOLDER, Entry
 
-SILENT_SECONDS_MAX = 120.0  # in the middle of a burst: a laptop that fell asleep must not keep the place locked
+SILENT_SECONDS_MAX = 120.0  # read timeout during a batch: a suspended laptop must not keep the destination locked
 CHANGED_THERE = "it was changed at the destination only; save it again at the source to replace it"
 MOVING = "it stays until it has arrived under its new name"
 
 
 class Receiver:
-    """Serves one sender. `published` hears of every commit."""
+    """Serves one sender, and calls `published` after every commit."""
 
     def __init__(self, channel: Channel, place: Place, published: Callable[[Outcome], None] = lambda _: None) -> None:
         self._channel, self._place, self._published = channel, place, published
@@ -38,7 +38,7 @@ class Receiver:
         return Refused(f"{self._place.path} cannot be written: {reason(problem)}")
 
     def serve(self) -> Head:
-        """Until the sender says `end`; that message. Raises Broken and Refused."""
+        """Serve until the sender's `end` message, and return it. Raises ChannelBrokenError and EndpointError."""
         while True:
             self._channel.patience_seconds = None
             head, body = self._channel.receive()
@@ -56,7 +56,7 @@ class Receiver:
             self.burst = None
 
     def _answer(self, burst: Burst, head: Head, body: bytes) -> bool:
-        """Whether the burst goes on."""
+        """Handle one message. Return whether the batch continues."""
         do, send = head["do"], self._channel.send
         if do == "offer":
             send(burst.consider(head["entries"]))
@@ -81,7 +81,7 @@ class Receiver:
 
 
 class Burst:
-    """From the first offer to the last commit, while the place is locked."""
+    """The receiver's state from the first offer to the last commit, while the destination is locked."""
 
     def __init__(self, place: Place, stack: ExitStack) -> None:
         self._place, self._dry = place, place.manner.dry
@@ -89,17 +89,15 @@ class Burst:
         if not self._dry:
             self._staging = Staging(place, stack)
         self._offered: set[str] = set()
-        self._absent: set[str] = set() if place.exists else {""}  # folders: nothing in them need be looked for
-        self._wanted: dict[str, tuple[int, str, str]] = {}  # the room taken, the path of a basis, and its stamp
-        self._moves: dict[str, str] = {}  # the new names of files, by their old ones
+        self._absent: set[str] = set() if place.exists else {""}  # missing directories, whose contents need no stat
+        self._wanted: dict[str, tuple[int, str, str]] = {}  # reserved bytes, delta base path, its stat signature
+        self._moves: dict[str, str] = {}  # old path -> new path
         self._rows: dict[str, Row | None] = {}
         self._outcome = Outcome({}, {}, {})
         self._complete = True
         self._assembly: Assembly | None = None
         stack.callback(self._end_assembly)
         self.done_bytes = self.total_bytes = 0
-
-    # --- what is wanted ---
 
     def consider(self, entries: dict[str, list[object]]) -> Head:
         self._offered.update(entries)
@@ -169,7 +167,8 @@ class Burst:
             like, status, digest = basis
             want = Want(change, digest * (status.st_size == entry.size), max(partial_bytes, status.st_size))
             stamp = self._place.stamp(status)
-        taken = partial_bytes if like == path and want.digest else max(partial_bytes, entry.size)  # it may be equal
+        # a file that may be identical needs no space yet
+        taken = partial_bytes if like == path and want.digest else max(partial_bytes, entry.size)
         if taken > partial_bytes:
             self._space.take(taken - partial_bytes)
         self._wanted[path] = taken, like, stamp
@@ -187,8 +186,6 @@ class Burst:
                 if row.writer == place.writer and not (status and row.mark and row.stamp == place.stamp(status)):
                     found.append(path)
         return found
-
-    # --- what comes ---
 
     def take_files(self, files: list[tuple[str, list[object], str, str]], body: bytes) -> None:
         at = 0
@@ -215,7 +212,7 @@ class Burst:
             self._wanted[path] = size, like, stamp
 
     def _take_own(self, path: str, entry: Entry, digest: str) -> None:
-        """The bytes are here already: under this name, or under the one that the file had before it was moved."""
+        """Accept a file whose content is already here, at this path or at its path before a move."""
         _, like, stamp = self._wanted[path]
         if like != path:
             self._make_space(path, entry.size)
@@ -229,7 +226,7 @@ class Burst:
             if self._place.stamp(status) != stamp:
                 raise OSError(DAMAGED)
             if (status.st_mode & 0o777, status.st_mtime_ns) != (entry.mode, entry.mtime_ns):
-                with suppress(PermissionError):  # another user's file with the same bytes
+                with suppress(PermissionError):  # another user's file with the same content
                     dress(file.fileno(), entry)
                 stamp = self._place.stamp(os.fstat(file.fileno()))
         row = self._place.own_row(path)
@@ -268,10 +265,8 @@ class Burst:
         self._outcome.left[path], self._complete = reason(problem), False
         self._staging.drop_partial(path)
 
-    # --- the commit ---
-
     def without_moving(self, gone: list[str]) -> list[str]:
-        """The old name of a file goes only when the new one is there."""
+        """Filter the deletions: keep the old path of a moved file until the new path has arrived."""
         if self._dry:
             return gone
         waiting = set(self._moves.values()).difference(self._staging.ready)
@@ -311,5 +306,5 @@ class Burst:
 
 
 def _stands_for(entry: Entry) -> str:
-    """What a folder or a link has in the place of a digest."""
+    """Return the digest substitute of a directory or a symlink."""
     return A_FOLDER if entry.kind == FOLDER else A_LINK + entry.mark

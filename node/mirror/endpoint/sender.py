@@ -1,4 +1,4 @@
-"""The end that has the files: offers them, sends what is wanted, and says what is gone."""
+"""The sending endpoint: offers files, sends those that the receiver requests, and reports deletions."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ from node.mirror.endpoint.folder import ABSENT, Folder, is_gits
 from node.mirror.endpoint.source_file import BEING_WRITTEN, Original
 from node.mirror.endpoint.tree import FILE, FOLDER, Entry, Tree
 
-OFFER_ENTRIES = 10_000  # in one message: about 1 MB before it is compressed
-PARCEL_FILES = 256  # in one message, so that the receiver writes while we read
-STAGED_BYTES_MAX = 256 << 20  # a larger burst appears in parts: it bounds what a cut costs, and the room for two
-SIGN_SECONDS = 10.0  # between signs of life while files are only read
+OFFER_ENTRIES = 10_000  # per message: about 1 MB before compression
+PARCEL_FILES = 256  # per message, so that the receiver writes while the sender reads
+STAGED_BYTES_MAX = 256 << 20  # larger batches commit in parts, which bounds staging space and the loss on a disconnect
+SIGN_SECONDS = 10.0  # between keepalive messages while the sender only hashes
 NEW, CHANGED, CONFLICT, DELETED = "new", "changed", "conflict", "deleted"
-INLINE, SAME, PIECES = "inline", "same", "pieces"  # where the receiver finds the bytes of a file
+INLINE, SAME, PIECES = "inline", "same", "pieces"  # how the receiver gets a file's content
 HELD_BACK = "the folder is switched as a whole, and another file cannot be sent; close or --exclude that one"
 
 
 class Want(NamedTuple):
-    """The receiver's answer to an entry that it does not know to have."""
+    """The receiver's request for an offered entry."""
 
-    change: str  # NEW, CHANGED or CONFLICT, if the bytes differ
-    digest: str = ""  # of a file of this size that it has, under this name or the one before a move
-    basis_bytes: int = 0  # up to here it has blocks to compare with
+    change: str  # NEW, CHANGED or CONFLICT, if the content differs
+    digest: str = ""  # of the receiver's file of the same size, at this path or the path before a move
+    basis_bytes: int = 0  # size of the receiver's delta base
 
 
 class Outcome(NamedTuple):
-    """What a burst did, or would do; all by path."""
+    """The result of a batch or a dry run, by path."""
 
-    changes: dict[str, tuple[str, int]]  # what happened, and the size
-    kept: dict[str, str]  # the name under which the far version of a conflict stays
-    left: dict[str, str]  # why it is not equal
+    changes: dict[str, tuple[str, int]]  # kind of change, and size
+    kept: dict[str, str]  # where the destination's version of a conflicting file is kept
+    left: dict[str, str]  # why the path was skipped
 
 
 class Manner(NamedTuple):
-    """How a source is sent; both ends know it."""
+    """Sync options, known to both endpoints."""
 
-    mirror: bool = False  # the place is this source's alone, and files that are being written wait
+    mirror: bool = False  # the source owns the destination, and files that are being written are skipped
     delete: bool = False
     whole: bool = False
     dry: bool = False
@@ -50,21 +50,21 @@ class Manner(NamedTuple):
 
 
 class Sender:
-    """Over one opened channel. Raises Broken and Refused, after which it is of no more use."""
+    """Sends over an open channel. It is unusable after it raises ChannelBrokenError or EndpointError."""
 
     def __init__(self, channel: Channel, tree: Tree, manner: Manner) -> None:
         self.channel, self._tree, self._manner = channel, tree, manner
-        self.done_bytes = self.total_bytes = 0  # of the burst under way
+        self.done_bytes = self.total_bytes = 0  # of the current batch
         self._files: list[Any] = []
         self._contents = bytearray()
         self._signed = time.monotonic()
 
     def drifted(self) -> list[str]:
-        """What was changed or removed over there."""
+        """Return the paths that were changed or deleted at the destination."""
         return list(self.channel.ask({"do": "drifted"})["paths"])
 
     def burst(self, paths: Iterable[str] | None = None) -> Outcome:
-        """Make these paths equal over there; without any, all."""
+        """Sync these paths, or the whole tree if `paths` is None."""
         known = self._tree.entries
         found = known.copy() if paths is None else {path: known.get(path) for path in _with_folders(paths)}
         entries = {path: entry for path, entry in sorted(found.items()) if entry}
@@ -73,7 +73,8 @@ class Sender:
         missing = [path for path in found if path not in entries]
         if paths is None and self._manner.mirror:
             missing = self.channel.ask({"do": "unoffered"})["paths"]
-        if not self._manner.delete:  # a reference that `git gc` has packed would hide the newer one
+        # still delete git metadata: a ref file that `git gc` packed would hide the newer ref
+        if not self._manner.delete:
             missing = [path for path in missing if self._manner.mirror and _is_state_of_git(path, known)]
         self.done_bytes, self.total_bytes = 0, sum(entries[path].size for path in wants)
         with self._tree.open() as folder:
@@ -98,7 +99,7 @@ class Sender:
         return wants
 
     def _gone(self, folder: Folder, missing: list[str], outcome: Outcome) -> list[str]:
-        """Only what is not there at this moment: not what is ignored by now, or cannot be looked at."""
+        """Return the paths that really do not exist now. Newly ignored and unreadable paths are not deleted."""
         if not self._tree.entries:
             why = "the source is empty, as if its disk were away, so nothing is deleted"
             outcome.left.update(dict.fromkeys(missing, why))
@@ -119,7 +120,7 @@ class Sender:
         outcome.left.update(answer["left"])
 
     def _send_all(self, folder: Folder, entries: dict[str, Entry], wants: dict[str, Want], outcome: Outcome) -> bool:
-        """Whether all could be read."""
+        """Send the requested files. Return whether all of them were readable."""
         complete, recent = True, self._tree.recent
         for path, want in wants.items():
             entry, before = entries[path], self.done_bytes
@@ -132,7 +133,7 @@ class Sender:
                     with Original(folder, path, not self._manner.mirror) as original:
                         self._send(path, original, want)
             except OSError as error:
-                if error.errno not in ABSENT:  # else it is gone since the look, as temporary files are
+                if error.errno not in ABSENT:  # otherwise it was deleted since the scan, as temp files are
                     outcome.left[path], complete = reason(error), False
             self.done_bytes = before + entry.size
         return complete
@@ -165,7 +166,8 @@ class Sender:
         self._contents += content
         if how == PIECES or len(self._contents) >= PIECE_BYTES or len(self._files) >= PARCEL_FILES:
             self._flush()
-        if how == SAME and entry.size > HINTED_BYTES:  # copying it takes a while, in which nothing is read
+        # wait for the receiver, which reads nothing while it copies the file
+        if how == SAME and entry.size > HINTED_BYTES:
             self._flush()
             self.channel.ask({"do": "offer", "entries": {}})
 
@@ -201,13 +203,13 @@ class Sender:
 
 
 def _is_state_of_git(path: str, known: dict[str, Entry]) -> bool:
-    """Of a repository that is still there."""
+    """Return whether a path is git metadata of a repository that still exists."""
     top = f"/{path}".partition("/.git/")[0]
     return is_gits(path) and f"{top}/.git/HEAD"[1:] in known
 
 
 def _parts(entries: dict[str, Entry], wants: dict[str, Want], bytes_max: float) -> Iterator[dict[str, Want]]:
-    """What is published together, the small files first. At least one part, be it empty."""
+    """Split the requests into commits, small files first. Yields at least one, which may be empty."""
     part: dict[str, Want] = {}
     size = 0
     for path in sorted(wants, key=lambda path: max(entries[path].size, SMALL_BYTES)):
@@ -220,7 +222,7 @@ def _parts(entries: dict[str, Entry], wants: dict[str, Want], bytes_max: float) 
 
 
 def _with_folders(paths: Iterable[str]) -> set[str]:
-    """The folders above may have been removed over there."""
+    """Add the ancestors of each path, which may have been deleted at the destination."""
     found = set()
     for path in paths:
         at = path
@@ -231,7 +233,7 @@ def _with_folders(paths: Iterable[str]) -> set[str]:
 
 
 def _differing(piece: bytes, theirs: bytes) -> Iterator[tuple[int, int]]:
-    """Start and end of each run of blocks whose hints are not theirs."""
+    """Yield the start and end of each run of blocks whose checksums differ from the receiver's."""
     ours, start = hints_of(piece), None
     for at in range(0, len(ours), HINT_BYTES):
         same, offset = ours[at : at + HINT_BYTES] == theirs[at : at + HINT_BYTES], at // HINT_BYTES * BLOCK_BYTES

@@ -1,6 +1,6 @@
-"""The far end as a program: it reads one request from its standard input, and then receives or sends.
+"""The remote endpoint's program: reads one request from standard input, then receives or sends.
 
-Started by an agent it gets its `Access` as an argument, and says on its standard error what the agent is to report.
+An agent passes `Access` as an argument and reads log events from standard error.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from node.mirror.endpoint.receiver import SILENT_SECONDS_MAX, Receiver
 from node.mirror.endpoint.sender import Outcome, Sender
 from node.mirror.endpoint.tree import Tree
 
-NAMED_MAX = 3  # paths in one event
+NAMED_MAX = 3  # paths listed in one event
 PRIVATE = "it is private; only root and the agent's user may fetch it"
 
 
 def main() -> None:
-    gc.set_threshold(100_000)  # a burst makes many values and no cycles
+    gc.set_threshold(100_000)  # a batch allocates many objects but no cycles
     os.set_blocking(0, True)
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
-        score.write("1000")  # where memory runs out, this ends before an agent or a job does (proc(5))
+        score.write("1000")  # the OOM killer picks this process before an agent or a job (proc(5))
     serve(Channel(0, 1), Access(**json.loads(sys.argv[1])) if sys.argv[1:] else of_this_login())
 
 
@@ -51,7 +51,7 @@ def serve(channel: Channel, access: Access) -> None:
 
 
 def shape_of(tree: Tree, typed: str) -> Head:
-    """What a receiver must know of a source. As with rsync, a folder keeps its name unless a slash ends it."""
+    """Describe a source to the receiver. As in rsync, a directory keeps its name unless the path ends in a slash."""
     name = os.path.basename(typed)
     try:
         mode = os.stat(tree.path).st_mode & 0o777

@@ -1,4 +1,4 @@
-"""Files on their way in: written in the receiver's own folder, and verified there before they get a name."""
+"""Incoming files are written to the state directory and verified there before they are renamed into place."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from node.mirror.endpoint.folder import LISTING, READING, descend
 from node.mirror.endpoint.tree import Entry
 
 PARTIAL = "partial-"
-PARTIAL_SECONDS_MAX = 7 * 86_400  # after which nobody will come back for the rest
-SYNCED_SINGLY_MAX = 32  # syncing a whole disk also waits for what a trainer has written, so few files do without
+PARTIAL_SECONDS_MAX = 7 * 86_400  # a partial file is unlikely to be resumed after this long
+SYNCED_SINGLY_MAX = 32  # up to this many are fsynced one by one, because `syncfs` also waits for a trainer's writes
 DAMAGED = "it changed while it was put together"
 _MAKING = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW
 
 
 class Staged(NamedTuple):
-    """What is ready for its name."""
+    """A verified entry that is ready to commit."""
 
     entry: Entry
     digest: str
-    name: str = ""  # in staging; a folder has none
+    name: str = ""  # file name in staging; empty for a directory
 
 
 class SpaceBudget:
-    """What a burst may still take of a disk."""
+    """The disk space that a batch may still use."""
 
     def __init__(self, place: Place) -> None:
         there, access = place.root, place.access
@@ -50,7 +50,7 @@ class SpaceBudget:
 
 
 class Staging:
-    """For one burst. Only partial files of large ones outlast it."""
+    """The staging directory of one batch. Only partial large files are kept afterwards."""
 
     def __init__(self, place: Place, stack: ExitStack) -> None:
         with suppress(FileExistsError):
@@ -107,7 +107,7 @@ class Staging:
 
 
 class Assembly:
-    """One large file, put together from its start. What is not sent comes from an earlier try, else from `basis`."""
+    """Assembles a large file in order. Blocks that are not sent come from a partial file, or else from `basis`."""
 
     def __init__(self, staging: Staging, path: str, basis: int | None) -> None:
         self.path, self._staging, self._basis = path, staging, basis
@@ -162,7 +162,7 @@ def partial_name(path: str) -> str:
 
 
 def dress(descriptor: int, entry: Entry) -> None:
-    """Give a file the mode and the time of its original."""
+    """Give a file the mode and mtime of its source."""
     os.fchmod(descriptor, entry.mode & 0o777 | 0o400)
     os.utime(descriptor, ns=(entry.mtime_ns, entry.mtime_ns))
 
@@ -178,7 +178,7 @@ def _sync(descriptor: int) -> None:
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno != errno.EINVAL:  # some file systems sync no folders
+        if error.errno != errno.EINVAL:  # some file systems cannot fsync a directory
             raise
     finally:
         os.close(descriptor)

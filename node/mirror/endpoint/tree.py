@@ -1,4 +1,4 @@
-"""What a source holds, as its last look found it: the stat of everything that travels, and what is left out."""
+"""The result of scanning a source: the stat of every path to send, and the paths that are skipped."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from node.mirror.endpoint.disk import SQLITE_LOGS
 from node.mirror.endpoint.folder import ABSENT, Folder, descend, joined
 
 FILE, FOLDER, LINK = "f", "d", "l"
-ENTRIES_MAX = 1_000_000  # a receiver needs 1.5 KiB for each
-RECENT_BYTES_MAX = 64 << 20  # a working tree; senders that are further apart than this read for themselves
+ENTRIES_MAX = 1_000_000  # a receiver needs 1.5 KiB per entry
+RECENT_BYTES_MAX = 64 << 20  # enough for a working tree; a sender that lags further reads the files itself
 SIDECARS = (*SQLITE_LOGS, "-shm")
-_NODE_FOLDER = ("identity", "distributed_hosts.yaml")  # a folder with both is a node's, whatever it is called
+_NODE_FOLDER = ("identity", "distributed_hosts.yaml")  # a directory that contains both is a node's data directory
 
-Skips = Callable[[str, os.stat_result], bool]  # may raise OSError, which leaves the path out with that reason
+Skips = Callable[[str, os.stat_result], bool]  # may raise OSError to skip the path with that reason
 
 
 class Entry(NamedTuple):
-    """One name in a source. While size, time and `mark` stay the same, so does it; an empty mark promises nothing."""
+    """One path of a source. It is unchanged while size, mtime and a non-empty change token (`mark`) are."""
 
     kind: str
     mode: int
     size: int
     mtime_ns: int
-    mark: str  # of a link: where it points
+    mark: str  # for a symlink, its target
 
 
 def file_entry(status: os.stat_result) -> Entry:
@@ -36,14 +36,14 @@ def file_entry(status: os.stat_result) -> Entry:
 
 
 class RecentChanges:
-    """Small files that one sender has just read, with their digests, so that the others need not."""
+    """Caches small files that one sender has just read, with their digests, for the other senders."""
 
     def __init__(self) -> None:
         self._files: dict[Entry, tuple[str, bytes]] = {}
         self._bytes = 0
 
     def keep(self, entry: Entry, digest: str, content: bytes) -> None:
-        self._bytes += len(content) + 400  # and what Python needs to keep it
+        self._bytes += len(content) + 400  # plus Python's overhead per entry
         if self._bytes > RECENT_BYTES_MAX:
             self._files, self._bytes = {}, 0
         if entry.mark:
@@ -56,20 +56,20 @@ class RecentChanges:
 
 
 class Tree:
-    """Of a folder or of one file, at a real path. One thread looks; others may read `entries` and `left`."""
+    """A directory or a single file, by real path. One thread scans; others may read `entries` and `left`."""
 
     def __init__(self, path: str, skips: Skips = lambda path, status: False, names: Iterable[str] = ()) -> None:
         self.path = path
         self.root, self.only = os.path.split(path) if os.path.isfile(path) else (path, "")
-        self._chosen = {self.only} if self.only else set(names)  # of the root; none: all
+        self._chosen = {self.only} if self.only else set(names)  # top-level names to include; empty includes all
         self.entries: dict[str, Entry] = {}
-        self.left: dict[str, str] = {}  # what should travel and cannot, and why
-        self.ignored: set[str] = set()  # a folder counts once
-        self.disks: dict[str, int] = {}  # the inodes of the source itself, and of mount points in it
-        self.entering: Callable[[str], None] = lambda folder: None  # called before a folder is listed
-        self.recent: RecentChanges | None = None  # where there are several senders
+        self.left: dict[str, str] = {}  # paths that cannot be sent, with the reason
+        self.ignored: set[str] = set()  # an ignored directory counts once
+        self.disks: dict[str, int] = {}  # inodes of the source root and of the mount points under it
+        self.entering: Callable[[str], None] = lambda folder: None  # called before a directory is listed
+        self.recent: RecentChanges | None = None  # set if there are several senders
         self._skips = skips
-        self._names: dict[str, set[str]] = {}  # of each folder
+        self._names: dict[str, set[str]] = {}  # by directory
 
     def open(self) -> Folder:
         try:
@@ -78,7 +78,7 @@ class Tree:
             raise Refused(f"{self.root} cannot be read: {reason(error)}") from None
 
     def look(self, paths: Iterable[str] = ("",)) -> set[str]:
-        """Look at these paths and all below them; those that have changed, come or gone. Raises Refused."""
+        """Scan these paths recursively. Return those that were changed, added or deleted. Raises EndpointError."""
         changed: set[str] = set()
         self.recent = self.recent and RecentChanges()
         with self.open() as folder:
@@ -115,7 +115,7 @@ class Tree:
         return [joined(path, name) for name in sorted(names, reverse=True)]
 
     def _note(self, folder: Folder, path: str, changed: set[str]) -> bool:
-        """Whether it is a folder to go into."""
+        """Update the entry of a path. Return whether it is a directory to descend into."""
         above, _, name = path.rpartition("/")
         self._names[above].add(name)
         status = None if is_ours(name) else folder.status(path)
@@ -134,7 +134,7 @@ class Tree:
 
     def _entry(self, folder: Folder, path: str, status: os.stat_result, changed: set[str]) -> Entry | None:
         database = path if self.only else path.rpartition("-")[0] if path.endswith(SIDECARS) else ""
-        if database and folder.has_log(database):  # its own stat says nothing of what it holds
+        if database and folder.has_log(database):  # the database's stat does not reflect writes to its log
             changed.add(database)
             if self.only:
                 return file_entry(status)._replace(mark="")

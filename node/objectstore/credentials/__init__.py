@@ -1,5 +1,5 @@
-"""Who asks a store: found where each provider's own tools look, in their order, and renewed before it expires.
+"""Finds credentials in the same places and order as each provider's own tools, and renews them before they expire.
 
-`aws`, `google` and `microsoft` find one `Credential`; `renewal` keeps it fresh; `issuers` asks servers and programs.
-Logins that need a browser are left to the provider's command line, which is asked for their result.
+`aws`, `google` and `microsoft` each find a `Credential`, `renewal` refreshes it, and `issuers` queries servers and
+programs. Logins that need a browser are delegated to the provider's CLI.
 """

@@ -1,7 +1,7 @@
-"""Credentials, region and endpoint of AWS, from the places and in the order of `botocore/credentials.py`.
+"""Finds AWS credentials, region and endpoint in the order of `botocore/credentials.py`.
 
-The environment; a web identity (EKS); the profile, with keys, a role, a program or single sign-on; a container's role
-(ECS); the instance's role (IMDSv2: `IMDSFetcher` in `botocore/utils.py`).
+The order is: the environment; a web identity (EKS); the profile (keys, a role, a program or single sign-on); a
+container's role (ECS); the instance's role (IMDSv2, as `IMDSFetcher` in `botocore/utils.py`).
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from node.objectstore.signatures import sign_v4
 from node.objectstore.values import BucketError, BucketUnusableError
 
 CONTAINER_HOSTS = ("169.254.170.2", "169.254.170.23", "fd00:ec2::23", "localhost", "127.0.0.1", "::1")
-ROLES_MAX = 8  # of profiles that name each other as their source
+ROLES_MAX = 8  # length of a chain of `source_profile` references
 FIELDS = ("AccessKeyId", "SecretAccessKey")
 NONE = "there are no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
 
 
 class Settings:
-    """The files are read anew at each question: other programs put fresh keys into them."""
+    """AWS settings. The files are reread on each call, because other programs write fresh keys to them."""
 
     def __init__(self, env: Env, profile: str = "") -> None:
         self._env = env
@@ -68,8 +68,6 @@ class Settings:
             raise BucketUnusableError("of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY only one is set")
         return Credential(word(key), secret.strip(), word(self._env.get("AWS_SESSION_TOKEN", ""))) if key else None
 
-    # --- profiles ---
-
     def _profile(self, name: str = "") -> dict[str, str]:
         name = name or self._name
         found = self._section("AWS_CONFIG_FILE", "config", name if name == "default" else f"profile {name}")
@@ -83,7 +81,8 @@ class Settings:
         parser = configparser.RawConfigParser(strict=False)
         try:
             parser.read(path, "utf-8-sig")
-        except (configparser.Error, UnicodeError):  # whose words would quote a line, and with it a secret
+        # the original message would quote a line, which may contain a secret
+        except (configparser.Error, UnicodeError):
             raise BucketUnusableError(
                 f"{path} cannot be read: it is not made of [sections] and `name = value`"
             ) from None
@@ -135,8 +134,6 @@ class Settings:
         if not said.keys() >= set(FIELDS):
             raise BucketUnusableError(f"{url.netloc} gives no credentials for {form['RoleArn']}")
         return _credential_of(said)
-
-    # --- roles of machines ---
 
     def _of_machine(self) -> Credential:
         env = self._env

@@ -1,7 +1,7 @@
-"""Credentials of Google Cloud: its application default credentials, in the order of `google/auth/_default.py`.
+"""Finds Google Cloud credentials: HMAC keys, an access token, then the application default credentials.
 
-Before them come HMAC keys and a ready token. Grants: `google/oauth2/_client.py`; the machine's service account:
-`google/auth/compute_engine/_metadata.py`.
+The last follow `google/auth/_default.py`, with grants as in `google/oauth2/_client.py` and the machine's service
+account as in `google/auth/compute_engine/_metadata.py`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from node.objectstore.values import BucketError, BucketUnusableError
 
 TOKEN_URL = "https://oauth2.googleapis.com/token"  # noqa: S105
 SCOPE = "https://www.googleapis.com/auth/devstorage.read_write"
-ASSERTION_SECONDS = 3600  # the most that is taken
-PRINTED_SECONDS = 600  # gcloud does not say how long its token lasts
+ASSERTION_SECONDS = 3600  # the longest lifetime that Google accepts
+PRINTED_SECONDS = 600  # assumed, because gcloud does not print its token's lifetime
 NONE = (
     "there are no credentials for GCS: set GOOGLE_APPLICATION_CREDENTIALS, or `gcloud auth application-default login`"
 )

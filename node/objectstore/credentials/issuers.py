@@ -1,4 +1,4 @@
-"""Asking those who give out credentials: token servers, a machine's metadata service, providers' programs."""
+"""Requests credentials from token servers, the metadata service and providers' programs."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from node.objectstore.connections import Connections
 from node.objectstore.credentials.renewal import Credential
 from node.objectstore.values import BucketUnusableError, Unavailable
 
-LINK_LOCAL = "http://169.254.169.254"  # the metadata service of AWS, GCP and Azure alike
-METADATA_SECONDS = 2.0  # it is on the machine's own host, or nowhere
+LINK_LOCAL = "http://169.254.169.254"  # the metadata service of AWS, GCP and Azure
+METADATA_SECONDS = 2.0  # short, because the service is either local or absent
 ISSUER_SECONDS, PROGRAM_SECONDS = 20.0, 60.0
 ANSWER_BYTES_MAX = 1 << 20
 FORM = {"content-type": "application/x-www-form-urlencoded"}
@@ -36,7 +36,10 @@ def ask(
     body: str | None = None,
     seconds: float = ISSUER_SECONDS,
 ) -> str:
-    """No redirect is followed, and plain HTTP takes no proxy. Raises Unusable for a refusal, else Unavailable."""
+    """Return the response body. Redirects are not followed, and plain HTTP bypasses the proxy.
+
+    Raises BucketUnusableError for a rejection, else BucketUnavailableError.
+    """
     parts = urlsplit(url)
     connection = Connections(env).take(f"{parts.scheme}://{parts.netloc}").http
     connection.timeout, target = seconds, (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
@@ -53,7 +56,7 @@ def ask(
 
 
 def bearer(env: Env, url: str, form: Mapping[str, str]) -> Credential:
-    """From a token server of OAuth 2."""
+    """Request a token from an OAuth 2 server."""
     return token_of(ask(env, "POST", url, FORM, urlencode(form)), urlsplit(url).netloc)
 
 
@@ -76,7 +79,7 @@ def fields_of(text: str, origin: str, *needed: str) -> dict[str, Any]:
 
 
 def word(text: str) -> str:
-    """What goes into a header, without the line end that came with it from a file."""
+    """Strip a key or token that was read from a file, and check that it is valid in a header."""
     if not re.fullmatch(r"[!-~]*", text := text.strip()):
         raise BucketUnusableError("a key or token has spaces or other characters in it that none has")
     return text

@@ -1,7 +1,7 @@
-"""Account, endpoint and credentials of Azure, by the variables of its command line and of `azure-identity`.
+"""Finds the Azure account, endpoint and credentials from the variables of the `az` CLI and `azure-identity`.
 
-A connection string; an account's key; a SAS token; a service principal with a secret or a federated token (AKS); the
-machine's managed identity; the login of `az`. The requests for tokens: `azure/identity/_credentials/imds.py` and
+The order is: a connection string; an account key; a SAS token; a service principal with a secret or a federated token
+(AKS); the managed identity; the `az` login. Token requests follow `azure/identity/_credentials/imds.py` and
 `_internal/aad_client_base.py`.
 """
 
@@ -20,12 +20,12 @@ from node.objectstore.values import BucketError, BucketUnusableError
 
 RESOURCE = "https://storage.azure.com/"
 AUTHORITY = "https://login.microsoftonline.com"
-PRINTED_SECONDS = 300  # a token of `az` lasts at least so long
+PRINTED_SECONDS = 300  # the minimum lifetime of a token from `az`
 NONE = "there are no credentials for Azure: set AZURE_STORAGE_KEY or AZURE_STORAGE_CONNECTION_STRING, or `az login`"
 
 
 class Settings:
-    """Keys and tokens of the environment serve only the account that it names, if it names one."""
+    """Azure settings. If the environment names an account, its keys and tokens are used only for that account."""
 
     def __init__(self, env: Env, account: str = "") -> None:
         self._env = env

@@ -1,4 +1,4 @@
-"""Credentials that expire: found when they are first needed, again shortly before their end, and after a refusal."""
+"""Caches credentials. They are looked up at first use, shortly before they expire, and after a rejection."""
 
 from __future__ import annotations
 
@@ -10,23 +10,26 @@ from dataclasses import dataclass, field
 
 from node.objectstore.values import BucketError
 
-EARLY_SECONDS = 240  # instance roles have their next credentials five minutes before the end
-REST_SECONDS = 2.0  # between two searches: thirty threads that are refused at once ask once
+EARLY_SECONDS = 240  # instance roles offer new credentials five minutes before expiry
+REST_SECONDS = 2.0  # between lookups, so that many threads rejected at once cause only one
 
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """A key and its secret, a token, both, or Azure's signed query. Nothing at all is anonymous."""
+    """A key and secret, a token, both, or an Azure SAS query. An empty credential is anonymous."""
 
     key: str = ""
     secret: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
     query: str = field(default="", repr=False)
-    expires: float = field(default=math.inf, compare=False)  # seconds since 1970
+    expires: float = field(default=math.inf, compare=False)  # Unix time
 
 
 class Credentials:
-    """Of one bucket. `find` raises Unusable where there are none, and Unavailable where their issuer is silent."""
+    """The credentials of one bucket.
+
+    `find` raises BucketUnusableError if there are none, and BucketUnavailableError if their issuer does not respond.
+    """
 
     def __init__(self, find: Callable[[], Credential]) -> None:
         self._find = find
@@ -45,7 +48,7 @@ class Credentials:
             return self._current
 
     def renew(self) -> bool:
-        """After a refusal: whether there is another credential now than the one that this thread has used."""
+        """After a rejection, return whether a credential is available that differs from the one this thread used."""
         with self._lock:
             used = getattr(self._used, "credential", None)
             if self._current == used and _rested(self._refused_at):
@@ -54,7 +57,7 @@ class Credentials:
             return self._current != used
 
     def _search_again(self) -> None:
-        """What we have may still be good; if not, the store's refusal says so."""
+        """Refresh the credential. If that fails, keep the current one unless it has expired."""
         try:
             self._current = self._found()
         except BucketError:
