@@ -1,4 +1,4 @@
-"""`python -m node.cli` is `spore`."""
+"""Makes `python -m node.cli` equivalent to `spore`."""
 
 from node.cli import main
 

@@ -1,4 +1,4 @@
-"""A plan without an agent: the fleet comes from a hosts file, every host of it there and with room."""
+"""Computes a placement plan from a hosts file, without an agent. Every node is assumed alive and with free space."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from node.api.handlers.policy import plan_facts
 from node.config import ConfigError, load_fleet
 from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.chunks import digest_of
+from protocol.errors import Code
 from protocol.fleet import Fleet, Kind
 from protocol.names import InvalidNameError, check_name
 from protocol.placement.explanation import candidates_of, hypothetical, plan
@@ -16,8 +17,9 @@ from protocol.values import NodeId
 
 
 def plan_offline(name: str, hosts_file: Path, origin: str | None) -> dict[str, Any]:
-    """The plan of a name in the fleet of a hosts file. The content's digest, which decides among equals, is not known:
-    that of the name stands for it."""
+    """Return the placement plan for `name`. The content digest breaks ties and is unknown, so the name's hash is
+    used.
+    """
     try:
         fleet = load_fleet(hosts_file)
         check_name(name)
@@ -36,9 +38,13 @@ def plan_offline(name: str, hosts_file: Path, origin: str | None) -> dict[str, A
 
 
 def _origin(fleet: Fleet, kind: Kind, name: str, stated: str | None) -> NodeId:
-    """Who writes it: as stated, as the name says, else nobody of the fleet."""
+    """Return the origin node: the one given, else the one in the artifact's name, else an empty string."""
     named = name.split("/")[1] if kind.namespace == "node" else None
     origin = stated or (named if named in fleet.hosts else None)
     if stated and stated not in fleet.hosts:
-        raise CommandError(f"{stated} is no host of this file; name one with --origin", EXIT_USAGE)
+        raise CommandError(
+            f"the hosts file has no node {stated}; pass one of its nodes to --origin",
+            EXIT_USAGE,
+            code=Code.UNKNOWN_NODE,
+        )
     return origin or ""

@@ -1,4 +1,4 @@
-"""Options and arguments that several commands share: the node's folder, `--json`, durations."""
+"""The `command` decorator, and the options and parameter types that several commands share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import click
 from node.ipc.address import FOLDER_VARIABLE
 from node.render import WIDE
 
-SECONDS_MAX = 365 * 86_400.0  # a year: a longer limit is a slip of the keyboard
+SECONDS_MAX = 365 * 86_400.0  # a duration above a year is almost certainly a typo
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -32,7 +32,7 @@ def default_folder() -> Path:
 
 
 def folder_option(command: Command) -> Command:
-    """`--dir`, else $SPORE_DIR, else ~/.spore."""
+    """Add `--dir`, which defaults to $SPORE_DIR and then to ~/.spore."""
     return click.option(
         "--dir",
         "directory",
@@ -40,18 +40,17 @@ def folder_option(command: Command) -> Command:
         type=UserPath(),
         envvar=FOLDER_VARIABLE,
         default=default_folder,
-        help=f"The node's folder (else ${FOLDER_VARIABLE}, else ~/.spore).",
+        help=f"The node's data directory (default: ${FOLDER_VARIABLE}, or ~/.spore).",
     )(command)
 
 
 def folder_argument(command: Command) -> Command:
-    """The folder as an argument, for commands that make or run a node; `chosen` decides between it and `--dir`."""
     argument = click.argument("folder", metavar="[DIR]", required=False, type=UserPath())
     return argument(folder_option(command))
 
 
 def chosen(folder: Path | None, directory: Path) -> Path:
-    """The argument wins over option, variable and default."""
+    """Return the data directory: the DIR argument takes precedence over `--dir`."""
     return directory if folder is None else folder
 
 
@@ -61,7 +60,7 @@ wide_option = click.option(
     is_flag=True,
     expose_value=False,
     callback=lambda ctx, _, wide: ctx.meta.update({WIDE: wide}),
-    help="Show all columns and whole names, however narrow the terminal is.",
+    help="Show all columns and full names, even in a narrow terminal.",
 )
 
 

@@ -1,4 +1,4 @@
-"""The charts of the page; `spore age --plot` writes the first of them into a file."""
+"""The dashboard's charts. `spore age --plot` writes the age chart to a file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ AGES = ((1.0, "1 s"), (60.0, "1 min"), (3_600.0, "1 h"), (86_400.0, "1 day"), (3
 
 
 def ages(rows: Sequence[JsonObject], title: str = "") -> str:
-    """Of rows of `AgentApi.age`: how old the newest version below each prefix is."""
+    """Draw the age of the newest version under each prefix, from the rows of `AgentApi.age`."""
     return svg.bars([_bar(row) for row in rows], AGES, title)
 
 
@@ -22,7 +22,7 @@ def _bar(row: JsonObject) -> svg.Bar:
 
 
 def rates(samples: Sequence[tuple[float, float]], seconds: float) -> str:
-    """Of (time, bytes a second), the newest last: what this node sent in the last so many seconds."""
+    """Draw this node's upload rate over the last `seconds`, from (time, bytes per second) samples, oldest first."""
     points = [(1 - (samples[-1][0] - at) / seconds, rate) for at, rate in samples]
     most = max(rate for _, rate in samples)
     return svg.strip(points, f"sent, at most {in_bytes(most)}/s", f"{seconds / 60:g} min ago", "now")

@@ -1,6 +1,6 @@
-"""Charts as SVG, readable on light and dark pages: panels of lines below each other, bars, and a strip.
+"""SVG charts for light and dark backgrounds: stacked line panels, bar charts and sparklines.
 
-`spore simulate --plot`, `spore age --plot` and the page all draw with this.
+`spore simulate --plot`, `spore age --plot` and the dashboard use this module.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from math import ceil, floor, log10
 from textwrap import wrap
 
 WIDTH, PANEL, LEFT, RIGHT, TOP, GAP, LINE = 760, 150, 64, 150, 58, 62, 14  # pixels
-COMMAND_CHARACTERS = 108  # of a line in the title's fixed-width letters
+COMMAND_CHARACTERS = 108  # per line of the monospaced subtitle
 STYLE = """
   svg { font: 12px system-ui, sans-serif; }
   .page { fill: #ffffff; } text { fill: #333333; }
@@ -32,15 +32,15 @@ FLUID_STYLE = """
   .area { opacity: 0.14; } polyline { vector-effect: non-scaling-stroke; stroke-linejoin: round; }
   @media (prefers-color-scheme: dark) { .fa { fill: #62aef7; } .fb { fill: #f29b55; } }
 """
-BAR, STRIP = 34, 64  # pixels: a bar with its words; the height of a strip's curve
-LABEL_CHARACTERS = 30  # what a phone has room for beside a bar's value
+BAR, STRIP = 34, 64  # pixels: the height of a bar with its label, and of a sparkline
+LABEL_CHARACTERS = 30  # fits beside a bar's value on a phone screen
 
 Points = Sequence[tuple[float, float]]
 
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One line of a panel: `look` is a class of the style, a or b, perhaps dashed."""
+    """One line in a panel. `css_class` is `a` or `b`, optionally followed by `dash`."""
 
     label: str
     points: Points
@@ -49,7 +49,7 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """One pair of axes. With `log` the horizontal axis is logarithmic; `marks` are (x, words)."""
+    """One pair of axes. `log` makes the x axis logarithmic, and `marks` are vertical lines as (x, label)."""
 
     title: str
     x_label: str
@@ -62,7 +62,7 @@ class Panel:
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """One bar: `words` say its value, `look` is a or b."""
+    """One bar. `text` is the formatted value, and `css_class` is `a` or `b`."""
 
     label: str
     value: float
@@ -71,7 +71,7 @@ class Bar:
 
 
 def picture(title: str, command: str, panels: Sequence[Panel]) -> str:
-    """The whole file, one text; the same for the same panels."""
+    """Return a complete SVG document. The output is deterministic."""
     lines = wrap(command, COMMAND_CHARACTERS, break_long_words=False, break_on_hyphens=False)
     top = TOP + LINE * (len(lines) - 1)
     height = top + len(panels) * (PANEL + GAP)
@@ -90,8 +90,10 @@ def picture(title: str, command: str, panels: Sequence[Panel]) -> str:
 
 
 def bars(rows: Sequence[Bar], ticks: Sequence[tuple[float, str]], title: str = "") -> str:
-    """Bars on a logarithmic axis from the first tick to the last. With a title it is a file of its own; without, it is
-    as wide as its place on a page."""
+    """Draw bars on a logarithmic axis from the first tick to the last.
+
+    With a title, the result is a standalone file. Without one, it fills the width of its container.
+    """
     low, high = ticks[0][0], ticks[-1][0]
 
     def percent(value: float) -> float:
@@ -109,7 +111,7 @@ def bars(rows: Sequence[Bar], ticks: Sequence[tuple[float, str]], title: str = "
 
 
 def strip(points: Points, words: str, begin: str, end: str) -> str:
-    """One curve from 0 to 1, as high as its highest point, and as wide as its place on a page."""
+    """Draw a sparkline for x from 0 to 1, scaled to its highest point and to the width of its container."""
     highest = max(value for _, value in points) or 1.0
     line = " ".join(f"{round(1000 * at)},{round(98 - 96 * value / highest)}" for at, value in points)
     corners = f"{round(1000 * points[-1][0])},100 {round(1000 * points[0][0])},100"
@@ -125,7 +127,7 @@ def strip(points: Points, words: str, begin: str, end: str) -> str:
 
 
 def _fluid(parts: list[str], height: int, title: str = "") -> str:
-    """Places are in percent, so letters keep their size at any width."""
+    """Wrap the parts in an SVG element. Positions are percentages, so text keeps its size at any width."""
     size = f'height="{height}"'
     if title:
         size = f'width="{WIDTH}" height="{height + TOP}"'
@@ -145,12 +147,12 @@ def _shortened(words: str, most: int) -> str:
 
 
 def _escaped(words: str) -> str:
-    """XML has no way to write most characters that cannot be printed."""
+    """Escape text, replacing unprintable characters, most of which XML cannot represent."""
     return escape("".join(each if each.isprintable() else "?" for each in words), quote=False)
 
 
 class Frame:
-    """Where the values of one panel lie on the page, in pixels."""
+    """Maps the values of one panel to pixel coordinates."""
 
     def __init__(self, panel: Panel, top: int) -> None:
         self.top = top
@@ -193,7 +195,7 @@ def _axes(panel: Panel, frame: Frame) -> list[str]:
 
 
 def _marks(panel: Panel, frame: Frame) -> list[str]:
-    """Moments; the words of close ones stand on lines of their own."""
+    """Draw the vertical marks, staggering their labels so that close ones do not overlap."""
     parts = []
     for index, (at, words) in enumerate(panel.marks):
         x = frame.x(at)
@@ -220,7 +222,7 @@ def _text(look: str, x: float, y: float, words: str, more: str = "") -> str:
 
 
 def _ticks(highest: float) -> list[float]:
-    """Round numbers from zero up to the highest: steps of 1, 2 or 5 of some power of ten, seven numbers at most."""
+    """Return at most seven round ticks from zero to `highest`, in steps of 1, 2 or 5 times a power of ten."""
     power = floor(log10(highest))
     steps = [factor * 10.0**exponent for exponent in (power - 1, power, power + 1) for factor in (1, 2, 5)]
     step = next(step for step in steps if highest / step <= 6)

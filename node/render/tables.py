@@ -1,7 +1,7 @@
-"""Tables: whole in a pipe and with `--wide`, else fitted to the terminal.
+"""Prints tables: in full to a pipe or with `--wide`, otherwise fitted to the terminal.
 
-To fit, empty columns are dropped, and then the spare ones, the least important first. Then the widest give way:
-sentences are wrapped, names lose their middle. Numbers and short words such as digests are never cut.
+To fit a table, empty columns are dropped first, then the optional (`spare`) ones. Then the widest columns shrink:
+sentences are wrapped, and names are truncated in the middle. Numbers and short values such as digests are never cut.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from node.render import WIDE
 
 GAP = "  "
 NOTHING = "—"
-WHOLE_CELLS = 19  # a column no wider than this is never cut: a digest, a time, a size, an address
-NAME_CELLS, SENTENCE_CELLS = 60, 30  # spare columns go until these have so many, or all they need
-LEAST_CELLS = 12  # of a name or a sentence; below it other columns go
-SENTENCE_WORDS = 4  # a column that has a cell of so many is wrapped, not cut
+WHOLE_CELLS = 19  # a column up to this width is never cut: a digest, a time, a size or an address
+NAME_CELLS, SENTENCE_CELLS = 60, 30  # optional columns are dropped to give names and sentences this width
+LEAST_CELLS = 12  # minimum for a name or a sentence; other columns are dropped to keep it
+SENTENCE_WORDS = 4  # a column with a cell of this many words is wrapped, not truncated
 
 
 @dataclass(slots=True)
 class Column:
-    """`cells` begin with the heading. Widths are in cells of a terminal, of which a Chinese character takes two."""
+    """A column whose first cell is the heading. Widths are in terminal cells; a Chinese character takes two."""
 
     cells: list[str]
     right: bool
@@ -37,23 +37,23 @@ class Column:
         return self.cells[0]
 
     def is_sentences(self) -> bool:
-        """Or lists, as of nodes."""
+        """Return whether the column contains sentences or comma-separated lists, which can be wrapped."""
         return any(cell.count(" ") + 1 >= SENTENCE_WORDS or ", " in cell for cell in self.cells)
 
     def needs(self, cells: int) -> int:
-        """Its width where a name or a sentence may have so many."""
+        """Return the column's width if names and sentences are limited to `cells`."""
         return self.whole if self.right or self.whole <= WHOLE_CELLS else min(self.whole, cells)
 
 
 def print_rows(rows: Sequence[Sequence[str]], right: Iterable[str], spare: Sequence[str]) -> None:
-    """The first row has the headings."""
+    """Print a table whose first row contains the headings."""
     numbers = set(right)
     columns = [_column(list(cells), cells[0] in numbers) for cells in zip(*rows, strict=True)]
     if not sys.stdout.isatty():
         print(*_lines(columns), sep="\n")
         return
     context = click.get_current_context(silent=True)
-    wide = context.meta.get(WIDE) if context else None  # None: the command has no such option
+    wide = context.meta.get(WIDE) if context else None  # None if the command has no --wide option
     cells = shutil.get_terminal_size().columns
     shown = columns if wide else fitted(columns, spare, cells)
     heading, *lines = _lines(shown)
@@ -68,7 +68,7 @@ def _column(cells: list[str], right: bool) -> Column:
 
 
 def fitted(columns: Sequence[Column], spare: Sequence[str], cells: int) -> list[Column]:
-    """The columns that stay, with their widths."""
+    """Return the columns that fit into `cells`, with their widths set."""
     shown = list(columns)
     wanted = {id(c): c.needs(SENTENCE_CELLS if c.is_sentences() else NAME_CELLS) for c in columns}
     for heading in [*(column.heading for column in columns[1:] if set(column.cells[1:]) == {NOTHING}), *spare]:
@@ -114,26 +114,27 @@ def _padded(text: str, column: Column) -> str:
 def width_of(text: str) -> int:
     if text.isascii() or text == NOTHING:
         return len(text)
-    from rich.cells import cell_len  # Unicode's tables, which most commands never need
+    from rich.cells import cell_len  # loads Unicode tables, which most commands never need
 
     return cell_len(text)
 
 
 def shortened(name: str, width: int) -> str:
-    """Without its middle. The end gets more: files of one folder differ there."""
+    """Truncate a name in the middle. More of the end is kept, because files in one directory differ there."""
     if width_of(name) <= width:
         return name
     beginning = name[: _fitting(name, (width - 1) // 3)]
     count = _fitting(name[::-1], width - 1 - width_of(beginning))
-    while count and not width_of(name[-count]):  # an accent without its letter
+    while count and not width_of(name[-count]):  # do not start with a combining character
         count -= 1
-    while count and width_of(f"{beginning}…{name[-count:]}") > width:  # what is joined to one sign, read backwards
+    # joined characters measure differently when reversed
+    while count and width_of(f"{beginning}…{name[-count:]}") > width:
         count -= 1
     return f"{beginning}…{name[len(name) - count :]}"
 
 
 def _fitting(text: str, width: int) -> int:
-    """How many of the first characters have at most this width."""
+    """Return how many leading characters fit into `width`."""
     count = min(len(text), width)
     while count < len(text) and width_of(text[: count + 1]) <= width:
         count += 1
@@ -143,7 +144,7 @@ def _fitting(text: str, width: int) -> int:
 
 
 def _wrapped(sentence: str, width: int) -> list[str]:
-    """Broken between words; a word that is longer than a line goes on in the next."""
+    """Wrap text between words. A word that is longer than a line continues on the next line."""
     lines = []
     while width_of(sentence) > width:
         count = max(1, _fitting(sentence, width))

@@ -1,7 +1,4 @@
-"""What commands print: tables for people, JSON for programs, sizes, rates and times in words.
-
-How a table is fitted to a terminal is in `tables`.
-"""
+"""Output helpers: JSON, tables, and human-readable sizes and times. `tables` fits a table to the terminal."""
 
 from __future__ import annotations
 
@@ -11,17 +8,17 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 Fields = dict[str, Any]
-LISTED_MAX = 20  # rows of what a command says in passing; beyond it people want the sum, and a command that lists
-DIGEST_CHARACTERS = 12  # of a digest in a table: enough to tell artifacts apart, short enough to read
+LISTED_MAX = 20  # rows in a list that is not the command's main output; beyond this, a total is more useful
+DIGEST_CHARACTERS = 12  # digest prefix in tables: enough to distinguish artifacts, short enough to read
 
 
 def print_json(value: Any) -> None:
-    """One JSON value, indented; never a bare NaN, which JSON does not have."""
+    """Print one indented JSON value, with a `why_code` beside each `why`. NaN is invalid JSON and raises an error."""
     print(json.dumps(value, indent=2, allow_nan=False))
 
 
 def print_json_rows(rows: Iterable[Fields]) -> None:
-    """A list of any length, a row a line, printed as it comes."""
+    """Stream a JSON array of any length, one row per line."""
     before = "["
     for row in rows:
         print(f"{before}\n  {json.dumps(row, allow_nan=False)}", end="")
@@ -32,15 +29,14 @@ def print_json_rows(rows: Iterable[Fields]) -> None:
 def print_table(
     headings: Sequence[str], rows: Sequence[Sequence[Any]], right: Iterable[str] = (), spare: Sequence[str] = ()
 ) -> None:
-    """Rows under headings. The columns named in `right` are numbers and end in line; those in `spare` are left out, in
-    this order, where the terminal is too narrow."""
+    """Print a table. The `right` columns are right-aligned. A narrow terminal drops the `spare` columns, in order."""
     from node.render.tables import print_rows
 
     print_rows([headings, *([plain(cell) for cell in row] for row in rows)], right, spare)
 
 
 def plain(value: Any) -> str:
-    """A value as text that cannot steer a terminal: what other nodes say of themselves ends up here."""
+    """Return a value as text without control characters, because text from other nodes could manipulate a terminal."""
     text = "—" if value is None or value == "" else str(value)
     return "".join(character if character.isprintable() else "?" for character in text)
 
@@ -77,7 +73,7 @@ def in_time(seconds: float) -> str:
 
 
 def moment(seconds: float) -> str:
-    """Seconds since 1970, by this machine's clock and zone."""
+    """Format a Unix time in the local time zone."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
 
 

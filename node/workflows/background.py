@@ -1,4 +1,4 @@
-"""An agent that a command starts and leaves running: with `--start`, and on laptops, which have no service for it."""
+"""Starts an agent in the background: for `--start`, and on laptops, which run no service."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from node.ipc.client import Client
 from node.ipc.errors import AgentStartingError, NoAgent
 
 START_SECONDS = 60.0
-PEERS_SECONDS = 5.0  # for a first contact with the fleet; without a network it goes on all the same
+PEERS_SECONDS = 5.0  # to wait for the first peer; without a network the command continues anyway
 LOOK_SECONDS = 0.1
 LOG, PROCESS = "agent.log", "agent.pid"
-SAID = "spore agent: "  # before the sentence of one that cannot start
+SAID = "spore agent: "  # prefix of the error line of an agent that fails to start
 
 
 def is_laptop(directory: Path) -> bool:
@@ -22,7 +22,7 @@ def is_laptop(directory: Path) -> bool:
 
 
 def agent_at(directory: Path) -> None:
-    """Return once an agent answers there. Raises NoAgent."""
+    """Return once the agent responds, starting it first on a laptop. Raises NoAgent."""
     try:
         Client(directory).close()
     except NoAgent as error:
@@ -32,14 +32,14 @@ def agent_at(directory: Path) -> None:
 
 
 def start(directory: Path, peers_seconds: float) -> int:
-    """Start an agent; its process id, once it answers and has met a peer or tried for so long. Raises NoAgent."""
+    """Start an agent and return its PID once it has reached a peer or tried for `peers_seconds`. Raises NoAgent."""
     process = _spawn(directory)
     _await(directory, process, peers_seconds)
     return process
 
 
 def started_here(directory: Path, process: int) -> bool:
-    """Whether this is the process of an agent that a command started."""
+    """Return whether `process` is an agent that this module started."""
     try:
         return (directory / PROCESS).read_bytes().strip() == b"%d" % process
     except OSError:

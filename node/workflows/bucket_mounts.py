@@ -1,7 +1,7 @@
-"""The buckets among a SkyPilot task's `file_mounts`, as its manual's page "Cloud Buckets" has them.
+"""Handles the buckets in a SkyPilot task's `file_mounts`, as described on SkyPilot's page "Cloud Buckets".
 
-What is to be read is fetched to this machine once, and mirrored from here like any folder. What jobs write goes to a
-bucket by the agents, where the hosts file says so: nobody else decides where a node sends its files.
+An input bucket is downloaded to this machine once, and then mirrored like any directory. The agents upload job outputs
+to a bucket only if the hosts file configures it: a task file cannot decide where a node sends its files.
 """
 
 from __future__ import annotations
@@ -28,20 +28,19 @@ RULES = ".skyignore"
 
 
 class BucketMounts:
-    """Those of one task. `source` is what `node.mirror.task_files.sky_pairs` asks; `note` tells the user."""
+    """The bucket mounts of one task. `node.mirror.task_files.sky_pairs` calls `source`; `note` prints a message."""
 
     def __init__(self, hosts: Sequence[str], directory: Path, dry: bool, note: Callable[[str], None]) -> None:
         self._hosts, self._directory, self._dry, self._note = tuple(hosts), directory, dry, note
 
     def source(self, mount: BucketMount, place: str) -> str | None:
-        """What is to be mirrored to this place; None where nothing is. Raises UnsupportedMountError, Refused and
-        Broken."""
+        """Return the local path to mirror to `place`, or None. Raises UnsupportedMountError, Refused or Broken."""
         if mount.mode != COPY and (url := self._written_to(mount, place)):
-            self._note(f"what jobs write in {place} goes to {url}; `spore adopt {url}` brings back what is there")
+            self._note(f"job output in {place} goes to {url}; `spore adopt {url}` restores it")
             return None
         add = f"add {_entry(mount, place)} to `allowed_external_storage` in the hosts file"
         if not mount.exists:
-            raise UnsupportedMountError(f"for what jobs write there to go to the bucket, {add}")
+            raise UnsupportedMountError(f"to upload job output to the bucket, {add}")
         if mount.mode != COPY:
             self._note(f"{place} is a copy, not a mount; if jobs write there, {add} instead")
         if self._dry:
@@ -50,7 +49,7 @@ class BucketMounts:
         return self._fetched(location_of(mount.url, self._directory))
 
     def _written_to(self, mount: BucketMount, place: str) -> str:
-        """The bucket, if the hosts file sends to it what is written at this place on all these nodes."""
+        """Return the bucket's URL if the hosts file backs up `place` to it on all selected nodes, else ""."""
         try:
             fleet = load_fleet(self._directory)
         except ConfigError:
@@ -67,7 +66,7 @@ class BucketMounts:
         return found[0][0] if all(found) and not any("@" in host for host in self._hosts) else ""
 
     def _fetched(self, location: Location) -> str:
-        """A file or a folder of this machine that has what the bucket has now. Only what has changed is read."""
+        """Update the local cache of the bucket, downloading only the changes, and return its path."""
         from node.transfer.local import download
 
         cache = Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"))
@@ -81,13 +80,13 @@ class BucketMounts:
         _keep_only(folder, names)
         if single:
             return str(folder / single)
-        if RULES not in names:  # a copy has every file, whatever a .gitignore in it or above it says
+        if RULES not in names:  # mirror every file, even if a .gitignore in or above the cache excludes it
             (folder / RULES).write_text(f"/{RULES}\n")
         return str(folder)
 
 
 def _listed(location: Location) -> tuple[set[str], str]:
-    """The names below an address; and the one of its file, where it names an object."""
+    """Return the names under a location, and the file name if the location is a single object."""
     try:
         with open_bucket(location) as bucket:
             one = bucket.stat(location.prefix) if location.prefix != location.folder else None
@@ -100,7 +99,7 @@ def _listed(location: Location) -> tuple[set[str], str]:
 
 
 def _keep_only(folder: Path, names: set[str]) -> None:
-    """The folder is ours: what the bucket has no more goes."""
+    """Delete the cached files that are no longer in the bucket."""
     for above, _, files in os.walk(folder, topdown=False):
         for path in (Path(above, file) for file in files):
             if path.relative_to(folder).as_posix() not in names:
@@ -121,5 +120,5 @@ def _same(link: str, place: str) -> bool:
 
 
 def _is_ours(name: str) -> bool:
-    """Agents keep older versions beside what they have uploaded."""
+    """Return whether the name is spore's own bookkeeping, such as the older versions that agents keep in a bucket."""
     return any(map(is_ours, name.split("/")))

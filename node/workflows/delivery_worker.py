@@ -1,7 +1,7 @@
-"""The process that brings some artifacts to one target: `spore get` into an outbox, then what `spore send` does.
+"""The subprocess that delivers artifacts to one target: it downloads each into an outbox, and sends it from there.
 
-So a target gets the bytes that were accepted, whatever has become of the user's files since. The order comes on the
-standard input; for each artifact a line says how it went. Exit 1: the target cannot be reached.
+The target therefore gets the accepted content, even if the user's files have changed since. The job arrives as JSON on
+standard input, and one result line is printed per artifact. Exits 1 if the target is unreachable.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def main() -> None:
     outbox = Path(order["directory"]).resolve() / "outbox" / order["name"]
     outbox.parent.mkdir(mode=0o700, exist_ok=True)
     with (outbox.parent / f".{outbox.name}.lock").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # the courier of an agent that was killed may still be at work
+        fcntl.flock(lock, fcntl.LOCK_EX)  # the worker of a killed agent may still be running
         try:
             _bring_all(order, outbox)
         except (Broken, Refused) as error:
@@ -64,7 +64,7 @@ def _bring(order: dict[str, Any], number: int, outbox: Path, path: str, channel:
         _clear(outbox)
         (outbox / path).parent.mkdir(parents=True)
         if shutil.disk_usage(outbox).free - size < order["free_bytes_min"]:
-            raise OSError(f"there is no room for a copy of it in {outbox}")
+            raise OSError(f"not enough free space for a temporary copy in {outbox}")
         fetch({"name": called(name) + "/" * is_folder(name)}, str(outbox / path), Path(order["directory"]))
     except (CommandError, OSError) as error:
         return f"{called(name)}: {reason(error)}", 0

@@ -1,4 +1,4 @@
-"""The process of a live mirror, in a terminal or in the background: it says what happens, and heeds the registry."""
+"""The process of a live mirror, in a terminal or in the background. It logs changes and obeys the mirror registry."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ from node.mirror.mirror import Mirror
 from node.mirror.registry import Registered
 from node.render.text import Fields, plain
 from node.workflows.mirror_output import place_of, remarks, summed
+from protocol.errors import Code
 
 TICK_SECONDS = 0.5
-NODES_TICKS = 6  # between questions which nodes there are
-LOG_BYTES_MAX = 8 << 20  # then it begins anew: some 80,000 saves
+NODES_TICKS = 6  # between refreshes of the node list
+LOG_BYTES_MAX = 8 << 20  # about 80,000 saves; the log is then truncated
 
 
 def main() -> None:
-    """Started by `Registered.start`, which waits only for the first of these two processes."""
+    """Daemonize and run the mirror. `Registered.start` runs this, and waits only for the parent process."""
     if os.fork():
         os._exit(0)
     os.setsid()
@@ -36,7 +37,7 @@ def main() -> None:
 
 
 def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
-    """Run a mirror until its plan is removed; how it stands, whenever that has changed."""
+    """Run a mirror until its plan file is removed, and yield its status whenever it changes."""
     mirror = Mirror(registered.plan(), take_over=take_over)
     watchers = [threading.Thread(target=source.watch, daemon=True) for source in mirror.sources]
     for watcher in watchers:
@@ -46,7 +47,7 @@ def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
         if not registered.file.exists():
             return
         if not all(watcher.is_alive() for watcher in watchers):
-            raise CommandError("the mirror has ended, since it does not hear of changes any more")
+            raise CommandError("the mirror stopped because its file watcher failed", code=Code.IO_ERROR)
         paused = registered.paused.exists()
         if tick % NODES_TICKS == 0:
             mirror.follow_nodes(_tell, paused)
@@ -74,5 +75,5 @@ def _tell(lane: Lane, outcome: Outcome | None) -> None:
 
 
 def _say(line: str, *more: str) -> None:
-    with suppress(OSError):  # a full disk, or a closed pipe, ends no mirror
+    with suppress(OSError):  # a full disk or a closed pipe must not stop the mirror
         os.write(1, "\n".join([f"{time.strftime('%H:%M:%S')} {plain(line)}", *more, ""]).encode())

@@ -1,4 +1,4 @@
-"""How a mirror, a fetch or a send went, in words: from the same facts that `--json` prints."""
+"""Describes mirror changes and conflicts. Both the CLI and the background mirror process print these lines."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def place_of(row: Fields) -> str:
 
 
 def summed(changes: list[Fields]) -> str:
-    """`2 new, 1 deleted, 1.5 KiB`"""
+    """Summarize changes, as in `2 new, 1 deleted, 1.5 KiB`."""
     counts = Counter(each["change"] for each in changes)
     words = {"new": "new", "changed": "changed", "deleted": "deleted", "conflict": "in conflict"}
     parts = [f"{counts[change]:,} {word}" for change, word in words.items() if counts[change]]
@@ -29,7 +29,7 @@ def summed(changes: list[Fields]) -> str:
 
 
 def remarks(row: Fields) -> Iterator[str]:
-    """A line for each conflict, and for each file that is left out."""
+    """Yield a line for each conflict and for each skipped file."""
     conflicts = [_conflict(**each) for each in row["conflicts"]]
     for lines in (conflicts, [f"  left out: {each['path']}: {each['why']}" for each in row["left_out"]]):
         yield from map(plain, lines[:LISTED_MAX])
@@ -39,13 +39,13 @@ def remarks(row: Fields) -> Iterator[str]:
 
 def _conflict(path: str, kept: str) -> str:
     if f"{STATE}/" in kept:
-        return f"  kept: {path} did not come from this source as it is now, so it stays as {kept}"
+        return f"  kept: the existing {path} did not come from this source, so it was saved as {kept}"
     stays = "and is not deleted" if kept == path else f"whose version is kept as {kept}"
     return f"  conflict: {path} was changed at the destination, {stays}"
 
 
 def finish(rows: list[Fields], dry: bool, as_json: bool) -> None:
-    """Print how it went. Raises CommandError unless every destination is equal, or could be made so."""
+    """Print the result. Raises CommandError unless every destination is in sync, or could be in a dry run."""
     failed = [row for row in rows if row["state"] != "equal"]
     if dry:
         rows = [row | {"state": "behind"} if row["changes"] else row for row in rows]
@@ -96,7 +96,7 @@ def print_mirrors(mirrors: list[Fields], targets: list[Fields]) -> None:
     if rows:
         print_table(headings, rows, right=headings[3:7], spare=["bytes", "rate", "last change"])
     elif not mirrors:
-        print("no mirrors; `spore mirror SRC DEST` begins one")
+        print("no mirrors; `spore mirror SRC DEST` starts one")
     for mirror in mirrors:
         for message in mirror["notes"]:
             print(plain(f"{mirror['name']}: {message}"))

@@ -1,4 +1,4 @@
-"""What `spore service` has systemd do: a unit is written, enabled and started, or stopped and taken away."""
+"""Installs and removes the agent's systemd unit, for `spore service`."""
 
 from __future__ import annotations
 
@@ -18,34 +18,35 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgent
 from node.workflows.background import LOOK_SECONDS, started_here
 from node.workflows.systemd_unit import Unit
+from protocol.errors import Code
 
-BOOTED = Path("/run/systemd/system")  # is there if systemd runs this machine: sd_booted(3)
-LAST_FLUSH_SECONDS = 600.0  # for an agent that is taken over; `flush_seconds` is far below
+BOOTED = Path("/run/systemd/system")  # exists if the machine was booted with systemd: sd_booted(3)
+LAST_FLUSH_SECONDS = 600.0  # for a replaced agent to exit; far above `flush_seconds`
 LOG_LINES = 5
-READ = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # variables that an agent reads: its own, those of buckets
+READ = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # prefixes of the variables that an agent reads
 
 
 def text_of(unit: Unit, directory: Path) -> str:
     if not (directory / "identity").is_dir():
         raise CommandError(
-            f"no node lives at {directory}; name its folder with --dir, or make one with `spore init` or `spore join`",
+            f"there is no node at {directory}; pass --dir, or create one with `spore init` or `spore join`",
             EXIT_USAGE,
         )
     return unit.text(directory, _command())
 
 
 def _command() -> list[str]:
-    """This very release: the program that pip made of it, if that is what runs."""
+    """Return the command that runs this installation: the `spore` script if that is running, else `python -m`."""
     program = Path(sys.argv[0])
     return [os.path.abspath(program)] if program.name == "spore" and program.is_file() else python_running("node.cli")
 
 
 def install(unit: Unit, directory: Path) -> None:
-    """Also of one that is there: it is written anew and restarted, as after an upgrade."""
+    """Write, enable and start the unit. An existing unit is rewritten and restarted, as an upgrade requires."""
     text = text_of(unit, directory)
     _require_manager(unit)
     if not unit.system and directory.stat().st_uid != os.geteuid():
-        raise CommandError(f"{directory} is another user's; run this as that user, or use --system", EXIT_USAGE)
+        raise CommandError(f"{directory} belongs to another user; run this as that user, or use --system", EXIT_USAGE)
     if (other := unit.made_for()) not in (None, directory):
         raise CommandError(f"{unit.path} runs the node at {other}; remove it, or give another --name", EXIT_USAGE)
     running = _running_outside(unit, directory)
@@ -59,12 +60,13 @@ def install(unit: Unit, directory: Path) -> None:
     if running:
         _end(running)
     if _run("systemctl", *unit.scope, "restart", unit.path.name).returncode:
-        raise CommandError(f"{unit.path} is written, but the agent does not start: {_last_words(unit)}")
+        why = _last_words(unit)
+        raise CommandError(f"{unit.path} is written, but the agent does not start: {why}", code=Code.STARTUP_FAILED)
     print(f"the agent of {directory} runs as {unit.path}")
     print(_lasting(unit))
-    print(f"its log: `{_journal(unit)}`; to take it away: `{_removal(unit)}`")
+    print(f"to see its log: `{_journal(unit)}`; to remove it: `{_removal(unit)}`")
     if stated := sorted(name for name in os.environ if name.startswith(READ) and name != FOLDER_VARIABLE):
-        print(f"it does not have {', '.join(stated)} of this shell: state what it needs in {unit.environment}")
+        print(f"the unit does not inherit {', '.join(stated)} from this shell: set them in {unit.environment}")
 
 
 def remove(unit: Unit) -> None:
@@ -78,32 +80,34 @@ def remove(unit: Unit) -> None:
     unsafe = _systemctl(unit, "show", "--property=Result", "--value", unit.path.name) != "success"
     unit.path.unlink()
     _systemctl(unit, "daemon-reload")
-    _run("systemctl", *unit.scope, "reset-failed", unit.path.name)  # fails where nothing is left to forget
-    print(f"the agent is stopped and {unit.path} removed; {directory} stays as it is")
+    _run("systemctl", *unit.scope, "reset-failed", unit.path.name)  # fails harmlessly if the unit has no failed state
+    print(f"the agent is stopped and {unit.path} removed; {directory} is unchanged")
     if unsafe:
-        print(f"it did not end well, and not all may be on other nodes: see `{_journal(unit)}`")
+        print(f"the agent did not exit cleanly, so some data may not be replicated: see `{_journal(unit)}`")
 
 
 def _require_manager(unit: Unit) -> None:
     if not BOOTED.is_dir():
         raise CommandError(
-            "systemd does not run this machine, as in most containers; run `spore agent` from whatever starts it, or "
-            "let deploy/spot/spore-spot.sh keep it running",
+            "systemd is not running, as in most containers; run `spore agent` from the entry point, or use "
+            "deploy/spot/spore-spot.sh",
             EXIT_USAGE,
         )
     if unit.system and os.geteuid():
-        raise CommandError("a unit of the system needs root; use sudo and --dir, or --user", EXIT_USAGE)
+        raise CommandError("a system unit needs root; use sudo and --dir, or --user", EXIT_USAGE)
     if not unit.system and _run("systemctl", "--user", "show-environment").returncode:
         raise CommandError(
-            "systemd runs no manager for you in this session, as after su or sudo; log in as this user, or use sudo "
+            "this session has no systemd user manager, as after su or sudo; log in as this user, or use sudo "
             "with --system and --dir",
             EXIT_USAGE,
         )
 
 
 def _running_outside(unit: Unit, directory: Path) -> int:
-    """The process of an agent that `--start` left running there, or 0. Raises CommandError for any other that is not
-    this unit's: whoever started it may start it again."""
+    """Return the PID of an agent that `--start` left running, or 0.
+
+    Raises CommandError for any other agent outside this unit, because its supervisor might restart it.
+    """
     try:
         with Client(directory, LAST_FLUSH_SECONDS) as client:
             process, _, _ = struct.unpack("3i", client.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -119,7 +123,7 @@ def _running_outside(unit: Unit, directory: Path) -> int:
 
 
 def _end(process: int) -> None:
-    print(f"the agent that runs there, process {process}, makes way", flush=True)
+    print(f"stopping the running agent, process {process}", flush=True)
     until = time.monotonic() + LAST_FLUSH_SECONDS
     with suppress(ProcessLookupError, FileNotFoundError):
         os.kill(process, signal.SIGTERM)
@@ -133,13 +137,15 @@ def _is_zombie(process: int) -> bool:
 
 
 def _lasting(unit: Unit) -> str:
-    """A user's units end with that user's last session, unless it lingers: loginctl(1)."""
+    """Enable lingering if needed, and describe when the unit runs. User units stop at logout without it:
+    loginctl(1).
+    """
     user = user_name(os.geteuid())
     if unit.system or Path("/var/lib/systemd/linger", user).exists():
-        return "it starts at every boot, and again when it ends"
+        return "it starts at every boot, and restarts if it exits"
     if not _run("loginctl", "--no-ask-password", "enable-linger", user).returncode:
-        return "it starts at every boot, and again when it ends: `loginctl enable-linger` is on for you now"
-    return f"IT ENDS WHEN YOU LOG OUT, until you run `sudo loginctl enable-linger {user}`"
+        return "it starts at every boot, and restarts if it exits: `loginctl enable-linger` is now on for you"
+    return f"IT STOPS WHEN YOU LOG OUT, until you run `sudo loginctl enable-linger {user}`"
 
 
 def _last_words(unit: Unit) -> str:
@@ -160,7 +166,9 @@ def _removal(unit: Unit) -> str:
 def _systemctl(unit: Unit, *words: str) -> str:
     done = _run("systemctl", *unit.scope, *words)
     if done.returncode:
-        raise CommandError(f"`systemctl {' '.join([*unit.scope, *words])}` failed: {done.stderr}")
+        raise CommandError(
+            f"`systemctl {' '.join([*unit.scope, *words])}` failed: {done.stderr}", code=Code.PROGRAM_FAILED
+        )
     return done.stdout.strip()
 
 

@@ -1,8 +1,8 @@
-"""The systemd unit of `spore service`: what is said in it, for whom, and where it lies.
+"""The content and location of the systemd unit that `spore service` installs.
 
-It starts, watches, limits and stops the agent as the unit of the Ansible role does; a test compares the two. It leaves
-out that one's sandbox: this agent runs as the user who made its folder, and must reach what it reached when that user
-started it by hand.
+The unit starts, supervises, limits and stops the agent like the Ansible role's unit; a test compares the two. It omits
+the role's sandbox, because this agent runs as the owner of its data directory and needs the same access as when that
+user starts it by hand.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from node.ipc.errors import EXIT_USAGE, CommandError
 
 MARK = "# Written by `spore service install` for "
-STOP_MARGIN_SECONDS = 30  # beyond the last flush, as `spore_agent_stop_margin_seconds`
+STOP_MARGIN_SECONDS = 30  # added to the final flush, like `spore_agent_stop_margin_seconds` in the Ansible role
 SYSTEM_FOLDER = Path("/etc/systemd/system")
 SYSTEM_ENVIRONMENT = Path("/etc/spore/environment")
 
@@ -40,14 +40,14 @@ MemoryMax=4G
 TasksMax=512
 LimitNOFILE=65536
 LimitCORE=0"""
-# What only the system's manager can grant, or wait for.
+# Dependencies and privileges that only the system manager supports.
 SYSTEM_ORDER = "Wants=network-online.target\nAfter=network-online.target nss-lookup.target time-sync.target"
 SYSTEM_RIGHTS = "OOMScoreAdjust=-250\nAmbientCapabilities=CAP_LEASE"
 
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """One unit by its name, of the system or of the user who asks."""
+    """A named system unit, or a user unit of the current user."""
 
     name: str
     system: bool
@@ -62,24 +62,25 @@ class Unit:
 
     @property
     def scope(self) -> list[str]:
-        """What `systemctl` and `journalctl` are told first."""
+        """The leading arguments for `systemctl` and `journalctl`."""
         return [] if self.system else ["--user"]
 
     def made_for(self) -> Path | None:
-        """The folder for which `spore service` wrote it. None where there is no such file. Raises CommandError where
-        somebody else wrote it."""
+        """Return the unit's data directory, or None if it has no file. Raises CommandError if spore did not write
+        it.
+        """
         if not os.path.lexists(self.path):
             return None
         first = self.path.read_text(errors="replace").partition("\n")[0] if self.path.is_file() else ""
         if not first.startswith(MARK):
             raise CommandError(
-                f"{self.path} was not written by `spore service`, and stays; use what made it, or another --name",
+                f"{self.path} was not written by `spore service` and is left unchanged; use another --name",
                 EXIT_USAGE,
             )
         return Path(first.removeprefix(MARK))
 
     def text(self, directory: Path, command: list[str]) -> str:
-        """For the node in this folder, by an absolute path. Raises CommandError."""
+        """Return the unit file for the node in `directory`, an absolute path. Raises CommandError."""
         from node.config import ConfigError
         from node.config.errors import StartupError
         from node.config.local_host import root_of
@@ -129,8 +130,8 @@ def _owner(directory: Path) -> str:
 
 
 def _word(text: str) -> str:
-    """As one word of a unit (systemd.syntax(7), "Quoting"; systemd.unit(5), "Specifiers")."""
-    if not text.isprintable() or "\\" in text:  # at the end of a line, a comment's too, it would join the next
-        raise CommandError(f"{text!a} cannot stand in a unit; use a folder with a plainer name", EXIT_USAGE)
+    """Quote text as one word of a unit file (systemd.syntax(7), "Quoting"; systemd.unit(5), "Specifiers")."""
+    if not text.isprintable() or "\\" in text:  # a trailing backslash joins lines, even in a comment
+        raise CommandError(f"{text!a} cannot be used in a unit file; use a path without special characters", EXIT_USAGE)
     text = text.replace("%", "%%")
     return text if re.fullmatch(r"[\w./+-]+", text, re.ASCII) else '"' + text.replace('"', '\\"') + '"'

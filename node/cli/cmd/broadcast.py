@@ -1,4 +1,4 @@
-"""The command broadcast: to every eligible node, with how far each is and how fast it can be at all."""
+"""`spore broadcast`: copy an artifact to every eligible node, and show each node's progress."""
 
 from __future__ import annotations
 
@@ -13,19 +13,20 @@ from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import in_bytes, in_time, plain, print_json, print_table
 from node.workflows.progress import POLL_SECONDS, Position, ProgressLine
+from protocol.errors import Code
 
 
 @click.command()
 @click.argument("name")
-@click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="Give up watching after S (default: never).")
-@click.option("--detach", is_flag=True, help="Do not wait until every node has it.")
+@click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="Stop waiting after S (default: never).")
+@click.option("--detach", is_flag=True, help="Start the broadcast and exit without waiting.")
 @folder_option
 @json_option
 def broadcast(name: str, timeout: float, detach: bool, directory: Path, as_json: bool) -> None:
-    """Bring the newest version of a name to every eligible node.
+    """Copy the newest version of an artifact to every eligible node.
 
-    Whatever the strategy of its kind; the broadcast goes on when the command ends. Exit 1 if a node has not got it by
-    the time-out.
+    This overrides the placement strategy of the artifact's kind. The broadcast continues after the command exits. Exits
+    1 if a node lacks the artifact when --timeout expires.
     """
     line = ProgressLine(f"broadcast {name}")
     with Client(directory) as client:
@@ -41,13 +42,18 @@ def broadcast(name: str, timeout: float, detach: bool, directory: Path, as_json:
     else:
         _print(facts)
     if not facts["done"] and not detach:
-        raise CommandError(f"{facts['delivered']} of {facts['receivers']} nodes have {name}; it goes on by itself")
+        raise CommandError(
+            f"{facts['delivered']} of {facts['receivers']} nodes have {name}; the broadcast continues",
+            code=Code.TIMEOUT,
+        )
 
 
 def _position(facts: dict[str, Any]) -> Position:
     rows = [row for row in facts["nodes"] if row["state"] != "skipped"]
-    slowest = f"{facts['delivered']} of {facts['receivers']} nodes have it; {facts['last']} has the least"
-    best = f"; at best {in_time(facts['bound_seconds'])}, by {facts['limited_by']}" if facts["limited_by"] else ""
+    slowest = f"{facts['delivered']} of {facts['receivers']} nodes have it; {facts['last']} is slowest"
+    best = (
+        f"; at best {in_time(facts['bound_seconds'])}, limited by {facts['limited_by']}" if facts["limited_by"] else ""
+    )
     why = slowest + best
     return Position(sum(row["bytes_done"] for row in rows), facts["size"] * len(rows), why=why)
 
@@ -56,7 +62,7 @@ def _print(facts: dict[str, Any]) -> None:
     spent = f"{facts['delivered']} of {facts['receivers']} nodes have it, after {in_time(facts['seconds'])}"
     if facts["bound_seconds"]:
         times = f"{facts['seconds'] / facts['bound_seconds']:.2f} x"
-        spent += f": {times} the least possible, {in_time(facts['bound_seconds'])}, which {facts['limited_by']} sets"
+        spent += f": {times} the lower bound of {in_time(facts['bound_seconds'])}, set by {facts['limited_by']}"
     print(f"{plain(facts['name'])}, {in_bytes(facts['size'])}: {spent}")
     rows = [(row["node"], row["state"], _share(row, facts), _when(row), row["why"]) for row in facts["nodes"]]
     print_table(["node", "state", "has", "after", "why"], rows, right=["has", "after"])

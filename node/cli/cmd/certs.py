@@ -13,15 +13,17 @@ from node.cli.options import folder_option, json_option
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import plain, print_json
+from protocol.errors import code_of
 
 
 @click.command()
 @folder_option
 @json_option
 def renew(directory: Path, as_json: bool) -> None:
-    """Get the next certificate now.
+    """Renew this node's certificate now.
 
-    Certificates are renewed by themselves at two thirds of their life; this is for a roll-over of the authority.
+    Agents renew their certificates automatically after two thirds of their lifetime. Use this command while rotating
+    the certificate authority.
     """
     with Client(directory) as client:
         facts = client.ask("renew")
@@ -29,7 +31,7 @@ def renew(directory: Path, as_json: bool) -> None:
         print_json(facts)
     else:
         until = time.strftime("%Y-%m-%d", time.gmtime(facts["not_after"]))
-        print(f"{plain(facts['node'])} has a certificate until {until}, of the authority {facts['certificate'][:16]}…")
+        print(f"{plain(facts['node'])} has a certificate until {until}, signed by CA {facts['certificate'][:16]}…")
 
 
 @click.command()
@@ -37,9 +39,10 @@ def renew(directory: Path, as_json: bool) -> None:
 @folder_option
 @json_option
 def issuer(node: str, directory: Path, as_json: bool) -> None:
-    """Make another node an issuer, too.
+    """Make another node a certificate issuer.
 
-    On an issuer: sends the cluster's key to NODE, which runs and is marked `issuer: true` in the hosts file.
+    Run this on an issuer. It sends the key of the certificate authority to NODE, which must be running and have
+    `issuer: true` in the hosts file.
     """
     from node.config import HOSTS_FILE_NAME, ConfigError, load_fleet
     from node.pki.identity import Identity, IdentityError
@@ -49,15 +52,16 @@ def issuer(node: str, directory: Path, as_json: bool) -> None:
     try:
         host = load_fleet(directory / HOSTS_FILE_NAME).host(node)
         if not host.issuer or not host.dial_address:
-            marks = "`issuer: true` and an address"
             raise CommandError(
-                f"{node} needs {marks} in {directory / HOSTS_FILE_NAME}: others ask it there", EXIT_USAGE
+                f"{node} needs `issuer: true` and an address in {directory / HOSTS_FILE_NAME}", EXIT_USAGE
             )
         send_key(Identity.load(directory, now=time.time()), node, host.dial_address, clock=time.time)
     except (ConfigError, IdentityError) as error:
         raise CommandError(str(error), EXIT_USAGE) from error
     except (IssuerRequestError, OSError) as error:
-        raise CommandError(f"{node} has not got the key: {error}", EXIT_NOT_ACHIEVED) from error
+        raise CommandError(
+            f"cannot send the CA key to {node}: {error}", EXIT_NOT_ACHIEVED, code=code_of(error)
+        ) from error
     if as_json:
         print_json({"node": node, "issuer": True})
     else:
@@ -69,10 +73,10 @@ def issuer(node: str, directory: Path, as_json: bool) -> None:
 @folder_option
 @json_option
 def rotate(step: str | None, directory: Path, as_json: bool) -> None:
-    """Replace the cluster's authority, a step at a time.
+    """Replace the certificate authority, one step at a time.
 
-    On an issuer; without a step, it says where things are. After each step every node renews, this one first: see
-    `spore renew`.
+    Run this on an issuer. Without a step, it shows the state of the rotation. After each step, run `spore renew` on
+    this node and then on every other node.
     """
     from node.pki.identity import Identity, IdentityError
     from node.pki.rotation import STEPS, state
@@ -92,17 +96,21 @@ def rotate(step: str | None, directory: Path, as_json: bool) -> None:
         return
     if step and (others := _other_issuers(directory, identity.node)):
         print(
-            f"{plain(', '.join(others))} would go on signing with the old key and split the cluster: take their "
-            "`issuer: true` out of every node's hosts file before anybody renews; after `end`, mark them again and run "
+            f"{plain(', '.join(others))} would keep signing with the old key and split the cluster: remove their "
+            "`issuer: true` from every node's hosts file before any node renews; after `end`, restore it and run "
             "`spore issuer NODE`",
             file=sys.stderr,
         )
     if late:
-        then = "those that are refused now join anew" if step else "do it there before the next step, or they join anew"
+        then = (
+            "nodes that are now rejected must rejoin"
+            if step
+            else "run it there before the next step, or they must rejoin"
+        )
         print(f"{plain(', '.join(late))} did not run `spore renew` after the last step: {then}", file=sys.stderr)
-    print(f"signs: {identity.ca_pin[:16]}…; trusted: {len(identity.authorities)}")
+    print(f"signing CA: {identity.ca_pin[:16]}…; trusted CAs: {len(identity.authorities)}")
     if step:
-        print("now `spore renew` here, then on every other node; then the next step")
+        print("run `spore renew` here, then on every other node; then run the next step")
 
 
 def _other_issuers(directory: Path, node: str) -> list[str]:
@@ -115,7 +123,7 @@ def _other_issuers(directory: Path, node: str) -> list[str]:
 
 
 def _behind(directory: Path) -> list[str]:
-    """Who has missed the last step, as far as an agent here knows."""
+    """Return the nodes that have not renewed since the last step, or nothing if the local agent cannot be asked."""
     from node.pki.identity import Identity, IdentityError
     from node.pki.rotation import behind
 

@@ -1,4 +1,4 @@
-"""Completion by Tab: `spore completion`, and the names of artifacts and nodes that the agent adds to click's own."""
+"""`spore completion`, and the parameter types that complete artifact and node names by asking the agent."""
 
 from __future__ import annotations
 
@@ -14,33 +14,34 @@ import click
 from node.cli.options import default_folder
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
+from protocol.errors import code_of
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 SHELLS = ("bash", "zsh", "fish")
-VARIABLE = "_SPORE_COMPLETE"  # click answers a shell that sets it (click.shell_completion)
+VARIABLE = "_SPORE_COMPLETE"  # click prints completions when the shell sets this (click.shell_completion)
 MARK = "# spore completion"
-ANSWER_SECONDS = 1.0  # a shell that waits for longer seems to hang
-NAMES_MAX = 500  # nobody reads more; the next letters narrow them
-# click's script for bash neither quotes nor escapes what it offers, and names come from other machines.
+ANSWER_SECONDS = 1.0  # a shell that waits longer appears to hang
+NAMES_MAX = 500  # more suggestions are not useful; the next typed letters narrow them
+# click's bash script does not quote or escape suggestions, and names come from other machines.
 WORD = r"[\w./~+@-]*"
 ZSH_FIRST = "(( $+functions[compdef] )) || { autoload -Uz compinit && compinit -i; }\n"
 
 
 @click.command()
 @click.argument("shell", metavar="[SHELL]", required=False, type=click.Choice(SHELLS))
-@click.option("--install", is_flag=True, help="Have every new shell of yours load it.")
-@click.option("--remove", is_flag=True, help="Take that back.")
+@click.option("--install", is_flag=True, help="Load completion in every new shell.")
+@click.option("--remove", is_flag=True, help="Undo --install.")
 @click.pass_context
 def completion(ctx: click.Context, shell: str | None, install: bool, remove: bool) -> None:
-    """Let Tab complete commands, options and names.
+    """Set up tab completion for commands, options and names.
 
-    Prints the script for SHELL: bash, zsh or fish (default: $SHELL).
+    Without an option, prints the completion script for SHELL: bash, zsh or fish (default: $SHELL).
     """
     shell = shell or login_shell()
     if shell is None:
-        raise CommandError("$SHELL names none of bash, zsh and fish; say which one is meant", EXIT_USAGE)
+        raise CommandError("$SHELL is not bash, zsh or fish; pass one of them as SHELL", EXIT_USAGE)
     if install and remove:
         raise CommandError("give either --install or --remove", EXIT_USAGE)
     try:
@@ -52,8 +53,8 @@ def completion(ctx: click.Context, shell: str | None, install: bool, remove: boo
             print(_script(ctx, shell))
     except OSError as error:
         raise CommandError(
-            f"{error.filename} cannot be written ({error.strerror}); have your shell load what `spore completion "
-            f"{shell}` prints"
+            f"{error.filename} cannot be written ({error.strerror}); source the output of this command instead",
+            code=code_of(error),
         ) from error
 
 
@@ -63,11 +64,11 @@ def login_shell() -> str | None:
 
 
 def offer() -> str:
-    """What `spore init` says of it: nothing where it is installed, or cannot be."""
+    """Return the hint that `spore init` prints, or "" if completion is installed or the shell is unsupported."""
     shell = login_shell()
     if shell is None or os.path.exists(_script_path(shell)):
         return ""
-    return f"`spore completion --install` lets Tab complete commands and names in {shell}"
+    return f"`spore completion --install` enables tab completion in {shell}"
 
 
 def _script(ctx: click.Context, shell: str) -> str:
@@ -76,12 +77,12 @@ def _script(ctx: click.Context, shell: str) -> str:
     known = get_completion_class(shell)
     assert known is not None, "click knows these three"
     script = known(ctx.find_root().command, {}, "spore", VARIABLE).source()
-    first, _, rest = script.partition("\n")  # zsh finds a file in its fpath by the first line
+    first, _, rest = script.partition("\n")  # zsh recognizes a file in its fpath by the first line
     return f"{first}\n{ZSH_FIRST}{rest}" if shell == "zsh" else script
 
 
 def _script_path(shell: str) -> Path:
-    """fish loads it from there by itself. A file, so that starting a shell starts no Python."""
+    """Return the script's path. A file avoids starting Python in each new shell, and fish loads it automatically."""
     config = Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"))
     return config / ("fish/completions/spore.fish" if shell == "fish" else f"spore/completion.{shell}")
 
@@ -104,7 +105,7 @@ def _install(shell: str, script: str) -> None:
             with start.open("ab") as file:
                 file.write(b"\n" * (before[-1:] not in (b"", b"\n")) + line)
     print(f"wrote {path}{f', and a line in {start} that loads it' if start else ''}")
-    print(f"Tab completes in every new {shell}; in this one after `source {quote(str(path))}`")
+    print(f"completion is enabled in every new {shell}; for this one, run `source {quote(str(path))}`")
 
 
 def _remove(shell: str) -> None:
@@ -114,8 +115,8 @@ def _remove(shell: str) -> None:
         lines = start.read_bytes().splitlines(keepends=True)
         kept = [line for line in lines if not line.rstrip().endswith(MARK.encode())]
         if kept != lines:
-            _replace(start.resolve(), b"".join(kept))  # it may be a link into a repository of such files
-    print(f"a new {shell} completes nothing of spore")
+            _replace(start.resolve(), b"".join(kept))  # the file may be a symlink into a dotfiles repository
+    print(f"completion is disabled in every new {shell}")
 
 
 def _replace(path: Path, content: bytes) -> None:
@@ -131,7 +132,7 @@ def _replace(path: Path, content: bytes) -> None:
 
 
 class Known(click.types.StringParamType):
-    """A text that Tab completes from what the agent knows."""
+    """A string parameter whose completions come from the agent."""
 
     def __init__(self, names: Callable[[Client, str], Iterable[str]]) -> None:
         self._names = names
@@ -147,13 +148,13 @@ class Known(click.types.StringParamType):
                 names = list(islice(self._names(client, incomplete), NAMES_MAX))
         except (CommandError, OSError, ValueError):
             return []
-        if len(names) == NAMES_MAX:  # else the shell would go on with what only the first ones have in common
+        if len(names) == NAMES_MAX:  # otherwise the shell would insert the common prefix of a truncated list
             names.append(incomplete)
         return [CompletionItem(name) for name in names if name.startswith(incomplete) and re.fullmatch(WORD, name)]
 
 
 class PathText(click.types.StringParamType):
-    """A text that is mostly a path. A shell that has our script offers files only where we say so."""
+    """A string parameter that is usually a path. With spore's script, shells complete file names only on request."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Expand `~` in an option, because shells leave it in `--option=~/x`."""

@@ -11,10 +11,12 @@ from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client, patient
 from node.ipc.errors import CommandError
 from node.render.text import in_time, plain, print_json
+from node.workflows.errors import row_code
 from node.workflows.progress import Position, ProgressLine, watching
+from protocol.errors import Code
 
-DRAIN_SECONDS = 3600.0  # a node's only copies may be terabytes
-LOGGED_SECONDS = 10.0  # between lines where stderr is a pipe or a file
+DRAIN_SECONDS = 3600.0  # a node may have terabytes of data to replicate
+LOGGED_SECONDS = 10.0  # between progress lines when stderr is not a terminal
 
 
 @click.command()
@@ -23,18 +25,18 @@ LOGGED_SECONDS = 10.0  # between lines where stderr is a pipe or a file
     metavar="K",
     type=click.IntRange(min=1),
     default=None,
-    help="Copies elsewhere (default: as policy says).",
+    help="Remote copies to require (default: the policy's).",
 )
-@click.option("--deadline", metavar="S", type=SECONDS, default=DRAIN_SECONDS, help="At most this long (default 1h).")
-@click.option("--undo", is_flag=True, help="Accept again.")
+@click.option("--deadline", metavar="S", type=SECONDS, default=DRAIN_SECONDS, help="Give up after S (default: 1h).")
+@click.option("--undo", is_flag=True, help="Accept replicas again.")
 @folder_option
 @json_option
 def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_json: bool) -> None:
-    """Make it safe to stop this node.
+    """Replicate this node's data so that it can be stopped.
 
-    It takes no more copies for others, and pushes whatever would have too few without it. What is written here
-    meanwhile is accepted and pushed too. Exit 0 when it may be stopped. Where the other nodes are too few for that, it
-    says so at once.
+    The node stops accepting replicas, and uploads every artifact that would have too few copies without it. New local
+    files are still ingested and replicated. Exits 0 when the node can be stopped. Fails immediately if there are too
+    few other nodes.
     """
 
     def look(client: Client) -> Position:
@@ -47,20 +49,25 @@ def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_j
     if as_json:
         print_json(facts)
     if undo:
-        _say(as_json, "this node accepts again")
+        _say(as_json, "this node accepts replicas again")
     elif facts["safe"]:
-        _say(as_json, f"nothing depends on this node; it may be stopped{_news(facts['at_risk'])}")
+        _say(as_json, f"no data depends on this node; it may be stopped{_news(facts['at_risk'])}")
     elif facts["draining"]:
-        raise CommandError(f"not safe to stop after {in_time(deadline)}: {facts['why']}; it goes on meanwhile")
+        raise CommandError(
+            f"not safe to stop after {in_time(deadline)}: {facts['why']}; the drain continues",
+            code=row_code(facts, Code.TIMEOUT),
+        )
     else:
-        raise CommandError(f"this node cannot be drained, and takes copies as before: {facts['why']}")
+        raise CommandError(
+            f"this node cannot be drained and still accepts replicas: {facts['why']}", code=Code.NOT_ENOUGH_NODES
+        )
 
 
 def _news(risk: dict[str, int]) -> str:
-    """What was accepted in the last moment: it is being pushed like everything new, and the end waits for it."""
+    """Describe the artifacts ingested since the drain finished. The agent's final flush replicates them."""
     if not risk["artifacts"]:
-        return " (`spore drain --undo` takes it back)"
-    return f", and then first sends what was written just now ({amount(risk)})"
+        return " (`spore drain --undo` reverses the drain)"
+    return f"; its final flush will replicate the newest files ({amount(risk)})"
 
 
 def _say(as_json: bool, message: str) -> None:
@@ -73,13 +80,14 @@ def _say(as_json: bool, message: str) -> None:
 @folder_option
 @json_option
 def remove(node: str, directory: Path, as_json: bool) -> None:
-    """Say that a node is gone for good.
+    """Declare a node permanently lost.
 
-    What it held is no copy any more, so that repair begins at once; it is shut out and comes back only by joining anew.
+    Its copies no longer count, so repair starts immediately. Its certificates are revoked, and it can return only by
+    joining again.
     """
     with Client(directory) as client:
         facts = client.ask("remove", node=node)
     if as_json:
         print_json(facts)
     else:
-        print(f"{plain(facts['node'])} is gone for good; take it out of the hosts file too")
+        print(f"{plain(facts['node'])} is removed permanently; delete it from the hosts file too")

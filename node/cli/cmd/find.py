@@ -1,4 +1,4 @@
-"""`spore find`: which databases have a row with an id, and how many rows each has."""
+"""`spore find`: search the replicated SQLite databases for a row ID, or count their rows."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from node.render.text import (
 
 @click.command()
 @click.argument("key", metavar="[ID]", required=False)
-@click.option("--count", is_flag=True, help="Instead of looking for an ID, list how many rows each database has.")
-@click.option("--in", "glob", metavar="GLOB", help="Only databases whose names match (quote it: '*hex8_2p*').")
-@click.option("--rows", metavar="TABLE.COLUMN", default="", help="Where the ids stand (default: `rows` of the kind).")
-@click.option("--fetch", is_flag=True, help="Fetch those databases that none of their holders can look into.")
-@click.option("--timeout", metavar="S", type=SECONDS, default=60.0, help="Look for at most this long (default 60).")
+@click.option("--count", is_flag=True, help="Count the rows of each database instead of searching.")
+@click.option("--in", "glob", metavar="GLOB", help="Search only databases whose names match GLOB (quote it).")
+@click.option("--rows", metavar="TABLE.COLUMN", default="", help="The ID column (default: `rows` of the kind).")
+@click.option("--fetch", is_flag=True, help="Download the databases that their holders cannot search.")
+@click.option("--timeout", metavar="S", type=SECONDS, default=60.0, help="Give up after S (default: 60).")
 @folder_option
 @json_option
 def find(
@@ -44,10 +44,10 @@ def find(
     directory: Path,
     as_json: bool,
 ) -> int:
-    """Which databases have a game, by its id.
+    """Find the SQLite databases that contain a row ID.
 
-    The newest first, with the nodes that hold them. It looks into the newest snapshot of each database, on a node that
-    holds it, and names what it could not look into. Exit 1 if the id was not found.
+    Searches the newest snapshot of each database, on a node that stores it. Lists the matches, newest first, and the
+    databases that could not be searched. Exits 1 if the ID was not found.
     """
     if count == (key is not None):
         raise CommandError("give either an ID or --count; see `spore find --help`", EXIT_USAGE)
@@ -62,17 +62,17 @@ def find(
 
 def _print_found(facts: Fields, fetched: bool) -> None:
     print(_verdict(facts))
-    for database in facts["found"]:  # no table: the name is the answer, and stays whole on any terminal
+    for database in facts["found"]:  # not a table, which would truncate the name on a narrow terminal
         held = plain(", ".join(database["holders"]) or database["origin"])
         print(f"{plain(database['name'])}{_version(database)}")
         print(f"  {moment(database['modified_at'])}, {counted(database['rows'], 'row')}, on {held}")
     if more := facts["found_count"] - len(facts["found"]):
-        print(f"and {more:,} older ones; --in GLOB chooses among them")
+        print(f"and {more:,} older ones; use --in GLOB to narrow the search")
     if not facts["complete"]:
         print()
         _print_left(facts["unsearched"], facts["unsearched_count"], fetched)
     if facts["skipped_count"]:
-        print(f"passed over: {counted(facts['skipped_count'], 'file')} without such rows; --count names them")
+        print(f"skipped: {counted(facts['skipped_count'], 'file')} without the ID column; --count lists them")
 
 
 def _verdict(facts: Fields) -> str:
@@ -84,7 +84,7 @@ def _verdict(facts: Fields) -> str:
             f"{key} was not found, but it may be there: {left:,} of {counted(searched + left, 'database')} not searched"
         )
     if not searched:
-        return "there is no database to search; `spore ls` shows what there is"
+        return "there is no database to search; `spore ls` lists the artifacts"
     return (
         f"{key} is in none of {counted(searched, 'database')}, as of their last snapshots\n"
         "for newer rows, `spore flush` on the node that writes them takes a snapshot"
@@ -106,7 +106,7 @@ def _count(databases: list[Fields], fetched: bool, as_json: bool) -> int:
     print(f"{'at least ' * bool(left)}{total} in {counted(len(known), 'database')}")
     if skipped := [database for database in databases if database["skipped"]]:
         print()
-        print_table(["passed over", "why"], [(database["name"], database["why"]) for database in skipped])
+        print_table(["skipped", "why"], [(database["name"], database["why"]) for database in skipped])
     if left:
         print()
         _print_left(left, len(left), fetched)
@@ -118,10 +118,10 @@ def _version(database: Fields) -> str:
 
 
 def _print_left(left: list[Fields], count: int, fetched: bool) -> None:
-    """Each reason once: one node that is down is the reason of many."""
+    """List the unsearched databases, grouped by reason: one node that is down can account for many."""
     for why, databases in groupby(sorted(left[:LISTED_MAX], key=itemgetter("why")), itemgetter("why")):
         print(f"not searched ({plain(why)}):", *(f"  {plain(database['name'])}" for database in databases), sep="\n")
     if count > LISTED_MAX:
         print(f"and {count - LISTED_MAX:,} more")
     if not fetched:
-        print("--fetch brings here what nodes that are up cannot look into")
+        print("--fetch downloads the databases that live nodes cannot search")

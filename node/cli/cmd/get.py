@@ -1,4 +1,4 @@
-"""`spore get`: an artifact's bytes, verified, under their final name or not at all."""
+"""`spore get`: download and verify an artifact, and rename it into place atomically."""
 
 from __future__ import annotations
 
@@ -11,35 +11,36 @@ from node.cli.options import folder_option, json_option
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import counted, in_bytes, plain, print_json
+from protocol.errors import Code
 
 
 @click.command()
 @click.argument("name")
-@click.option("-o", "--output", metavar="PATH", help="Where to (default: the name's last part, here); - is stdout.")
+@click.option("-o", "--output", metavar="PATH", help="Output path, or - for stdout (default: NAME's last part).")
 @click.option(
-    "--here", is_flag=True, help="Under its path in this node's root, from now on; your own file there is set aside."
+    "--here", is_flag=True, help="Store it in this node's root and keep it updated. Your file there is set aside."
 )
-@click.option("--newest", is_flag=True, help="NAME is a glob (quote it): of what matches, the last one written.")
-@click.option("--version", metavar="V", default="", help="An older version, as `spore versions NAME` names it.")
+@click.option("--newest", is_flag=True, help="Treat NAME as a glob (quote it) and get the newest match.")
+@click.option("--version", metavar="V", default="", help="Get an older version, as listed by `spore versions`.")
 @folder_option
 @json_option
 def get(name: str, output: str | None, here: bool, newest: bool, version: str, directory: Path, as_json: bool) -> None:
-    """Fetch an artifact, from here or from any holder.
+    """Download an artifact from any node that stores it.
 
-    A file appears under its name once every byte is verified and on the disk, and so does a folder, whole. NAME may be
-    a file in a folder; with a "/" at its end it is all that lies below a name.
+    The file or directory appears under its name only after every byte is verified and on disk. NAME may be a file
+    inside a directory artifact. If NAME ends in "/", everything below it is downloaded.
     """
     from node.workflows.get.download import fetch, fetch_below, fetch_newest
     from node.workflows.get.folders import is_folder
 
     if newest and (here or version):
-        raise CommandError("--newest finds a name by itself; leave out --here and --version", EXIT_USAGE)
+        raise CommandError("--newest cannot be combined with --here or --version", EXIT_USAGE)
     if here:
         if version:
-            raise CommandError("--here follows the newest version; take an older one with -o", EXIT_USAGE)
+            raise CommandError("--here follows the newest version; use -o to get an older one", EXIT_USAGE)
         _take_path(name, output, directory, as_json)
         return
-    # What is not asked for is left out: an older agent does not know it.
+    # Omit unused arguments, because an older agent rejects those that it does not know.
     asked: dict[str, Any] = {
         "name": name,
         **({"version": version} if version else {}),
@@ -52,7 +53,9 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
             if version or newest or not is_folder(client, f"{name.rstrip('/')}/"):
                 raise
         if not name.endswith("/"):
-            raise CommandError(f"{name} is a folder; `spore get {name}/` fetches all that lies in it") from None
+            raise CommandError(
+                f"{name} is a directory; `spore get {name}/` downloads its contents", code=Code.INVALID_NAME
+            ) from None
         facts, target = fetch_below(name, output, directory)
     if output == "-":
         return
@@ -66,12 +69,12 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
 
 def _take_path(name: str, output: str | None, directory: Path, as_json: bool) -> None:
     if output:
-        raise CommandError("--here has a path of its own: the one that the name stands for; leave -o out", EXIT_USAGE)
+        raise CommandError("--here takes the path from the artifact's name; omit -o", EXIT_USAGE)
     with Client(directory) as client:
         facts = client.ask("here", name=name)
     if as_json:
         print_json(facts)
         return
-    print(f"{plain(facts['path'])}  {in_bytes(facts['size'])}, and every newer version from now on")
+    print(f"{plain(facts['path'])}  {in_bytes(facts['size'])}; newer versions will replace it")
     if facts["set_aside"]:
         print(f"your own file is kept as {plain(facts['set_aside'])}")

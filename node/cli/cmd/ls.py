@@ -25,12 +25,12 @@ from node.render.text import counted, in_bytes, in_time, moment, plain, print_js
 def ls(glob: str | None, directory: Path, as_json: bool) -> None:
     """List artifacts.
 
-    All, or those whose names match GLOB (quote it: 'model/*'), with what others wrote under these names. With a "/" at
-    its end GLOB is the name of a folder, and what is in it is listed.
+    Lists all artifacts, or those whose names match GLOB (quote it), with their conflict copies. If GLOB ends in "/",
+    lists the contents of that directory.
     """
     with Client(directory) as client:
         if glob is not None and glob.endswith("/"):
-            with suppress(AgentResponseError):  # no folder: what lies below the name is listed
+            with suppress(AgentResponseError):  # not a directory artifact: list the names with this prefix
                 _print_contents(client, glob, as_json)
                 return
             glob += "*"
@@ -38,7 +38,7 @@ def ls(glob: str | None, directory: Path, as_json: bool) -> None:
             print_json_rows(client.rows("ls", glob=glob))
             return
         globs = [glob] if glob is None else [glob, f"{glob}~*"]
-        # A file and a folder can have one name.
+        # A file and a directory can have the same name.
         rows = {(row["name"], row.get("folder", False)): row for each in globs for row in client.rows("ls", glob=each)}
         cells = [
             (
@@ -71,11 +71,11 @@ def _print_contents(client: Client, name: str, as_json: bool) -> None:
 
 @click.command()
 @click.argument("name")
-@click.option("--transfers", is_flag=True, help="Also by which ways it was lately fetched, and why those.")
+@click.option("--transfers", is_flag=True, help="Also show its recent transfers, and why each transport was chosen.")
 @folder_option
 @json_option
 def where(name: str, transfers: bool, directory: Path, as_json: bool) -> None:
-    """Who holds an artifact, and whether it is durable."""
+    """Show which nodes store an artifact, and whether it is durable."""
     with Client(directory) as client:
         facts = client.ask("where", name=name)
     if as_json:
@@ -97,9 +97,9 @@ def where(name: str, transfers: bool, directory: Path, as_json: bool) -> None:
 @folder_option
 @json_option
 def versions(name: str, directory: Path, as_json: bool) -> None:
-    """List the versions of an artifact that are kept.
+    """List the stored versions of an artifact.
 
-    The newest first, with what others wrote under NAME. `spore get NAME --version V` fetches one.
+    Lists the newest first, including conflict copies. `spore get NAME --version V` downloads one.
     """
     with Client(directory) as client:
         rows = client.ask("versions", name=name)
@@ -116,31 +116,31 @@ def versions(name: str, directory: Path, as_json: bool) -> None:
 
 
 def print_set_apart(siblings: Sequence[dict[str, Any]]) -> None:
-    """What others wrote under a name, and this name went on without."""
+    """Print the conflict copies of an artifact."""
     for sibling in siblings:
         size, origin, name = in_bytes(sibling["size"]), plain(sibling["origin"]), plain(sibling["name"])
-        print(f"what {origin} wrote under it stays as {name}, {size}; `spore rm '{name}'` removes it")
+        print(f"the version from {origin} is kept as the conflict copy {name}, {size}; `spore rm '{name}'` deletes it")
 
 
 def _print_choices(choices: list[dict[str, Any]]) -> None:
     if not choices:
-        print("no transfer of it lately, as far as this node knows")
+        print("this node knows of no recent transfer of this artifact")
         return
     rows = [(c["direction"], ", ".join(c["peers"]), c["transport"], c["why"], c["outcome"]) for c in choices]
-    print_table(["transfer", "peers", "by", "because", "outcome"], rows, spare=["transfer"])
+    print_table(["transfer", "peers", "transport", "why", "outcome"], rows, spare=["transfer"])
 
 
 @click.command()
-@click.option("--cluster", is_flag=True, help="Of all nodes: what is held by nobody who is there, or by too few.")
-@click.option("--unprotected", is_flag=True, help="Only what lies in the root and is not protected at all.")
+@click.option("--cluster", is_flag=True, help="Show the lost and under-replicated artifacts of the whole cluster.")
+@click.option("--unprotected", is_flag=True, help="Show only the files in the root that spore does not protect.")
 @folder_option
 @json_option
 def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> None:
-    """What would be lost if this node died now, and why."""
+    """Show what would be lost if this node died now, and why."""
     from node.cli.views.unprotected import print_unprotected
 
     if cluster and unprotected:
-        raise CommandError("each node knows its own root alone; leave out --cluster", EXIT_USAGE)
+        raise CommandError("--unprotected covers only this node's root; omit --cluster", EXIT_USAGE)
     with Client(directory) as client:
         if unprotected:
             facts = client.ask("unprotected")
@@ -153,41 +153,41 @@ def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> No
             _print_cluster_risk(rows)
         else:
             _print_risk(rows, client.ask("status").get("survival", {}))
-            with suppress(AgentResponseError):  # an older agent does not know
+            with suppress(AgentResponseError):  # an older agent lacks this request
                 print_unprotected(client.ask("unprotected"))
 
 
 def _print_risk(rows: list[dict[str, Any]], survival: dict[str, Any]) -> None:
     if not rows:
-        print("nothing is at risk: all that was accepted here is durable on other nodes")
+        print("nothing is at risk: every artifact accepted here is durable on other nodes")
         return
     cells = [(r["name"], in_bytes(r["size"]), f"{r['copies']} of {r['needed']}", r["why"]) for r in rows]
     print_table(["name", "size", "receipts", "why"], cells, right=["size"], spare=["receipts"])
     accepted = [row for row in rows if row["digest"]]
     if databases := len(rows) - len(accepted):
-        print(f"of {counted(databases, 'database')} you would lose what changed since the last snapshot")
+        print(f"{counted(databases, 'database')} would lose the changes since the last snapshot")
     total = {"artifacts": len(accepted), "bytes": sum(row["size"] for row in accepted)}
     print(f"if this node died now you would lose {loss(total, survival)}")
     _print_unkept([row for row in accepted if not row["copies"]])
 
 
 def _print_unkept(rows: list[dict[str, Any]]) -> None:
-    """What a user can lose without the node dying: an older agent does not tell how it keeps what it has accepted."""
+    """Warn about artifacts that changing the user's file would destroy. An older agent does not report `kept`."""
     linked = [row for row in rows if row.get("kept") == "link"]
     if linked:
         total = {"artifacts": len(linked), "bytes": sum(row["size"] for row in linked)}
-        print(f"{amount(total)} held by a second name: a write to the file before it is sent is a loss")
+        print(f"{amount(total)} kept as hard links: modifying such a file before it is replicated loses that version")
     for row in rows:
         if row.get("kept") == "file":
-            print(f"{plain(row['name'])}: a change or a removal before it is sent is a loss")
+            print(f"{plain(row['name'])}: modifying or deleting the file before it is replicated loses that version")
 
 
 @click.command()
-@click.option("--follow", is_flag=True, help="Go on with what happens next, until interrupted.")
+@click.option("--follow", is_flag=True, help="Keep printing new events until interrupted.")
 @folder_option
 @json_option
 def events(follow: bool, directory: Path, as_json: bool) -> None:
-    """What the agent reported lately: peers, refusals, losses."""
+    """Show the agent's recent events."""
     with Client(directory) as client:
         rows = client.rows("events", follow=follow)
         if as_json and not follow:
@@ -200,7 +200,10 @@ def events(follow: bool, directory: Path, as_json: bool) -> None:
 
 
 def loss(total: dict[str, int], survival: dict[str, Any]) -> str:
-    """What nobody else has, and what of it the notice could save; an older agent tells only what is not durable."""
+    """Describe the data with no remote copy, and how much of it a final flush could save after a preemption notice.
+
+    An older agent sends no `survival`, so the result is `total`, the data that is not durable.
+    """
     if not survival:
         return amount(total)
     lost = {"artifacts": survival["lost_artifacts"], "bytes": survival["lost_bytes"]}
@@ -212,15 +215,15 @@ def loss(total: dict[str, int], survival: dict[str, Any]) -> str:
 
 def _print_cluster_risk(rows: list[dict[str, Any]]) -> None:
     if not rows:
-        print("nothing is at risk: every artifact of the cluster has its copies")
+        print("nothing is at risk: every artifact in the cluster has enough copies")
         return
     cells = [(r["name"], in_bytes(r["size"]), r["origin"], f"{r['copies']} of {r['needed']}", r["why"]) for r in rows]
     print_table(["name", "size", "origin", "copies", "why"], cells, right=["size"], spare=["origin", "size"])
     lost = [row for row in rows if row["lost"]]
     total = {"artifacts": len(lost), "bytes": sum(row["size"] for row in lost)}
-    print(f"{amount(total)} held by nobody who is there, {counted(len(rows) - len(lost), 'artifact')} by too few")
+    print(f"{amount(total)} with no live copy, {counted(len(rows) - len(lost), 'artifact')} with too few copies")
     if len(rows) >= CLUSTER_RISKS_MAX:
-        print("there are more: these are the most endangered")
+        print("the list is truncated: these artifacts are most at risk")
 
 
 def amount(facts: dict[str, Any]) -> str:
@@ -232,5 +235,4 @@ def _copies(count: int) -> str:
 
 
 def _ago(stamp_ms: int | None) -> str | None:
-    """How long ago a stamp in milliseconds since 1970 was."""
     return f"{in_time(max(0.0, time.time() - stamp_ms / 1000))} ago" if stamp_ms else None

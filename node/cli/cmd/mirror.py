@@ -10,38 +10,36 @@ import click
 from node.cli.options import SECONDS, UserPath, folder_option, json_option
 
 _FILE = UserPath()
-dry_option = click.option("--dry-run", "dry", is_flag=True, help="Change nothing; list what would change.")
-ssh_option = click.option("--ssh", metavar="COMMAND", default="ssh", help="How SSH is run, as in 'ssh -p 2222'.")
-limit_option = click.option("--limit", metavar="RATE", help="Send at most this: 50 (MB/s), or '400 Mbit/s'.")
+dry_option = click.option("--dry-run", "dry", is_flag=True, help="List the changes without making them.")
+ssh_option = click.option("--ssh", metavar="COMMAND", default="ssh", help="The SSH command, such as 'ssh -p 2222'.")
+limit_option = click.option("--limit", metavar="RATE", help="Upload rate limit, such as 50 (MB/s) or '400 Mbit/s'.")
 
 
 @click.command()
 @click.argument("places", metavar="SRC DEST…", nargs=-1, required=True)
-@click.option("--once", is_flag=True, help="Make it equal now, and end.")
-@click.option("--background", is_flag=True, help="Go on after this command has ended, until `spore mirrors stop`.")
+@click.option("--once", is_flag=True, help="Synchronize once and exit.")
+@click.option("--background", is_flag=True, help="Run in the background until `spore mirrors stop`.")
 @dry_option
-@click.option("--delete/--no-delete", default=True, help="Delete over there what was mirrored and is gone (default).")
+@click.option("--delete/--no-delete", default=True, help="Propagate deletions of mirrored files (default: on).")
+@click.option("--exclude", "excludes", metavar="PATTERN", multiple=True, help="Skip a .gitignore pattern (repeatable).")
+@click.option("--whole", is_flag=True, help="Switch the whole destination atomically on each change.")
+@click.option("--take-over", is_flag=True, help="Take over another mirror's destination. Differing files are kept.")
+@click.option("--debounce", "debounce_seconds", metavar="S", type=SECONDS, help="Send after S without writes (0.05).")
 @click.option(
-    "--exclude", "excludes", metavar="PATTERN", multiple=True, help="A line as in .gitignore (may be repeated)."
-)
-@click.option("--whole", is_flag=True, help="Switch the whole folder in one step, for jobs that start anew.")
-@click.option("--take-over", is_flag=True, help="Use a place that is another mirror's; what differs there is kept.")
-@click.option("--debounce", "debounce_seconds", metavar="S", type=SECONDS, help="Send after S without a write (0.05).")
-@click.option(
-    "--debounce-max", "debounce_seconds_max", metavar="S", type=SECONDS, help="But after S at the latest (1)."
+    "--debounce-max", "debounce_seconds_max", metavar="S", type=SECONDS, help="Send after S at the latest (1)."
 )
 @click.option("--reconcile", "reconcile_seconds", metavar="S", type=SECONDS, help="Compare both sides every S (60).")
 @limit_option
-@click.option("--task", metavar="FILE", type=_FILE, help="Mirror the folders of a SkyPilot task; name only machines.")
-@click.option("--osmo", metavar="FILE", type=_FILE, help="Take timing and rate from OSMO's rsync settings.")
+@click.option("--task", metavar="FILE", type=_FILE, help="Mirror a SkyPilot task's directories; pass only machines.")
+@click.option("--osmo", metavar="FILE", type=_FILE, help="Read timing and rate limit from OSMO's rsync settings.")
 @ssh_option
 @folder_option
 @json_option
 def mirror(**options: Any) -> None:
-    """Keep a folder the same on other machines.
+    """Keep a directory synchronized to other machines.
 
-    DEST is NODE:PATH, 'GLOB:PATH' or USER@HOST:PATH. As with rsync, SRC/ means what is in the folder, and SRC the
-    folder itself. What git ignores stays here.
+    DEST is NODE:PATH, 'GLOB:PATH' or USER@HOST:PATH. As with rsync, SRC/ means the contents of the directory, and SRC
+    means the directory itself. Files that git ignores are not copied.
     """
     from node.cli.cmd.mirror_impl import run_mirror
 
@@ -54,9 +52,9 @@ def mirror(**options: Any) -> None:
 @folder_option
 @json_option
 def mirrors(action: str | None, names: tuple[str, ...], directory: Path, as_json: bool) -> None:
-    """Show your mirrors, or stop, pause or resume them.
+    """List, stop, pause or resume your mirrors.
 
-    Without a NAME all are paused or resumed; `stop` needs one if there are several.
+    Without NAME, `pause` and `resume` apply to all mirrors. `stop` needs a NAME if there are several.
     """
     from node.cli.cmd.mirror_impl import run_mirrors
 
@@ -71,9 +69,9 @@ def mirrors(action: str | None, names: tuple[str, ...], directory: Path, as_json
 @folder_option
 @json_option
 def fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path, as_json: bool) -> None:
-    """Bring a folder or a file here from another machine.
+    """Copy a file or directory here from another machine.
 
-    USER@HOST:PATH goes over SSH. Run again, it goes on where it was cut off, and brings only what has changed.
+    USER@HOST:PATH uses SSH. Running the command again resumes an interrupted copy and transfers only the changes.
     """
     from node.cli.cmd.mirror_impl import run_fetch
 
@@ -82,20 +80,20 @@ def fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path, as_json
 
 @click.command()
 @click.argument("runs", metavar="RUN…", nargs=-1, required=True)
-@click.option("--to", metavar="TARGET", multiple=True, help="A target by its name, or NODE:PATH (may be repeated).")
+@click.option("--to", metavar="TARGET", multiple=True, help="A target's name, or NODE:PATH (repeatable).")
 @dry_option
-@click.option("--newest-only/--all-versions", default=None, help="Of each series only the newest, or all (default).")
-@click.option("--metadata-only", is_flag=True, help="Of a sweep only its configuration and logs.")
-@click.option("--runs-only", is_flag=True, help="Of a sweep only its wandb runs.")
+@click.option("--newest-only/--all-versions", default=None, help="Send only the newest of each series (default: all).")
+@click.option("--metadata-only", is_flag=True, help="Send only a sweep's configuration and logs.")
+@click.option("--runs-only", is_flag=True, help="Send only a sweep's wandb runs.")
 @limit_option
 @ssh_option
 @folder_option
 @json_option
 def send(**options: Any) -> None:
-    """Bring finished runs to named places.
+    """Copy finished runs to named targets.
 
-    RUN is a path, or the name of a sweep of the project in which you stand. Targets are named in the hosts file, or in
-    .hsm/sync_config.yaml. Nothing is deleted there, and of a replaced file the version before is kept.
+    RUN is a path, or the name of a sweep in the current project. Targets are defined in the hosts file or in
+    .hsm/sync_config.yaml. Nothing is deleted at a target, and the previous version of a replaced file is kept.
     """
     from node.cli.cmd.mirror_impl import run_send
 

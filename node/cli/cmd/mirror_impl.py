@@ -1,4 +1,4 @@
-"""What the commands of `mirroring` do."""
+"""Starts, stops and runs mirrors, fetches and sends. The results are the rows that `--json` prints."""
 
 from __future__ import annotations
 
@@ -33,25 +33,28 @@ from node.workflows.background import agent_at, is_laptop
 from node.workflows.live_mirror import statuses
 from node.workflows.mirror_output import finish, note, print_mirrors
 from node.workflows.progress import REDRAW_SECONDS, Position, ProgressLine
+from protocol.errors import Code, code_of
 
-HEEDED_SECONDS = 30.0  # until a mirror's process has seen that it is to stop or pause
-LOGGED_SECONDS = 30.0  # between lines of progress where there is no terminal
-AT_ONCE_MAX = 4  # connections of one send to one target; sshd drops the eleventh login at once
+HEEDED_SECONDS = 30.0  # for a mirror's process to react to a stop or pause request
+LOGGED_SECONDS = 30.0  # between progress lines when stderr is not a terminal
+AT_ONCE_MAX = 4  # connections per target in one send; sshd drops the eleventh concurrent login
 
 
 @contextmanager
 def _sentences() -> Iterator[None]:
-    gc.set_threshold(100_000)  # a burst makes many values and no cycles
+    gc.set_threshold(100_000)  # a batch allocates many objects and no reference cycles
     try:
         yield
     except Refused as error:
         raise CommandError(plain(error), EXIT_USAGE) from None
     except Broken as error:
-        raise CommandError(plain(f"{error}; run it again, and it goes on where it was")) from None
+        raise CommandError(plain(f"{error}; run the command again to resume"), code=Code.TRANSFER_FAILED) from None
     except BrokenPipeError:
         raise
     except OSError as error:
-        raise CommandError(plain(f"{error.filename or 'a file'} cannot be used: {reason(error)}")) from None
+        raise CommandError(
+            plain(f"{error.filename or 'a file'} cannot be used: {reason(error)}"), code=code_of(error)
+        ) from None
 
 
 # --- mirror ---
@@ -61,10 +64,10 @@ def _sentences() -> Iterator[None]:
 def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options: Any) -> None:
     plan, left = _plan(dry, **options)
     if plan.background and once:
-        raise Refused("--once ends by itself; leave --background out")
+        raise Refused("--once cannot be combined with --background")
     if as_json and not (once or dry or plan.background):
-        raise Refused("--json goes with --once, --dry-run or --background; `spore mirrors --json` shows a live mirror")
-    once = once or not plan.pairs  # a task may have nothing but outputs
+        raise Refused("--json needs --once, --dry-run or --background; `spore mirrors --json` shows a live mirror")
+    once = once or not plan.pairs  # a task may have only outputs
     mirror = Mirror(plan, dry, take_over)
     _require_agent(mirror.addresses, Path(plan.directory))
     lanes = mirror.new_lanes()
@@ -72,15 +75,19 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
         _begin(plan, take_over, as_json)
         return
     if unmatched := mirror.unmatched():
-        raise CommandError(f"no node matches {unmatched[0]}; `spore peers` lists them")
+        raise CommandError(f"no node matches {unmatched[0]}; `spore peers` lists them", code=Code.UNKNOWN_NODE)
     for source in mirror.sources if dry and not options["task"] else ():
         if not source.tree.only:
-            how = "with a slash at its end, what is in" if source.typed.endswith("/") else "without a slash, the folder"
-            note(f"as with rsync: {how} {source.typed} goes into the destination")
+            how = (
+                "with a trailing slash, the contents of"
+                if source.typed.endswith("/")
+                else "without a trailing slash, the directory"
+            )
+            note(f"as with rsync: {how} {source.typed} will be copied into the destination")
     _run_once([[lane] for lane in lanes], "mirror")
     finish([lane.facts(None) for lane in lanes], dry, as_json)
     if left:
-        raise CommandError(f"all is {'listed' if dry else 'equal'} but for {counted(left, 'mount')} of the task")
+        raise CommandError(f"{counted(left, 'mount')} of the task cannot be mirrored", code=Code.UNSUPPORTED_FILE)
 
 
 def _plan(
@@ -93,7 +100,7 @@ def _plan(
     directory: Path,
     **stated: Any,
 ) -> tuple[Plan, int]:
-    """And how many mounts of a task are left out."""
+    """Return the mirror's plan, and the number of the task's mounts that are unsupported."""
     left, notes = list[str](), list[str]()
     if task:
         from node.mirror.task_files import sky_pairs
@@ -101,11 +108,11 @@ def _plan(
 
         hosts = [place.removesuffix(":") for place in places]
         if any(read_address(f"{host}:").path for host in hosts):
-            raise Refused("with --task the paths come from the task; name only NODE, GLOB or USER@HOST")
+            raise Refused("with --task the paths come from the task; pass only NODE, GLOB or USER@HOST")
         pairs, left = sky_pairs(task, hosts, BucketMounts(hosts, directory, dry, note).source)
-        note("unlike with SkyPilot, deletions are carried, and on a node ~ is its workspace")
+        note("unlike SkyPilot, spore propagates deletions, and ~ on a node means its workspace")
     elif len(places) < 2:
-        raise Refused("say where to: spore mirror SRC NODE:PATH")
+        raise Refused("missing destination; use `spore mirror SRC NODE:PATH`")
     else:
         pairs = {source_path(places[0]): list(places[1:])}
     plan = Plan(pairs, str(directory.absolute()), ssh=_words(ssh))
@@ -140,20 +147,21 @@ def _begin(plan: Plan, take_over: bool, as_json: bool) -> None:
         while not _has_begun(status := mirror.status()):
             line.show(Position(sum(row["bytes"] for row in status.get("destinations", ()))))
             if not mirror.is_running():
-                raise CommandError(f"the mirror has ended at its start: {plain(mirror.log.read_text()[-300:])}")
+                log = mirror.log.read_text()[-300:]
+                raise CommandError(f"the mirror exited during startup: {plain(log)}", code=Code.STARTUP_FAILED)
             time.sleep(REDRAW_SECONDS)
     except CommandError:
         _stop(mirror)
         raise
     except KeyboardInterrupt:
-        note("the mirror goes on")
+        note("the mirror continues in the background")
     finally:
         line.clear()
     _show([mirror], [], as_json)
 
 
 def _has_begun(status: Fields) -> bool:
-    """Whether every destination was tried. Raises CommandError if all of them refuse."""
+    """Return whether every destination has been tried. Raises CommandError if all of them reject the mirror."""
     states = {row["state"] for row in status.get("destinations", ())}
     if states == {"refused"}:
         raise CommandError(plain("{host}: {why}".format(**status["destinations"][0])), EXIT_USAGE)
@@ -167,9 +175,11 @@ def _has_begun(status: Fields) -> bool:
 def run_mirrors(action: str | None, names: Sequence[str], directory: Path, as_json: bool) -> None:
     known = {mirror.name: mirror for mirror in registered(*folders_of(directory))}
     if unknown := [name for name in names if name not in known]:
-        raise CommandError(plain(f"there is no mirror {unknown[0]}; there are: {', '.join(known) or 'none'}"))
+        raise CommandError(
+            plain(f"there is no mirror {unknown[0]}; there are: {', '.join(known) or 'none'}"), code=Code.NOT_FOUND
+        )
     if action == "stop" and not names and len(known) > 1:
-        raise Refused(f"say which to stop: {', '.join(known)}")
+        raise Refused(f"name the mirror to stop: {', '.join(known)}")
     if action == "resume" and is_laptop(directory):
         agent_at(directory)
     for mirror in [known[name] for name in names or known] if action else ():
@@ -203,7 +213,9 @@ def _await(mirror: Registered, state: str) -> None:
     until = time.monotonic() + HEEDED_SECONDS
     while mirror.is_running() and mirror.status().get("state") != state:
         if time.monotonic() > until:
-            raise CommandError(f"the process {mirror.status().get('pid')} of {mirror.name} does not react")
+            raise CommandError(
+                f"process {mirror.status().get('pid')} of {mirror.name} does not respond", code=Code.TIMEOUT
+            )
         time.sleep(REDRAW_SECONDS)
 
 
@@ -211,7 +223,10 @@ def _show(mirrors: list[Registered], targets: list[Fields], as_json: bool) -> No
     rows = []
     for mirror in mirrors:
         row: Fields = {"name": mirror.name, "state": "running", "pid": None, "notes": [], "destinations": []}
-        ended = {"state": "ended", "notes": [f"its process has ended; `spore mirrors resume {mirror.name}` starts it"]}
+        ended = {
+            "state": "ended",
+            "notes": [f"its process has exited; `spore mirrors resume {mirror.name}` restarts it"],
+        }
         rows.append(row | (mirror.status() if mirror.is_running() else ended))
     if as_json:
         print_json({"mirrors": rows, "targets": targets})
@@ -226,13 +241,13 @@ def _show(mirrors: list[Registered], targets: list[Fields], as_json: bool) -> No
 def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path, as_json: bool) -> None:
     address = read_address(remote, _words(ssh))
     if address.is_glob:
-        raise Refused(f"{address.host} may be several nodes; name one")
+        raise Refused(f"{address.host} may match several nodes; name one")
     _require_agent([address], directory)
     began = time.monotonic()
     with connect(address, directory) as channel:
         said = channel.open({"do": "send", "path": address.path, "dry": dry})
         if said["name"] not in {"", os.path.basename(address.path)} - {".."}:
-            raise Refused(f"{address.host} offers another file than was asked for")
+            raise Refused(f"{address.host} offered a different file than the one requested")
         shape = {key: said[key] for key in ("source", "name", "file", "mode")}
         place = Place(shape | {"path": local_path(local), "who": address.host, "dry": dry}, of_this_login())
         receiver = Receiver(channel, place)
@@ -273,7 +288,7 @@ def run_send(
     from node.mirror.targets import recipients
 
     if metadata_only and runs_only:
-        raise Refused("--metadata-only and --runs-only leave nothing; say one of them")
+        raise Refused("--metadata-only cannot be combined with --runs-only")
     targets, loads = recipients(to, directory, Path.cwd(), _words(ssh)), loads_of(runs, Path.cwd())
     _require_agent([target.address for target in targets], directory)
     way = partial(connect, directory=directory, pace=paced(_rate(limit) if limit else None))
@@ -291,28 +306,32 @@ def run_send(
             if parts[load.is_metadata]
         ]
         if not lanes[target.name]:
-            raise CommandError(plain(f"with these options nothing is left to send to {target.name}"))
+            raise CommandError(
+                plain(f"these options leave nothing to send to {target.name}"), code=Code.INVALID_REQUEST
+            )
     _run_once([each[at::AT_ONCE_MAX] for each in lanes.values() for at in range(AT_ONCE_MAX)], "send")
     if links := sorted({path for each in lanes.values() for lane in each for path in _links_out(lane.tree)}):
-        note(f"{counted(len(links), 'link')} such as {links[0]} point outside; what they point to is not sent")
+        note(f"{counted(len(links), 'symlink')} such as {links[0]} point outside; their targets are not sent")
     ignored = {path for each in lanes.values() for lane in each for path in lane.tree.ignored}
     if weights := sorted(path for path in ignored if path.endswith((".ckpt", ".pth"))):
-        note(f"left at home: {counted(len(weights), 'checkpoint')} such as {weights[0]}; send one by its path")
+        note(f"not sent: {counted(len(weights), 'checkpoint')} such as {weights[0]}; pass its path to send one")
     finish([{"target": name} | lane.facts(None) for name in lanes for lane in lanes[name]], dry, as_json)
 
 
 def _links_out(tree: Tree) -> Iterator[str]:
-    """`wandb.save` makes such links. Every run has one to a debug log, which is no news."""
+    """Yield the symlinks that point outside the tree, as `wandb.save` creates. Every run's debug log link is
+    skipped.
+    """
     for path, entry in tree.entries.items():
         if entry.kind == LINK and not path.endswith("/logs/debug-core.log"):
             yield from [path] * (os.path.normpath(os.path.join(os.path.dirname(path), entry.mark)) not in tree.entries)
 
 
-# --- what they share ---
+# --- shared ---
 
 
 def _run_once(queues: list[list[Lane]], label: str) -> None:
-    """The queues side by side. The sources are looked through while the connections are made."""
+    """Run the queues in parallel, and scan the sources while the connections are being opened."""
     lanes = [lane for queue in queues for lane in queue]
     threads = [threading.Thread(target=list, args=[map(Lane.once, queue)], daemon=True) for queue in queues]
     with _progress(label, lambda: [lane.sender for lane in lanes]):
@@ -356,7 +375,7 @@ def _words(command: str) -> tuple[str, ...]:
     try:
         return tuple(shlex.split(command)) or ("ssh",)
     except ValueError as error:
-        raise Refused(f"--ssh cannot be read: {error}") from None
+        raise Refused(f"--ssh cannot be parsed: {error}") from None
 
 
 def _rate(text: str) -> int | None:

@@ -19,20 +19,21 @@ from node.render.text import counted, in_time, plain, print_json, print_json_row
     "--hosts",
     "hosts_file",
     type=UserPath(),
-    help="The fleet of this hosts file, every host there and with room, instead of the running one.",
+    help="Plan for the cluster in this hosts file, assuming that every node is alive and has free space.",
 )
-@click.option("--origin", help="With --hosts: the node that writes it.")
+@click.option("--origin", help="With --hosts: the node that writes the artifact.")
 @folder_option
 @json_option
 def plan(name: str, hosts_file: Path | None, origin: str | None, directory: Path, as_json: bool) -> None:
-    """Who should hold an artifact, and of every other node why not.
+    """Show where an artifact should be stored, and why.
 
-    In the order in which nodes are served. With --hosts no agent is asked, and the artifact need not exist.
+    Lists the selected nodes in upload order, and why each other node was skipped. With --hosts, no agent is needed and
+    the artifact need not exist.
     """
     if hosts_file is not None:
         facts = _plan_offline(name, hosts_file, origin)
     elif origin is not None:
-        raise CommandError("--origin goes with --hosts; a running fleet knows who wrote it", EXIT_USAGE)
+        raise CommandError("--origin needs --hosts; a running cluster knows the artifact's origin", EXIT_USAGE)
     else:
         with Client(directory) as client:
             facts = client.ask("plan", name=name)
@@ -50,35 +51,35 @@ def _plan_offline(name: str, hosts_file: Path, origin: str | None) -> dict[str, 
 
 def _print_plan(facts: dict[str, Any]) -> None:
     promise = f"{counted(facts['copies'], 'receipt')} over {counted(facts['domains'], 'domain')} make it durable"
-    short = "" if facts["enough"] else "; fewer stores are eligible, so it stays at risk"
+    short = "" if facts["enough"] else "; too few stores are eligible, so it stays at risk"
     print(f"{plain(facts['name'])}: kind {facts['kind']}, {facts['strategy']}; {promise}{short}")
     rows = [(h["node"], h["domain"], h["role"], yes(h["counts"]), yes(h["holds"]), h["why"]) for h in facts["holders"]]
     print_table(["holder", "domain", "role", "counts", "has it", "why"], rows, spare=["role", "domain"])
     if facts["others"]:
         print()
-        print_table(["not", "why not"], [(other["node"], other["why"]) for other in facts["others"]])
+        print_table(["skipped", "why"], [(other["node"], other["why"]) for other in facts["others"]])
 
 
 @click.command()
 @click.argument("name")
-@click.option("--node", default="", help="Another node than this one.")
+@click.option("--node", default="", help="The node (default: this one).")
 @folder_option
 @json_option
 def pin(name: str, node: str, directory: Path, as_json: bool) -> None:
-    """Keep a copy of a name on a node.
+    """Keep a copy of an artifact on a node.
 
-    Whatever its strategy and the node's role say, and never evicted there.
+    A pin overrides the placement strategy and the node's role. A pinned copy is never evicted.
     """
     _pin(name, node, directory, as_json, pinned=True)
 
 
 @click.command()
 @click.argument("name")
-@click.option("--node", default="", help="Another node than this one.")
+@click.option("--node", default="", help="The node (default: this one).")
 @folder_option
 @json_option
 def unpin(name: str, node: str, directory: Path, as_json: bool) -> None:
-    """Take a pin back: policy alone decides again."""
+    """Remove a pin, so that the placement policy applies again."""
     _pin(name, node, directory, as_json, pinned=False)
 
 
@@ -93,13 +94,13 @@ def _pin(name: str, node: str, directory: Path, as_json: bool, pinned: bool) -> 
 
 @click.command()
 @click.argument("glob", required=False)
-@click.option("--plot", metavar="FILE", type=UserPath(), help="Draw the ages into this SVG file.")
+@click.option("--plot", metavar="FILE", type=UserPath(), help="Write a chart of the ages to this SVG file.")
 @folder_option
 @json_option
 def age(glob: str | None, plot: Path | None, directory: Path, as_json: bool) -> None:
-    """How old the newest version is, and where it is missing.
+    """Show the age of the newest versions, and who lacks them.
 
-    Of each kind, and of each folder or origin below it; or of those prefixes that match GLOB (quote it: 'game/*').
+    Prints a row for each kind, and for each directory or origin below it. GLOB (quote it) selects among these prefixes.
     """
     with Client(directory) as client:
         rows = client.ask("age", glob=glob)
@@ -111,21 +112,21 @@ def age(glob: str | None, plot: Path | None, directory: Path, as_json: bool) -> 
         print_json_rows(rows)
         return
     cells = [(r["prefix"], in_time(r["age_seconds"]), f"{r['copies']}", r["name"], ", ".join(r["stale"])) for r in rows]
-    print_table(["below", "age", "copies", "newest", "missing on"], cells, right=["copies"])
+    print_table(["prefix", "age", "copies", "newest", "missing on"], cells, right=["copies"])
 
 
 @click.command()
 @folder_option
 @json_option
 def recommend(directory: Path, as_json: bool) -> None:
-    """What should move where, or be changed, and why."""
+    """Suggest data moves and configuration changes."""
     with Client(directory) as client:
         rows = client.ask("recommend")
     if as_json:
         print_json_rows(rows)
         return
     if not rows:
-        print("nothing to do: everything lies where it should, and every disk has room")
+        print("nothing to do: every artifact is placed correctly, and every disk has free space")
         return
     cells = [(r["action"], r["name"], r["from"], r["to"], yes(r["by_itself"]), r["why"]) for r in rows]
-    print_table(["do", "artifact", "from", "to", "by itself", "why"], cells, spare=["from", "by itself"])
+    print_table(["action", "artifact", "from", "to", "automatic", "why"], cells, spare=["from", "automatic"])

@@ -1,4 +1,4 @@
-"""`spore put`: files, many at once, or standard input."""
+"""`spore put`: submit files, directories or standard input to the agent."""
 
 from __future__ import annotations
 
@@ -16,24 +16,27 @@ from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table, short
 from node.workflows.progress import Position, ProgressLine, watching
+from protocol.errors import Code
 
-if TYPE_CHECKING:  # `spore --help` reads this module, and needs none of these
+if TYPE_CHECKING:  # keeps `spore --help` from importing these
     from node.workflows.put.pipeline import Pipeline, Tally, Terms
     from node.workflows.put.sources import Source
     from protocol.fleet import Fleet
 
 HOSTS_FILE = "distributed_hosts.yaml"
-FILES_LOOKED_AT = 100  # of a folder, to find its kind
+FILES_LOOKED_AT = 100  # files of a directory that are matched to find its kind
 
 
 @click.command()
 @click.argument("files", metavar="FILE…", nargs=-1, required=True)
-@click.option("--kind", metavar="K", help="The kind (default: by the globs of the hosts file).")
-@click.option("--name", metavar="N", help="The name below the kind (default: the file's name).")
-@click.option("--folder", is_flag=True, help="Standard input is the tar archive of a folder.")
-@click.option("--wait", "copies", metavar="K", type=click.IntRange(min=0), default=0, help="Wait for K receipts.")
-@click.option("--domains", metavar="D", type=click.IntRange(min=0), default=0, help="… over D failure domains.")
-@click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="Give up waiting after S (default: never).")
+@click.option("--kind", metavar="K", help="The artifact's kind (default: by the globs in the hosts file).")
+@click.option("--name", metavar="N", help="The name within the kind (default: the file's name).")
+@click.option("--folder", is_flag=True, help="Read standard input as a tar archive of a directory.")
+@click.option("--wait", "copies", metavar="K", type=click.IntRange(min=0), default=0, help="Wait for K remote copies.")
+@click.option(
+    "--domains", metavar="D", type=click.IntRange(min=0), default=0, help="With --wait: across D failure domains."
+)
+@click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="Stop waiting after S (default: never).")
 @folder_option
 @json_option
 def put(
@@ -47,17 +50,18 @@ def put(
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Accept files and send them on their way.
+    """Store files and start replicating them.
 
-    `-` is standard input. A folder is one artifact: others have it whole, or not at all. Done means: safe on this disk,
-    in a place nobody else writes. With --wait: held by K other stores too.
+    FILE is a file, a directory, or - for standard input. A directory is one artifact and is replicated atomically. The
+    command returns once spore has its own copy on this node's disk. With --wait K, it returns once K other stores have
+    confirmed their copies too.
     """
     from node.workflows.put.pipeline import Terms
 
     if (domains or timeout) and not copies:
-        raise CommandError("--domains and --timeout say how to wait; give --wait K with them", EXIT_USAGE)
+        raise CommandError("--domains and --timeout apply only to waiting; give --wait K with them", EXIT_USAGE)
     if folder and files != ("-",):
-        raise CommandError("--folder is for standard input; a folder on the disk is known as one", EXIT_USAGE)
+        raise CommandError("--folder is for standard input; a directory on disk is detected automatically", EXIT_USAGE)
     sources = [replace(source, folder=folder) for source in _sources(files, kind, name, directory)]
     started = time.monotonic()
     pipeline = _put_all(directory, Terms(copies, domains, timeout), sources)
@@ -90,7 +94,7 @@ def _put_all(directory: Path, terms: Terms, sources: list[Source]) -> Pipeline:
 
 
 class _Display:
-    """The moving line: bytes while one file is read, files while there are many, copies and reasons while waiting."""
+    """The progress line: bytes for one file, a file count for many, and replication progress with `--wait`."""
 
     def __init__(self, terms: Terms, line: ProgressLine) -> None:
         from node.workflows.put.pipeline import Tally
@@ -103,7 +107,7 @@ class _Display:
         self._line.show(self._position(tally))
 
     def ask(self, client: Client) -> Position:
-        """What the oldest unanswered put waits for; asked over a connection of its own."""
+        """Return the progress of the oldest unanswered put. Runs in the polling thread, on its own connection."""
         source = self.tally.oldest
         if source is not None:
             self._why = self._ask_why(client, source)
@@ -113,14 +117,14 @@ class _Display:
         status = client.ask("status")
         waits_seconds = status.get("wal", {}).get("waits_seconds", 0)
         if waits_seconds:
-            return f"the agent's log is full: waiting {in_time(waits_seconds)} for other nodes to receive what is in it"
+            return f"the agent's WAL is full: waited {in_time(waits_seconds)} for its entries to be replicated"
         if not self._terms.wait_copies:
             return ""
         for name in (f"{source.kind}/{source.name}", f"{source.kind}/{status['node']}/{source.name}"):
             try:
                 facts = client.ask("progress", name=name)
             except AgentResponseError:
-                continue  # not accepted yet, or its kind has another form of name
+                continue  # not accepted yet, or its kind uses the other form of name
             return f"{source.name}: {facts['copies']} of {self._terms.wait_copies} copies, {facts['why'] or 'waiting'}"
         return ""
 
@@ -149,14 +153,14 @@ def _print_replaced(replaced: list[dict[str, Any]]) -> None:
 
 
 def _fail(failed: list[tuple[Source, CommandError]]) -> None:
-    """Tell what failed, each once: ten thousand files may share one reason."""
+    """Report each distinct error once, because ten thousand files may fail for the same reason."""
     reasons: dict[str, list[Source]] = {}
     for source, problem in failed:
         reasons.setdefault(problem.message, []).append(source)
     sentences = []
     for message, sources in reasons.items():
         where = "" if str(sources[0]) in message else f"{sources[0]}: "
-        others = f" (and so for {counted(len(sources) - 1, 'more file')})" if len(sources) > 1 else ""
+        others = " (also for {counted(len(sources) - 1, 'more file')})" if len(sources) > 1 else ""
         sentences.append(f"{where}{message}{others}")
     for message in sentences[:-1]:
         click.echo(f"spore: {message}", err=True)
@@ -164,14 +168,11 @@ def _fail(failed: list[tuple[Source, CommandError]]) -> None:
         raise CommandError(sentences[-1], max(problem.exit_code for _, problem in failed))
 
 
-# --- which kind and name ---
-
-
 def _sources(files: tuple[str, ...], kind: str | None, name: str | None, directory: Path) -> list[Source]:
     from node.workflows.put.sources import Source
 
     if name is not None and len(files) > 1:
-        raise CommandError("--name names one file; put the files one at a time, or leave it out", EXIT_USAGE)
+        raise CommandError("--name names one file; put the files one at a time, or omit --name", EXIT_USAGE)
     if "-" in files and name is None:
         raise CommandError("standard input has no name; give one with --name", EXIT_USAGE)
     fleet = None if kind is not None else _fleet(directory)
@@ -191,12 +192,16 @@ def _fleet(directory: Path) -> Fleet:
         return load_fleet(directory / HOSTS_FILE)
     except ConfigError as error:
         first = str(error).splitlines()[0]
-        raise CommandError(f"the kinds cannot be read ({first}); say which with --kind", EXIT_USAGE) from error
+        raise CommandError(
+            f"the kinds cannot be read ({first}); pass --kind", EXIT_USAGE, code=Code.INVALID_CONFIG
+        ) from error
 
 
 def _kind_of(path: Path, fleet: Fleet | None) -> str:
-    """The first kind whose globs match the path, or its end: `/mnt/run7/models/best.pth` is a model. A folder may be
-    told by the files in it."""
+    """Return the first kind whose globs match the path or a suffix of it: `/mnt/run7/models/best.pth` is a model.
+
+    A directory that matches no glob gets the kind of its files, if they all have the same one.
+    """
     assert fleet is not None, "without --kind the fleet was loaded"
     kind = _matching(path, fleet)
     if kind is None and path.is_dir():
@@ -206,7 +211,9 @@ def _kind_of(path: Path, fleet: Fleet | None) -> str:
     if kind is not None:
         return kind
     kinds = ", ".join(kind.name for kind in fleet.kinds)
-    raise CommandError(f"no kind's globs match {path}; say which with --kind ({kinds})", EXIT_USAGE)
+    raise CommandError(
+        f"no kind's globs match {path}; say which with --kind ({kinds})", EXIT_USAGE, code=Code.NO_MATCHING_KIND
+    )
 
 
 def _matching(path: Path, fleet: Fleet) -> str | None:
@@ -215,13 +222,12 @@ def _matching(path: Path, fleet: Fleet) -> str | None:
 
 
 def _refuse_namesakes(sources: list[Source]) -> None:
-    """Two files of one name would silently become two versions of one artifact."""
+    """Reject two files with the same name, which would silently become two versions of one artifact."""
     seen: dict[tuple[str, str], Source] = {}
     for source in sources:
         other = seen.setdefault((source.kind, source.name), source)
         if other is not source:
             raise CommandError(
-                f"{other} and {source} would both be named {source.kind}/{source.name}; put them one at a time with "
-                "--name",
+                f"{other} and {source} would both be named {source.kind}/{source.name}; put each with its own --name",
                 EXIT_USAGE,
             )

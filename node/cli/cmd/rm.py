@@ -17,6 +17,8 @@ from node.ipc.address import LINE_BYTES_MAX
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import LISTED_MAX, Fields, counted, in_bytes, in_time, plain, print_json, print_table, short
+from node.workflows.errors import row_code
+from protocol.errors import Code
 
 SHOWN_MAX = 10  # names in the confirmation prompt
 
@@ -36,21 +38,21 @@ class _Options:
 @click.command()
 @click.argument("name")
 @click.option(
-    "--expire", metavar="AGE", type=SECONDS, default=None, help="Delete all that match NAME and are older than AGE."
+    "--expire", metavar="AGE", type=SECONDS, default=None, help="Delete the matches of NAME that are older than AGE."
 )
-@click.option("--version", metavar="V", default="", help="Only this version, as `spore versions NAME` names it.")
+@click.option("--version", metavar="V", default="", help="Delete only this version, as listed by `spore versions`.")
 @click.option("--dry-run", "-n", is_flag=True, help="List what would be deleted, and delete nothing.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask. A script needs this to delete a whole kind.")
+@click.option("--yes", "-y", is_flag=True, help="Do not prompt. Scripts need this to delete a whole kind.")
 @folder_option
 @json_option
 def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, directory: Path, as_json: bool) -> None:
-    """Delete artifacts, on every node.
+    """Delete artifacts on every node.
 
-    NAME is a name, a glob (quote it: 'game/play-*') or a prefix that ends in a slash. With --expire, NAME is a glob,
-    and names with a version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours.
+    NAME is a name, a glob (quote it) or a prefix that ends in a slash. With --expire, NAME is a glob, and names with a
+    version newer than AGE are kept. `spore undelete` restores deleted data for 24 hours.
     """
     if version and expire is not None:
-        raise CommandError("--expire deletes whole names; leave it out, or --version", EXIT_USAGE)
+        raise CommandError("--expire deletes whole names and cannot be combined with --version", EXIT_USAGE)
     options = _Options(dry_run, yes, as_json)
     with Client(directory) as client:
         if version:
@@ -62,10 +64,10 @@ def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, 
 
 
 def _remove(client: Client, name: str, options: _Options) -> None:
-    """An exact name takes precedence over a glob or a prefix, and works with an agent of any release."""
+    """Delete by exact name, which takes precedence over a glob or a prefix and works with an agent of any release."""
     if options.dry_run:
         if not (selected := list(client.rows("matching", pattern=name))):
-            raise CommandError(f"no artifact matches {name}; `spore ls` shows what there is")
+            raise CommandError(f"no artifact matches {name}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)
         _print_dry_run(selected, options)
         return
     try:
@@ -76,27 +78,31 @@ def _remove(client: Client, name: str, options: _Options) -> None:
     if options.as_json:
         print_json(facts)
     else:
-        print(f"{plain(facts['name'])} is deleted; every node drops its bytes as it hears of it")
+        print(f"{plain(facts['name'])} is deleted; each node removes its copy when it learns of the deletion")
         print_set_apart(facts.get("set_apart", ()))
         _print_way_back(name)
 
 
 def _remove_selected(client: Client, pattern: str, refusal: AgentResponseError, options: _Options) -> None:
-    """Delete what a glob or a prefix selects. Raises `refusal`, the answer to the exact name, if that is nothing."""
+    """Delete the artifacts that a glob or a prefix selects. If there are none, raise the exact name's error."""
     try:
         selected = [row for row in client.rows("matching", pattern=pattern) if row["match"] != "name"]
     except AgentResponseError:
-        selected = []  # an older agent, or no valid pattern
+        selected = []  # an older agent, or an invalid pattern
     if not selected:
         raise refusal
-    whole_kind = not pattern.partition("/")[2].strip("*?/")  # also what "model/$UNSET" expands to
+    whole_kind = not pattern.partition("/")[2].strip("*?/")  # "model/$UNSET" also expands to this
     if whole_kind and not (options.yes or options.asks):
         count = counted(len(selected), "artifact")
-        raise CommandError(f"{pattern} selects a whole kind or more; to delete {count}, add --yes")
+        raise CommandError(
+            f"{pattern} selects a whole kind or more; to delete {count}, add --yes", code=Code.INVALID_REQUEST
+        )
     bare_prefix = selected[0]["match"] == "prefix" and not pattern.endswith("/")
     if bare_prefix and not (options.yes or options.asks):
         below = f"{counted(len(selected), 'artifact')} below it"
-        raise CommandError(f"there is no artifact {pattern}; to delete the {below}, add a slash or --yes")
+        raise CommandError(
+            f"there is no artifact {pattern}; to delete the {below}, add a slash or --yes", code=Code.NOT_FOUND
+        )
     if options.asks and (whole_kind or bare_prefix or len(selected) > 1):
         _confirm(selected, "")
     _report(_remove_listed(client, selected), "", pattern, options)
@@ -114,7 +120,7 @@ def _expire(client: Client, glob: str, older_seconds: float, options: _Options) 
             _print_kept(kept)
         _print_dry_run(selected, options)
         return
-    if selected:  # even for one name: the user typed an age, and may have left out its unit
+    if selected:  # ask even for one name, because the user may have omitted the unit of the age
         _confirm(selected, age)
     _report(_remove_listed(client, selected) | ({"kept": kept} if kept else {}), age, glob, options)
 
@@ -173,7 +179,7 @@ def _confirm(selected: list[Fields], age: str) -> None:
     question = f"Delete {_summary(selected)}{age} on every node, including the original files? [y/N] "
     click.echo("\n".join([*lines, question]), err=True, nl=False)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise CommandError("nothing was deleted")
+        raise CommandError("nothing was deleted", code=Code.CANCELLED)
 
 
 def _print_dry_run(selected: list[Fields], options: _Options) -> None:
@@ -197,7 +203,10 @@ def _report(facts: Fields, age: str, pattern: str, options: _Options) -> None:
         if facts["refused"]:
             print_table(["kept", "why"], [(kept["name"], kept["why"]) for kept in facts["refused"][:LISTED_MAX]])
     if facts["refused"]:
-        raise CommandError(f"{counted(len(facts['refused']), 'artifact')} could not be deleted")
+        raise CommandError(
+            f"{counted(len(facts['refused']), 'artifact')} could not be deleted",
+            code=row_code(facts["refused"][0], Code.CONFLICT),
+        )
 
 
 def _print_kept(names: list[str]) -> None:
@@ -208,6 +217,6 @@ def _print_kept(names: list[str]) -> None:
 
 
 def _print_way_back(pattern: str) -> None:
-    """Only on a terminal: scripts keep the output of earlier releases."""
+    """Print how to undo the deletion. Only on a terminal, so that scripts see the output of earlier releases."""
     if sys.stdout.isatty():
         print(plain(f"to undo this within 24 hours, if the disks have space: spore undelete {shlex.quote(pattern)}"))

@@ -1,4 +1,4 @@
-"""`spore safe`: prints the agent's verdict on whether this machine may be destroyed."""
+"""`spore safe`: print the agent's verdict on whether this machine can be destroyed."""
 
 from __future__ import annotations
 
@@ -12,18 +12,27 @@ from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client
 from node.ipc.errors import AgentResponseError, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
+from node.workflows.errors import row_code
 from node.workflows.progress import ProgressLine, watching
+from protocol.errors import Code, Reason
 
-PATIENCE_SECONDS = 10.0  # beyond the deadline, for an agent that is paused or hangs
+PATIENCE_SECONDS = 10.0  # extra wait after the deadline, in case the agent is paused or hung
 OLDER_AGENT = "safe takes no '"  # how an agent of an older release refuses an argument
 
 
 @click.command()
-@click.option("--deadline", metavar="S", type=SECONDS, default=FLUSH_SECONDS, help="At most this long (default 60).")
-@click.option("--ignore", metavar="PATTERN", multiple=True, help="Unprotected files that may be lost, as 'logs/*'.")
-@click.option("--with", "ending", metavar="NODES", multiple=True, help="Nodes that end together with it, as 'gpu-*'.")
-@click.option("--local", is_flag=True, help="Do not count those nodes, but check only this node's data.")
-@click.option("--outside", is_flag=True, help="And only when all that the buckets take is verified there.")
+@click.option("--deadline", metavar="S", type=SECONDS, default=FLUSH_SECONDS, help="Give up after S (default: 60).")
+@click.option(
+    "--ignore",
+    metavar="PATTERN",
+    multiple=True,
+    help="Accept the loss of matching unprotected files, such as 'logs/*'.",
+)
+@click.option(
+    "--with", "ending", metavar="NODES", multiple=True, help="Nodes that will be destroyed too, such as 'gpu-*'."
+)
+@click.option("--local", is_flag=True, help="With --with: check only this node's data.")
+@click.option("--outside", is_flag=True, help="Also require verified backups in the configured buckets.")
 @folder_option
 @json_option
 def safe(
@@ -35,10 +44,9 @@ def safe(
     directory: Path,
     as_json: bool,
 ) -> None:
-    """Say whether this machine may end now.
+    """Check whether this machine can be destroyed without data loss.
 
-    Ingests what was written, replicates it, has other nodes confirm their copies, and exits 0 only if nothing would be
-    lost.
+    Ingests new files, replicates them, and has other nodes confirm their copies. Exits 0 only if nothing would be lost.
     """
     given = {"ignore": list(ignore), "ending": list(ending), "local": local, "outside": outside}
     arguments = {"deadline_seconds": deadline, **{name: value for name, value in given.items() if value}}
@@ -49,7 +57,9 @@ def safe(
         ):
             facts = _ask(client, arguments)
     except TimeoutError:
-        raise CommandError("do not end this machine yet: its agent did not answer in time; see its log") from None
+        raise CommandError(
+            "not safe to destroy this machine: its agent did not answer in time; see its log", code=Code.TIMEOUT
+        ) from None
     if as_json:
         print_json(facts)
     elif facts["safe"]:
@@ -57,18 +67,21 @@ def safe(
     else:
         _print_reasons(facts)
     if not facts["safe"]:
-        raise CommandError(plain(_no(facts)))
+        why = _failure(facts)
+        raise CommandError(f"not safe to destroy this machine: {plain(why)}", code=why.code)
 
 
 def _ask(client: Client, arguments: dict[str, Any]) -> dict[str, Any]:
-    """An agent of an older release, still running after an upgrade, leaves `--ignore` to its caller."""
+    """Request the verdict. An older agent that still runs after an upgrade rejects `ignore`, so apply it here."""
     try:
         return dict(client.ask("safe", **arguments))
     except AgentResponseError as refusal:
         if not refusal.message.startswith(OLDER_AGENT):
             raise
         if "ending" in arguments or "local" in arguments:
-            raise CommandError("the running agent is too old for --with; restart it to upgrade it") from None
+            raise CommandError(
+                "the running agent is too old for --with; restart it to upgrade it", code=Code.UNSUPPORTED_REQUEST
+            ) from None
     from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, decide
 
     ignore = arguments.pop("ignore", ())
@@ -81,20 +94,20 @@ def _ask(client: Client, arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def _yes(facts: dict[str, Any]) -> list[str]:
-    """The agent of an older release reports none of the details."""
+    """Describe a positive verdict. An older agent reports none of the optional details."""
     where = "on other nodes" + " or in a bucket" * ("buckets" in facts)
     directories = " and ".join(facts.get("directories", ["its root"]))
-    lines = [f"this machine may end: every file in {directories} has a copy {where}, or is ignored"]
+    lines = [f"safe to destroy this machine: every file in {directories} has a copy {where}, or is ignored"]
     if "outside" in facts:
         lines.append(_in_buckets(facts["outside"]))
     if group := facts.get("group"):
-        lines.append(f"these nodes were checked too, and may end with it: {', '.join(group)}")
+        lines.append(f"these nodes were checked too, and can be destroyed with it: {', '.join(group)}")
     if facts.get("two_nodes"):
-        lines.append("this fleet has two nodes, so one other copy is enough; set min_copies to require more")
+        lines.append("this cluster has two nodes, so one other copy is enough; set min_copies to require more")
     if count := facts.get("ephemeral_only"):
         lines.append(
-            f"warning: the copies of {counted(count, 'artifact')} are on ephemeral nodes only; "
-            "add a persistent node or a bucket, or name the nodes that end together with --with"
+            f"warning: the copies of {counted(count, 'artifact')} are on ephemeral nodes only; add a persistent "
+            "node or a bucket, or use --with to name the nodes that will be destroyed too"
         )
     return lines
 
@@ -102,24 +115,26 @@ def _yes(facts: dict[str, Any]) -> list[str]:
 def _in_buckets(there: dict[str, Any]) -> str:
     buckets = ", ".join(there["buckets"])
     if not there["artifacts"]:
-        return f"nothing was written here that goes to {buckets}"
+        return f"no artifact written here is configured for backup to {buckets}"
     said = f"{counted(there['artifacts'], 'artifact')} written here, verified in {buckets}"
     if replaced := there["replaced"]:
         named = replaced[0] + f" and {len(replaced) - 1:,} more" * (len(replaced) > 1)
-        said += f"; another run has written {named} later, and ours is below .spore/versions/"
+        said += f"; another run overwrote {named}, and this node's version is under .spore/versions/"
     return said
 
 
-def _no(facts: dict[str, Any]) -> str:
+def _failure(facts: dict[str, Any]) -> Reason:
+    """Return the main reason for a negative verdict."""
     if missing := facts.get("outside", {}).get("missing"):
         files, buckets = counted(facts["outside"]["missing_count"], "file"), ", ".join(facts["outside"]["buckets"])
         named = f"{missing[0]['name']}{', …' * (len(missing) > 1)}"
-        return f"do not end this machine yet: {files} missing in {buckets} ({named})"
+        return Reason(Code.BACKUP_PENDING, f"{files} missing in {buckets} ({named})")
     if general := [row for row in facts["lost"] if row.get("general")]:
-        return f"do not end this machine yet: {general[0]['name']}: {general[0]['why']}"
+        return Reason(row_code(general[0], Code.UNCONFIRMED), f"{general[0]['name']}: {general[0]['why']}")
     if count := len(facts["lost"]) + sum(group["files"] for group in facts["unprotected"]):
-        return f"do not end this machine yet: {counted(count, 'file')} would be lost with it"
-    return "the root was not looked at completely: ask again in a while, or use --ignore '*'"
+        code = row_code([*facts["lost"], *facts["unprotected"]][0], Code.UNDER_REPLICATED)
+        return Reason(code, f"{counted(count, 'file')} would be lost with it")
+    return Reason(Code.IN_PROGRESS, "the scan of the root is incomplete; try again later, or use --ignore '*'")
 
 
 def _print_reasons(facts: dict[str, Any]) -> None:

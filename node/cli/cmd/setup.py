@@ -18,29 +18,26 @@ from node.ipc.address import LAPTOP_MARK
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError, NoAgent
 from node.render.text import in_time, plain, print_json
+from protocol.errors import Code
 
 HOSTS_FILE = "distributed_hosts.yaml"
-HOSTS_FILE_MODE = 0o644  # no secret: people and Ansible read it
+HOSTS_FILE_MODE = 0o644  # not secret: users and Ansible read it
 CLUSTER_DEFAULT = "fleet"
 PORT_DEFAULT = 7946
-TOKEN_SECONDS = 3600.0  # long enough to walk to the other machine, short enough to forget
-# RFC 5737 and 3849: routed like any address, owned by nobody; nothing is sent there.
+TOKEN_SECONDS = 3600.0  # long enough to set up another machine, short enough that a leaked token expires soon
+# Documentation addresses (RFC 5737 and 3849) use the default route and belong to nobody. No packet is sent to them.
 DOCUMENTATION_ADDRESSES = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
 
 
 @click.command()
 @folder_argument
-@click.option("--node", metavar="NAME", help="This node's name (default: the host's).")
+@click.option("--node", metavar="NAME", help="This node's name (default: the hostname).")
 @click.option("--cluster", metavar="NAME", help=f"The cluster's name (default: {CLUSTER_DEFAULT}).")
+@click.option("--address", metavar="HOST:PORT", help=f"This node's address (default: detected, port {PORT_DEFAULT}).")
 @click.option(
-    "--address", metavar="HOST:PORT", help=f"Where others dial this node (default: its address, {PORT_DEFAULT})."
+    "--host", "others", metavar="NAME=HOST:PORT", multiple=True, help="Another node of the cluster (repeatable)."
 )
-@click.option(
-    "--host", "others", metavar="NAME=HOST:PORT", multiple=True, help="Another host of the fleet (may be repeated)."
-)
-@click.option(
-    "--start", is_flag=True, help="Start the agent in the background, and print the line for each other host."
-)
+@click.option("--start", is_flag=True, help="Start the agent in the background and print the join commands.")
 def init(
     folder: Path | None,
     directory: Path,
@@ -50,10 +47,10 @@ def init(
     others: tuple[str, ...],
     start: bool,
 ) -> None:
-    """Begin a cluster with this node.
+    """Create a cluster with this machine as its first node.
 
-    Makes the authority, the node's identity and a commented hosts file. A hosts file that lies in DIR already is used
-    as it is.
+    Creates the certificate authority, the node's identity and a commented hosts file in the data directory DIR. An
+    existing hosts file in DIR is used unchanged.
     """
     from node.config import ConfigError
     from node.pki.certificates import CertificateError
@@ -73,17 +70,17 @@ def init(
         raise CommandError(str(error), EXIT_USAGE) from error
     except OSError as error:
         raise CommandError(
-            f"{place} cannot be written ({error.strerror or error}); name another folder", EXIT_USAGE
+            f"{place} cannot be written ({error.strerror or error}); use another directory", EXIT_USAGE
         ) from error
-    print(f"{identity.node} begins cluster {identity.cluster} in {place}")
+    print(f"{identity.node} created cluster {identity.cluster} in {place}")
     if start:
         _print_joins(place, named, _start(place, peers_seconds=0))
     else:
         print(
             f"next: add the other hosts to {place / HOSTS_FILE}, run `spore check {place}`, then `spore agent {place}`;"
         )
-        print(f"      `spore token --dir {place}` lets another machine in")
-    print(f"{'later:' if start else '':5} {_second_issuer(place, named)}, so that this node may be lost")
+        print(f"      `spore token --dir {place}` creates a join token for another machine")
+    print(f"{'later:' if start else '':5} {_second_issuer(place, named)}, in case this node is lost")
     if message := offer():
         print(f"{'':{6 if start else 5}} {message}")
 
@@ -92,58 +89,58 @@ def _start(place: Path, peers_seconds: float) -> int:
     from node.workflows.background import LOG, start
 
     process = start(place, peers_seconds)
-    print(f"its agent runs, and logs to {place / LOG}")
+    print(f"its agent is running and logs to {place / LOG}")
     option = "" if place == default_folder() else f" --dir {place}"
-    print(f"`kill {process}` ends it; `spore service install{option}` has it outlast a reboot")
+    print(f"`kill {process}` stops it; `spore service install{option}` starts it at every boot")
     return process
 
 
 def _print_joins(place: Path, node: str, process: int) -> None:
-    """One token for all other hosts of the file, in the line that each of them is to run."""
+    """Print the `spore join` command for each other node in the hosts file. They share one token."""
     from node.config import load_fleet
 
     others = [name for name in load_fleet(place / HOSTS_FILE).hosts if name != node]
     if not others:
-        print(f"next:  add the other hosts to {place / HOSTS_FILE}, and have it read with `kill -HUP {process}`;")
-        print(f"       `spore token --dir {place}` lets another machine in")
+        print(f"next:  add the other hosts to {place / HOSTS_FILE}, and reload it with `kill -HUP {process}`;")
+        print(f"       `spore token --dir {place}` creates a join token for another machine")
         return
     with Client(place) as client:
         word = client.ask("token", ttl_seconds=TOKEN_SECONDS, uses=len(others))["token"]
-    print("\nnext, within an hour, on each of the other machines its own line:")
+    print("\nnext, within an hour, run the matching command on each other machine:")
     print(*(f"  spore join {word} --node {name} --start" for name in others), "", sep="\n")
 
 
 def _second_issuer(place: Path, node: str) -> str:
-    """How another host becomes an issuer, too: the one that the hosts file marks, if it marks any."""
+    """Return a hint on adding a second issuer, naming the node that the hosts file marks as one, if any."""
     from node.config import load_fleet
 
     marked = [name for name, host in load_fleet(place / HOSTS_FILE).hosts.items() if host.issuer and name != node]
     if marked:
-        return f"`spore issuer {marked[0]} --dir {place}` makes {marked[0]} an issuer too once it runs"
+        return f"once {marked[0]} runs, `spore issuer {marked[0]} --dir {place}` makes it an issuer too"
     return "mark a second host `issuer: true`"
 
 
 def _refuse_identity(place: Path) -> None:
-    """Before the hosts file is written; `init_identity` refuses too."""
+    """Fail before the hosts file is written. `init_identity` makes the same check later."""
     from node.pki.identity import IDENTITY_FOLDER, IdentityError
 
     if (place / IDENTITY_FOLDER).exists():
-        raise IdentityError("exists", f"{place} already has an identity; use another folder")
+        raise IdentityError("exists", f"{place} already has an identity; use another directory")
 
 
 def _others(words: tuple[str, ...]) -> dict[str, str]:
-    """Other hosts, as `--host NAME=ADDRESS` gives them."""
+    """Parse the `--host NAME=ADDRESS` options."""
     others = {}
     for word in words:
         name, sign, there = word.partition("=")
         if not sign or name in others:
-            raise CommandError(f"--host {word} is not usable: write each host once, as NAME=HOST:PORT", EXIT_USAGE)
+            raise CommandError(f"--host {word} is invalid: give each host once, as NAME=HOST:PORT", EXIT_USAGE)
         others[name] = there
     return others
 
 
 def _hosts_file(place: Path, cluster: str | None, node: str, address: str | None, others: dict[str, str]) -> str:
-    """Write the starter hosts file, or take the one that is there; returns the cluster's name."""
+    """Write the starter hosts file, or validate the existing one. Return the cluster's name."""
     from node.config import load_fleet, starter_hosts_file
     from node.host.atomic_files import make_node_folder, replace_file
 
@@ -151,11 +148,11 @@ def _hosts_file(place: Path, cluster: str | None, node: str, address: str | None
     if path.exists():
         fleet = load_fleet(path)
         if others:
-            raise CommandError(f"{path} is there already; leave --host out, and add the hosts to it", EXIT_USAGE)
+            raise CommandError(f"{path} already exists; omit --host, and add the hosts to that file", EXIT_USAGE)
         if cluster not in (None, fleet.cluster):
-            raise CommandError(f"{path} is of cluster {fleet.cluster}; leave --cluster out, or edit it", EXIT_USAGE)
+            raise CommandError(f"{path} is for cluster {fleet.cluster}; omit --cluster, or edit the file", EXIT_USAGE)
         if node not in fleet.hosts:
-            raise CommandError(f"{path} has no host {node}; add it there, or say --node", EXIT_USAGE)
+            raise CommandError(f"{path} has no host {node}; add it there, or pass --node", EXIT_USAGE)
         return fleet.cluster
     name = cluster or CLUSTER_DEFAULT
     text = starter_hosts_file(name, node, address or f"{_own_address()}:{PORT_DEFAULT}", others)
@@ -166,13 +163,15 @@ def _hosts_file(place: Path, cluster: str | None, node: str, address: str | None
 
 
 def _host_name() -> str:
-    """The host's name as a node's name; what does not fit is refused later, with the rule."""
+    """Return the default node name. Callers validate it later, with a message that states the rule."""
     return socket.gethostname().partition(".")[0].lower()
 
 
 def _address_towards(others: dict[str, str]) -> str | None:
-    """This node's address in the network of the first other host, which need not be that of the default route: with
-    `--start` it goes into a token before anybody could correct the hosts file."""
+    """Return this node's address on the route to the first other node, which need not be the default route.
+
+    With `--start` the address goes into a token before the user can correct the hosts file.
+    """
     for there in others.values():
         host = there[1:].partition("]")[0] if there.startswith("[") else there.partition(":")[0]
         if host and (own := _source(socket.AF_INET6 if ":" in host else socket.AF_INET, host)):
@@ -181,12 +180,12 @@ def _address_towards(others: dict[str, str]) -> str | None:
 
 
 def _own_address() -> str:
-    """The address this machine uses towards others, as it stands before a port."""
+    """Return this machine's address on the default route, in brackets if it is IPv6."""
     return next(filter(None, (_source(*towards) for towards in DOCUMENTATION_ADDRESSES)), "127.0.0.1")
 
 
 def _source(family: socket.AddressFamily, host: str) -> str:
-    """Nothing where there is no route. Connecting a datagram socket sends nothing."""
+    """Return the source address for `host`, or "" if there is no route. Connecting a UDP socket sends nothing."""
     with suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as sock:
         sock.connect((host, 9))
         own = str(sock.getsockname()[0])
@@ -197,16 +196,16 @@ def _source(family: socket.AddressFamily, host: str) -> str:
 @click.command()
 @click.argument("word", metavar="TOKEN")
 @folder_argument
-@click.option("--node", metavar="NAME", help="This node's name (default: the host's).")
-@click.option("--anew", is_flag=True, help="Replace an identity that has expired, was revoked or copied.")
-@click.option("--laptop", is_flag=True, help="Hold no copies, only dial out, and start the agent now.")
+@click.option("--node", metavar="NAME", help="This node's name (default: the hostname).")
+@click.option("--anew", is_flag=True, help="Replace an identity that expired, was revoked or was copied.")
+@click.option("--laptop", is_flag=True, help="Store no replicas, accept no connections, and start the agent.")
 @click.option("--start", is_flag=True, help="Start the agent in the background.")
 def join(
     word: str, folder: Path | None, directory: Path, node: str | None, anew: bool, laptop: bool, start: bool
 ) -> None:
-    """Enter a cluster with a token.
+    """Join this machine to a cluster, using a token.
 
-    `spore token` makes one on an issuer; `-` reads it from standard input.
+    Create the token with `spore token` on an issuer. If TOKEN is -, it is read from standard input.
     """
     from node.enrollment.join import JoinError, join_cluster
 
@@ -216,7 +215,7 @@ def join(
         joined = join_cluster(word, place, node or _host_name(), clock=time.time, anew=anew)
     except JoinError as error:
         raise CommandError(str(error), EXIT_NOT_ACHIEVED) from error
-    print(f"{joined.identity.node} belongs to cluster {joined.identity.cluster}")
+    print(f"{joined.identity.node} joined cluster {joined.identity.cluster}")
     if not (laptop or start):
         print(f"next: `spore agent {place}`")
         return
@@ -227,19 +226,21 @@ def join(
         return
     (place / LAPTOP_MARK).touch()
     agent_at(place)
-    print("its agent runs, holds no copies and only dials out; next: `spore mirror FOLDER NODE:`")
+    print("its agent is running, stores no replicas and accepts no connections; next: `spore mirror DIR NODE:`")
 
 
 @click.command()
-@click.option("--ttl", metavar="S", type=SECONDS, default=TOKEN_SECONDS, help="How long it can be used (default 1h).")
-@click.option("--uses", metavar="N", type=click.IntRange(min=1), default=1, help="For how many machines (default 1).")
-@click.option("--ephemeral", is_flag=True, help="For machines that may vanish, named in the hosts file or not.")
+@click.option("--ttl", metavar="S", type=SECONDS, default=TOKEN_SECONDS, help="How long it is valid (default: 1h).")
+@click.option(
+    "--uses", metavar="N", type=click.IntRange(min=1), default=1, help="How many joins it allows (default: 1)."
+)
+@click.option("--ephemeral", is_flag=True, help="For ephemeral nodes, which need not be in the hosts file.")
 @folder_option
 @json_option
 def token(ttl: float, uses: int, ephemeral: bool, directory: Path, as_json: bool) -> None:
-    """Make a token that lets a machine join.
+    """Create a token that lets a machine join the cluster.
 
-    On an issuer, whether its agent runs or not.
+    Run this on an issuer. Its agent need not be running.
     """
     try:
         with Client(directory) as client:
@@ -253,11 +254,13 @@ def token(ttl: float, uses: int, ephemeral: bool, directory: Path, as_json: bool
         return
     print(facts["token"])
     if sys.stdout.isatty():
-        print(f"good for {in_time(ttl)}: run `spore join TOKEN DIR` on the other machine", file=sys.stderr)
+        print(f"valid for {in_time(ttl)}: run `spore join TOKEN DIR` on the other machine", file=sys.stderr)
 
 
 def _make_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dict[str, Any]:
-    """The same as the agent's answer, from the issuer's folder; the book's lock keeps the two apart."""
+    """Create a token without the agent, and return the same fields. The token store's lock excludes a concurrent
+    agent.
+    """
     from node.config import ConfigError, load_fleet
     from node.pki.identity import Identity, IdentityError
     from node.pki.tokens import BOOK_FILE, TokenError, TokenStore, TokenStoreDamagedError
@@ -269,7 +272,9 @@ def _make_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dict
         if not identity.issuer:
             issuers = ", ".join(name for name, host in sorted(fleet.hosts.items()) if host.issuer)
             where = f"run this on {issuers}" if issuers else "run this where `spore init` was run"
-            raise CommandError(f"{identity.node} does not hold the cluster's key; {where}", EXIT_USAGE)
+            raise CommandError(
+                f"{identity.node} does not hold the cluster's key; {where}", EXIT_USAGE, code=Code.ISSUER_UNAVAILABLE
+            )
         address = fleet.host(identity.node).dial_address
         if address is None:
             raise CommandError(f"{identity.node} has no address in {directory / HOSTS_FILE}; add it", EXIT_USAGE)
@@ -297,25 +302,25 @@ def _make_token(directory: Path, ttl: float, uses: int, ephemeral: bool) -> dict
 @folder_option
 @json_option
 def revoke(node: str, directory: Path, as_json: bool) -> None:
-    """Shut a node out.
+    """Revoke a node's certificates.
 
-    Its certificates up to now are refused by every node that hears of it.
+    Each node that learns of the revocation rejects all certificates issued to NODE so far.
     """
     with Client(directory) as client:
         facts = client.ask("revoke", node=node)
     if as_json:
         print_json(facts)
     else:
-        print(f"{plain(facts['node'])} is shut out; it may come back only with a new token")
+        print(f"{plain(facts['node'])} is revoked; it needs a new token to rejoin")
 
 
 @click.command()
 @folder_argument
 def agent(folder: Path | None, directory: Path) -> int:
-    """Run the agent of a node's folder.
+    """Run the agent in the foreground.
 
-    SIGTERM or SIGINT ends it after a last flush; a second signal, a second or more later, means now. SIGHUP reads the
-    hosts file again.
+    SIGTERM or SIGINT stops the agent after a final flush. A second signal, at least a second later, stops it
+    immediately. SIGHUP reloads the hosts file.
     """
     place = chosen(folder, directory)
     from node.ipc.startup import Starting
@@ -329,12 +334,12 @@ def agent(folder: Path | None, directory: Path) -> int:
 @click.command()
 @click.argument("path", metavar="[DIR|FILE]", required=False, type=UserPath())
 @folder_option
-@click.option("--convert", is_flag=True, help="Write the file of the system that spore replaces in our words.")
+@click.option("--convert", is_flag=True, help="Print a legacy hosts file converted to spore's format.")
 @json_option
 def check(path: Path | None, directory: Path, convert: bool, as_json: bool) -> int:
-    """Check a hosts file, or the one in a node's folder.
+    """Validate a hosts file.
 
-    Every error at once, each with its line. Exit 2 if the file cannot be used.
+    Checks FILE, or the hosts file in DIR, and reports every error with its line number. Exits 2 if the file is invalid.
     """
     from node.config import converted, inspect_file
 

@@ -15,6 +15,7 @@ from node.cli.options import SECONDS, UserPath, json_option
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
 from node.workflows.progress import Position, ProgressLine
+from protocol.errors import Code, code_of
 
 if TYPE_CHECKING:
     from protocol.fleet import Fleet
@@ -28,33 +29,31 @@ FIELDS = (*MEASURES, "passed", "losses", "perils", "remedies", "shrunk", "figure
 REHEARSAL = "rehearsal"
 Texts = tuple[str, ...]
 SIMULATED = "simulated seconds"
-LOGGED_SECONDS = 10.0  # between lines where stderr is a pipe or a file
+LOGGED_SECONDS = 10.0  # between progress lines when stderr is not a terminal
 EXPLAIN_SECONDS = 60.0
 
 
 @click.command()
 @click.argument("scenario", required=False)
-@click.option("--nodes", metavar="N", type=click.IntRange(min=1), help="How many nodes (default: drawn from the seed).")
-@click.option("--seed", metavar="S", type=int, default=1, help="The seed that everything follows from (default 1).")
-@click.option("--hosts", metavar="FILE", type=UserPath(), help="Simulate the fleet of this hosts file.")
+@click.option("--nodes", metavar="N", type=click.IntRange(min=1), help="Number of nodes (default: from the seed).")
+@click.option("--seed", metavar="S", type=int, default=1, help="The random seed of the run (default: 1).")
+@click.option("--hosts", metavar="FILE", type=UserPath(), help="Simulate the cluster in this hosts file.")
+@click.option("--kill", metavar="GLOB:SECONDS", multiple=True, help="Destroy these nodes and their disks at this time.")
 @click.option(
-    "--kill", metavar="GLOB:SECONDS", multiple=True, help="These hosts and their disks are gone from then on."
+    "--partition", metavar="A|B[:FROM-TO]", multiple=True, help="Cut the network between A and B (default: 10-40 s)."
 )
-@click.option("--partition", metavar="A|B[:FROM-TO]", multiple=True, help="These do not reach those (default 10-40 s).")
-@click.option("--fill", metavar="NODE", multiple=True, help="The disk of this host is full (a glob is several).")
-@click.option("--faults", metavar="LIST", help="Only these faults of the scenario, with commas; or none.")
-@click.option(
-    "--operations", metavar="N", type=click.IntRange(min=1), help="How much users do (default: the scenario's)."
-)
-@click.option("--seconds", metavar="S", type=click.IntRange(min=1), help="How long users work and faults strike.")
+@click.option("--fill", metavar="NODE", multiple=True, help="Fill the disk of this node (or glob).")
+@click.option("--faults", metavar="LIST", help="Inject only these comma-separated faults, or none.")
+@click.option("--operations", metavar="N", type=click.IntRange(min=1), help="Workload size (default: the scenario's).")
+@click.option("--seconds", metavar="S", type=click.IntRange(min=1), help="Duration of the workload and faults.")
 @click.option(
     "--remedies",
     metavar="S",
     type=SECONDS,
     default=EXPLAIN_SECONDS,
-    help="Look so long for what would have lost less (default 1m).",
+    help="Time limit for finding settings that lose less data (default: 1m).",
 )
-@click.option("--plot", metavar="FILE", type=UserPath(), help="Draw the run into this SVG file.")
+@click.option("--plot", metavar="FILE", type=UserPath(), help="Write charts of the run to this SVG file.")
 @json_option
 def simulate(
     scenario: str | None,
@@ -71,13 +70,13 @@ def simulate(
     plot: Path | None,
     as_json: bool,
 ) -> int:
-    """Rehearse a fleet's failures in virtual time.
+    """Simulate failures of a cluster in virtual time.
 
-    The real core runs on simulated disks and networks. Exit 1 if anything was lost or a rule was broken.
-    With --kill, --partition or --fill the scenario is rehearsal.
+    Runs the real node state machine on simulated disks and networks. Exits 1 if data was lost or an invariant was
+    violated. --kill, --partition and --fill select the scenario `rehearsal`.
 
-    Scenarios: first-light (the default), convergence, crash, disk-full, partition, spot-storm, nfs-fleet,
-    deletes, rolling-restart, flaky-wan, swarm, checkpoints, weights, half-upgraded, safety, broadcast, rehearsal.
+    Scenarios: first-light (the default), convergence, crash, disk-full, partition, spot-storm, nfs-fleet, deletes,
+    rolling-restart, flaky-wan, swarm, checkpoints, weights, half-upgraded, safety, broadcast, `rehearsal`.
     """
     from simulations import Case, Request
 
@@ -118,20 +117,16 @@ def simulate(
 def _position(at_seconds: float, busy_seconds: float) -> Position:
     if at_seconds < busy_seconds:
         return Position(at_seconds, busy_seconds, SIMULATED)
-    return Position(at_seconds, unit=SIMULATED, why="until all has settled")
+    return Position(at_seconds, unit=SIMULATED, why="waiting for the cluster to converge")
 
 
 def _check_usage(scenario: str | None, nodes: int | None, hosts: Path | None, requests: tuple[Any, ...]) -> None:
     if hosts is not None and nodes is not None:
-        raise CommandError("--hosts says how many nodes there are; leave --nodes out", EXIT_USAGE)
+        raise CommandError("--hosts determines the number of nodes; omit --nodes", EXIT_USAGE)
     if requests and hosts is None:
-        raise CommandError(
-            f"--{requests[0].option} names hosts of a hosts file; say which one with --hosts FILE", EXIT_USAGE
-        )
+        raise CommandError(f"--{requests[0].option} refers to nodes in a hosts file; pass --hosts FILE", EXIT_USAGE)
     if requests and scenario not in (None, REHEARSAL):
-        raise CommandError(
-            f"--{requests[0].option} belongs to the scenario {REHEARSAL}; leave {scenario!r} out", EXIT_USAGE
-        )
+        raise CommandError(f"--{requests[0].option} needs the scenario {REHEARSAL}; omit {scenario!r}", EXIT_USAGE)
 
 
 def _run(case: Case, plot: Path | None) -> Report:
@@ -146,12 +141,12 @@ def _run(case: Case, plot: Path | None) -> Report:
     try:
         plot.write_text(draw(samples, f"{report.reproduce} --plot {plot}", verdict))
     except OSError as error:
-        raise CommandError(f"{plot} cannot be written: {error.strerror}; give --plot another path") from error
+        raise CommandError(f"{plot} cannot be written: {error.strerror}", code=code_of(error)) from error
     return report
 
 
 class _Explaining:
-    """Runs like the one that failed, for a stated time: what breaks the same rule, and what would have lost less."""
+    """Reruns a failed case within a time limit, to shrink a violation and to find settings that lose less data."""
 
     def __init__(self, case: Case, report: Report, seconds: float, line: ProgressLine) -> None:
         self.case = replace(case, watch=self._watch)
@@ -189,15 +184,15 @@ class _Explaining:
         with suppress(_TimeOver):
             if not self.over:
                 return run_case(case)
-        return replace(self.report, violations=())  # not tried, so nothing smaller was found
+        return replace(self.report, violations=())  # out of time: count this case as passing
 
 
 class _TimeOver(Exception):
-    """Ends a run that only explains."""
+    """Aborts a rerun when the time limit expires."""
 
 
 def _facts(report: Report) -> dict[str, Any]:
-    """The stable fields, without what takes further runs."""
+    """Return the JSON fields that need no reruns."""
     facts = asdict(report) | {"violations": list(report.violations), "passed": report.passed}
     facts["figures"] = dict(report.figures)
     facts["losses"] = [asdict(loss) for loss in report.losses]
@@ -212,11 +207,13 @@ def _fleet(hosts: Path) -> Fleet:
         return load_fleet(hosts)
     except ConfigError as error:
         raise CommandError(
-            f"{str(error).splitlines()[0]}; `spore check {hosts}` lists every mistake", EXIT_USAGE
+            f"{str(error).splitlines()[0]}; `spore check {hosts}` lists every error",
+            EXIT_USAGE,
+            code=Code.INVALID_CONFIG,
         ) from error
 
 
-# --- for people ---
+# --- human-readable output ---
 
 
 def _verdict(facts: dict[str, Any]) -> str:
@@ -224,7 +221,7 @@ def _verdict(facts: dict[str, Any]) -> str:
     if facts["passed"]:
         return f"PASSED: of {accepted} none was lost"
     if facts["violations"]:
-        return f"FAILED: {counted(len(facts['violations']), 'broken rule')}"
+        return f"FAILED: {counted(len(facts['violations']), 'invariant violation')}"
     return f"FAILED: of {accepted} {facts['lost']} would have been lost"
 
 
@@ -242,7 +239,7 @@ def _print_report(facts: dict[str, Any]) -> None:
         print(f"violation: {plain(violation)}")
     _print_losses(facts)
     _print_further_failures(facts)
-    sys.stdout.flush()  # what explains it takes further runs
+    sys.stdout.flush()  # the reruns that follow can take a while
 
 
 def _print_explained(facts: dict[str, Any], over: bool, seconds: float) -> None:
@@ -275,7 +272,7 @@ def _print_losses(facts: dict[str, Any]) -> None:
 
 
 def _print_further_failures(facts: dict[str, Any]) -> None:
-    """The arithmetic of more deaths, right after those that were rehearsed."""
+    """Print the expected loss if more machines died right after the simulated failures."""
     if facts["perils"]:
         rows = [
             (further_failure["deaths"], f"{further_failure['lost_mean']:.2f}", further_failure["lost_most"])
@@ -304,11 +301,11 @@ def _print_remedies(facts: dict[str, Any]) -> None:
 
 
 @click.command()
-@click.option("--keep", is_flag=True, help="Leave the cluster running, and its folder in place.")
+@click.option("--keep", is_flag=True, help="Leave the cluster running and keep its directory.")
 def demo(keep: bool) -> int:
-    """Run a real cluster of local agents, and kill some.
+    """Run a local cluster of real agents, and kill some of them.
 
-    Every promise is checked from outside; exit 0 only if all hold.
+    Checks the guarantees by inspecting the files on disk. Exits 0 only if all of them hold.
     """
     from node.demo.scenario import run
 

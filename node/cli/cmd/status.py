@@ -15,11 +15,11 @@ from node.render.text import counted, in_bytes, in_time, plain, print_json, prin
 
 
 @click.command()
-@click.option("--cluster", is_flag=True, help="Show every member too.")
+@click.option("--cluster", is_flag=True, help="Also show cluster totals and every node.")
 @folder_option
 @json_option
 def status(cluster: bool, directory: Path, as_json: bool) -> None:
-    """What this node knows, what is at risk here, its disk."""
+    """Show this node's health, disk usage and data at risk."""
     with Client(directory) as client:
         facts = client.ask("status", cluster=cluster)
     if as_json:
@@ -38,17 +38,17 @@ def _print_totals(totals: dict[str, Any]) -> None:
     disks = f"{in_bytes(totals['used_bytes'])} of {in_bytes(totals['capacity_bytes'])} used"
     print(f"cluster  {totals['alive']} of {totals['known']} nodes, {totals['stores']} stores, {disks}")
     risk = {"artifacts": totals["at_risk_artifacts"], "bytes": totals["at_risk_bytes"]}
-    print(f"at risk  {amount(risk)} on all nodes; {totals['repair_waiting']} wait for repair by this one")
+    print(f"at risk  {amount(risk)} on all nodes; {totals['repair_waiting']} queued for repair by this node")
     if totals["hosts_files"] > 1:
-        print(f"files    {totals['hosts_files']} hosts files are in force: nothing is given up until they agree")
+        print(f"config   {totals['hosts_files']} different hosts files are in use: no copy is evicted until they match")
 
 
 def _print_status(facts: dict[str, Any]) -> None:
     traits = [facts["role"], *(trait for trait in ("ephemeral", "excluded") if facts.get(trait))]
     print(f"{facts['node']} of {facts['cluster']}: {plain(', '.join(traits))}, up {in_time(facts['uptime_seconds'])}")
     if facts.get("shut_out"):
-        print(f"shut out {plain(facts['shut_out'])}")
-    print(f"knows    {amount(facts)}")
+        print(f"revoked  {plain(facts['shut_out'])}")
+    print(f"known    {amount(facts)}")
     _print_danger(facts)
     _print_disk(facts["disk"])
     _print_root(facts.get("store", {}))
@@ -73,7 +73,7 @@ def _print_status(facts: dict[str, Any]) -> None:
 
 
 def _print_danger(facts: dict[str, Any]) -> None:
-    """What would be lost, and what says that this machine will go."""
+    """Print the data at risk and any preemption notices."""
     risk = facts["at_risk"]
     print(f"at risk  {amount(risk)}{'  (see `spore risk`)' if risk['artifacts'] else ''}")
     if facts.get("survival", {}).get("lost_artifacts"):
@@ -82,22 +82,24 @@ def _print_danger(facts: dict[str, Any]) -> None:
         left = facts["unprotected"]
         print(f"not safe {counted(left['files'], 'file')} in the root, {in_bytes(left['bytes'])}  (see `spore risk`)")
     if facts.get("ephemeral") and facts.get("ephemeral_by"):
-        print(f"can go   {plain(facts['ephemeral_by'])}")
+        print(f"spot     {plain(facts['ephemeral_by'])}")
     for coming in facts.get("notices", {}).get("coming", ()):
         print(f"notice   {plain(coming['why'])}")
     for source, why in facts.get("notices", {}).get("blind", {}).items():
-        print(f"blind    notices of {plain(source)} cannot be read: {plain(why)}")
+        print(f"notice   preemption notices from {plain(source)} cannot be read: {plain(why)}")
 
 
 def _print_disk(disk: dict[str, Any]) -> None:
-    takes = "accepting" if disk["accepting"] else "fails" if disk.get("trouble") else "full, still sending"
-    print(f"disk     {disk['used_percent']:g}% used, accepts for others up to {disk['cap_percent']:g}%: {takes}")
+    takes = "accepting" if disk["accepting"] else "failing" if disk.get("trouble") else "full, still sending"
+    print(f"disk     {disk['used_percent']:g}% used, accepts replicas up to {disk['cap_percent']:g}%: {takes}")
     if "other_bytes" in disk:
         most = f" (at most {in_bytes(disk['max_bytes'])})" if disk.get("max_bytes") else ""
-        ours = f"{in_bytes(disk['held_bytes'])} held for others{most}, {in_bytes(disk['own_bytes'])} our own"
-        print(f"         {ours}, {in_bytes(disk['other_bytes'])} of other programs")
+        ours = f"{in_bytes(disk['held_bytes'])} of replicas{most}, {in_bytes(disk['own_bytes'])} of own artifacts"
+        print(f"         {ours}, {in_bytes(disk['other_bytes'])} of other files")
     if disk.get("excess_bytes"):
-        print(f"         {in_bytes(disk['excess_bytes'])} must go: copies held for others that enough others have")
+        print(
+            f"         {in_bytes(disk['excess_bytes'])} over the cap: replicas with enough other copies will be evicted"
+        )
     if disk.get("trouble"):
         print(f"         {plain(disk['trouble'])}")
 
@@ -106,18 +108,16 @@ def _print_root(store: dict[str, Any]) -> None:
     if store.get("mates"):
         print(f"root     shared with {plain(', '.join(store['mates']))}: one store, which holds each artifact once")
     for message in store.get("contradictions", ()):
-        print(f"wrong    {plain(message)}")
+        print(f"config   {plain(message)}")
 
 
 def _print_siblings(facts: dict[str, Any]) -> None:
-    """What several nodes wrote under one name."""
+    """Print conflict copies, and local files that block a newer version."""
     apart, behind = facts.get("set_apart", {}), facts.get("behind", {})
     if apart.get("artifacts"):
-        print(f"apart    {amount(apart)} that others went on without: `spore ls '*~*'`; `spore rm NAME` removes one")
+        print(f"conflict {amount(apart)} kept as conflict copies: `spore ls '*~*'`; `spore rm NAME` deletes one")
     for path in behind.get("paths", ()):
-        print(
-            f"behind   {plain(path)} is your own file; `spore get KIND/{plain(path)} --here` takes the newest version"
-        )
+        print(f"behind   {plain(path)} is your own file; `spore get KIND/{plain(path)} --here` gets the newest version")
     if behind.get("count", 0) > len(behind.get("paths", ())):
         print(f"         and {behind['count'] - len(behind['paths'])} more")
 
@@ -125,16 +125,16 @@ def _print_siblings(facts: dict[str, Any]) -> None:
 def _print_outside(place: dict[str, Any]) -> None:
     name = plain(place.get("url") or f"{place['host']}:{place['path']}")
     if place.get("schedule") != "live":
-        print(f"outside  {name}: {_copied(place)}; {_next_copy(place)}")
+        print(f"backup   {name}: {_copied(place)}; {_next_copy(place)}")
         return
-    waiting = f"{amount(place['waiting'])} not seen there yet" if place["waiting"]["artifacts"] else "nothing waits"
-    print(f"outside  {name}: {waiting}; {counted(place['uploaders'], 'node')} can upload")
+    waiting = f"{amount(place['waiting'])} not verified there yet" if place["waiting"]["artifacts"] else "up to date"
+    print(f"backup   {name}: {waiting}; {counted(place['uploaders'], 'node')} can upload")
     for node, why in ({"this node": place["why"]} if place["why"] else place["failing"]).items():
         print(f"         {plain(node)}: {plain(why)}")
 
 
 def _copied(place: dict[str, Any]) -> str:
-    """What became of the last copies to a place outside the fleet."""
+    """Describe the last scheduled backup to a target."""
     last = place["last"]
     if last is None:
         return "nothing was copied yet"
@@ -147,9 +147,9 @@ def _copied(place: dict[str, Any]) -> str:
 
 
 def _next_copy(place: dict[str, Any]) -> str:
-    """Who copies what is due now, else when the next copies are."""
+    """Describe which node runs the backup that is due, or when the next one starts."""
     if place["runner"]:
-        return f"it is the turn of {plain(place['runner'])}"
+        return f"{plain(place['runner'])} runs the backup that is due"
     return f"next in {in_time(max(0.0, place['next_at'] - time.time()))}"
 
 
@@ -159,15 +159,15 @@ def _print_health(facts: dict[str, Any]) -> None:
     for message in facts.get("not_applied", ()):
         print(f"config   {plain(message)}")
     if facts.get("draining"):
-        print(f"drained  it takes no copies for others; {plain(facts.get('drain_why') or 'it may be stopped')}")
+        print(f"drained  this node accepts no replicas; {plain(facts.get('drain_why') or 'it may be stopped')}")
     if not facts.get("healthy", True):
-        print("health   the disk failed a write: nothing new is accepted; see the agent's log")
+        print("health   a disk write failed: no new data is accepted; see the agent's log")
     for name, why in sorted(facts.get("transports", {}).items()):
         if why:
-            print(f"without  {name}: {plain(why)}")
+            print(f"disabled {name}: {plain(why)}")
     waits = facts.get("wal", {}).get("waits_seconds", 0)
     if waits:
-        print(f"log      full: what is new has waited {in_time(waits)} for room; `spore risk` says what keeps it")
+        print(f"WAL      full: new writes have waited {in_time(waits)}; `spore risk` shows why")
     if facts.get("not_running"):
         print(f"health   stopped unexpectedly: {plain(', '.join(facts['not_running']))}; restart the agent")
 
@@ -185,7 +185,7 @@ def _print_breakers(broken: list[dict[str, Any]]) -> None:
         (b["peer"], b["transport"], b["state"], b["failures"], f"{b['retry_seconds']:g} s", b["why"]) for b in broken
     ]
     print_table(
-        ["breaker of", "transport", "state", "failures", "next try in", "why"],
+        ["circuit breaker", "transport", "state", "failures", "next try in", "why"],
         rows,
         right=["failures"],
         spare=["failures", "next try in"],
@@ -196,7 +196,7 @@ def _print_breakers(broken: list[dict[str, Any]]) -> None:
 @folder_option
 @json_option
 def peers(directory: Path, as_json: bool) -> None:
-    """The other nodes, as this one sees them."""
+    """List the other nodes and their state."""
     with Client(directory) as client:
         rows = client.ask("peers")
     if as_json:
@@ -214,14 +214,14 @@ def _print_peers(rows: list[dict[str, Any]]) -> None:
     )
     if any(p.get("policy") == "differs" and p["state"] == "alive" for p in rows):
         names = ", ".join(p["node"] for p in rows if p.get("policy") == "differs" and p["state"] == "alive")
-        print(f"another hosts file is in force on {plain(names)}")
+        print(f"a different hosts file is in use on {plain(names)}")
     for peer in rows:
         if peer.get("unreachable"):
             print(f"{peer['node']} cannot be reached: {plain(peer['unreachable'])}")
 
 
 def _pending(peer: dict[str, Any]) -> str | None:
-    """What a node says it would lose if it died now."""
+    """Return the amount of data that a peer reports as at risk."""
     return in_bytes(peer["at_risk_bytes"]) if peer.get("at_risk_bytes") else None
 
 

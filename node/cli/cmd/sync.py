@@ -12,7 +12,9 @@ from node.cli.options import SECONDS, folder_option, json_option
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_json_rows, print_table
+from node.workflows.errors import row_code
 from node.workflows.progress import Position, ProgressLine
+from protocol.errors import Code
 
 PRIORITY_WORDS = ("low", "normal", "high", "critical")
 
@@ -22,10 +24,11 @@ PRIORITY_WORDS = ("low", "normal", "high", "critical")
 @folder_option
 @json_option
 def limit(words: tuple[str, ...], directory: Path, as_json: bool) -> None:
-    """Set an egress budget, or show those in force.
+    """Show or set upload rate limits.
 
-    RATE limits all that this node sends; NODE RATE what it sends to NODE. RATE is megabytes per second, or has a unit
-    (400 Mbit/s, 20 MB/s), or is none, or default: what the hosts file says. It holds until the agent ends.
+    RATE alone limits all uploads of this node. NODE RATE limits the uploads to NODE. RATE is a number of megabytes per
+    second, a rate with a unit ('400 Mbit/s', '20 MB/s'), `none`, or `default` for the value in the hosts file. The
+    limit lasts until the agent stops.
     """
     node, rate = _node_and_rate(words)
     with Client(directory) as client:
@@ -34,25 +37,24 @@ def limit(words: tuple[str, ...], directory: Path, as_json: bool) -> None:
         print_json_rows(rows)
         return
     print_table(
-        ["egress", "at most", "says"], [(plain(r["egress"]), _rate(r), r["by"]) for r in rows], right=["at most"]
+        ["egress", "at most", "set by"], [(plain(r["egress"]), _rate(r), r["by"]) for r in rows], right=["at most"]
     )
 
 
 @click.command()
 @click.argument("glob", required=False)
+@click.option("--to", metavar="NODE", default="", help="Copy the artifacts to this node instead.")
 @click.option(
-    "--to", metavar="NODE", default="", help="A copy of each to this node; else what is owed and lacked here."
-)
-@click.option(
-    "--priority", metavar="P", type=click.Choice(PRIORITY_WORDS), default=None, help="low, normal, high, critical."
+    "--priority", metavar="P", type=click.Choice(PRIORITY_WORDS), default=None, help="low, normal, high or critical."
 )
 @click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="Give up after S (default: never).")
 @folder_option
 @json_option
 def sync(glob: str | None, to: str, priority: str | None, timeout: float, directory: Path, as_json: bool) -> None:
-    """Move now what this node owes others and lacks itself.
+    """Start all pending uploads and downloads now.
 
-    All, or by GLOB. Exit 1 if something could not be done; each such artifact is named with the reason.
+    GLOB restricts the command to matching artifacts. Exits 1 if a transfer failed, and lists each such artifact with
+    the reason.
     """
     result: dict[str, Any] = {}
     line = ProgressLine(f"sync {glob or 'everything'}" + (f" to {to}" if to else ""))
@@ -68,7 +70,10 @@ def sync(glob: str | None, to: str, priority: str | None, timeout: float, direct
     else:
         _print_synced(result)
     if result["left_count"]:
-        raise CommandError(f"{counted(result['left_count'], 'artifact')} could not be moved; the reasons are above")
+        raise CommandError(
+            f"{counted(result['left_count'], 'artifact')} could not be moved; the reasons are above",
+            code=row_code(result["left"][0], Code.TRANSFER_FAILED),
+        )
 
 
 def _print_synced(result: dict[str, Any]) -> None:
@@ -82,14 +87,15 @@ def _print_synced(result: dict[str, Any]) -> None:
 
 @click.command()
 @click.argument("digest")
-@click.option("--to", metavar="NODE", default="", help="Who asks, for the log.")
-@click.option("--priority", metavar="P", default="normal", help="How much of the egress budget it may take.")
+@click.option("--to", metavar="NODE", default="", help="The requesting node, for the log.")
+@click.option("--priority", metavar="P", default="normal", help="Determines the share of the upload rate limit.")
 @folder_option
 @json_option
 def lend(digest: str, to: str, priority: str, directory: Path, as_json: bool) -> None:
-    """Name a file that holds the bytes of DIGEST.
+    """Export an artifact as a file for rsync (used by agents).
 
-    An agent that cannot reach this one's port runs this over SSH, and then rsync.
+    Prints the path of a file with the content of DIGEST. An agent that cannot reach this agent's port runs this command
+    over SSH, and then copies the file with rsync.
     """
     with Client(directory) as client:
         for row in client.rows("lend", digest=digest, to=to, priority=priority):
@@ -107,4 +113,4 @@ def _node_and_rate(words: tuple[str, ...]) -> tuple[str, str]:
 
 def _rate(row: dict[str, Any]) -> str:
     rate = row["bytes_per_second"]
-    return "unlimited" if rate is None else f"{rate / 1e6:g} MB/s"  # as it is written
+    return "unlimited" if rate is None else f"{rate / 1e6:g} MB/s"  # decimal units, as in the hosts file

@@ -1,4 +1,4 @@
-"""`spore transfer` at work: from what was typed to an order, which is done here or watched while nodes do it."""
+"""Turns the options of `spore transfer` into a job, and runs it in this process or watches other nodes run it."""
 
 from __future__ import annotations
 
@@ -29,9 +29,10 @@ from node.transfer.jobs import EVERYTHING, STOPPED, Failure, Order, Refusal, Sta
 from node.transfer.reports import FILE_NAME, Report, order_to_retry, report_of
 from node.transfer.rpc_client import Line
 from node.transfer.runner import PROBLEMS
+from protocol.errors import Code, code_of
 
 LOOK_SECONDS = 0.1
-TOLD_SECONDS = 5.0  # after the end, for the figures of all nodes to arrive here
+TOLD_SECONDS = 5.0  # after the job ends, for the statistics of all nodes to arrive
 Outcome = tuple[dict[str, State], list[Failure]]
 
 
@@ -65,7 +66,7 @@ def run_transfer(options: Options) -> None:
     except (Refusal, Refused, BucketUnusableError, ValueError) as error:
         raise CommandError(str(error), EXIT_USAGE) from None
     except Broken:
-        message = "the agent of this machine has stopped; nodes go on, and the same command shows them again"
+        message = "the local agent has stopped; the nodes continue, and the same command shows their progress"
         raise CommandError(message, EXIT_NO_AGENT) from None
     except BucketError as error:
         raise CommandError(str(error)) from None
@@ -82,7 +83,7 @@ def _run(options: Options, stack: ExitStack) -> None:
     node = line.node if line else socket.gethostname().partition(".")[0]
     location, facts = _located(order.of_node(node).url, options, line, order.down)
     if options.report and not is_url(options.report) and not Path(options.report).absolute().parent.is_dir():
-        raise Refusal(f"the report cannot be written: there is no folder {Path(options.report).parent}")
+        raise Refusal(f"the report cannot be written: there is no directory {Path(options.report).parent}")
     began = time.monotonic()
     if line is not None and order.nodes:
         order = _with_nodes(order, facts)
@@ -93,12 +94,12 @@ def _run(options: Options, stack: ExitStack) -> None:
     _conclude(order, outcome, facts, options, line, time.monotonic() - began)
 
 
-# --- what was typed ---
+# --- options ---
 
 
 def _order(options: Options) -> Order | None:
     if options.retry and options.places:
-        raise Refusal("--retry takes source and destination from its report; leave them out")
+        raise Refusal("--retry takes source and destination from its report; omit them")
     order = order_to_retry(_read(options.retry, options), options.retry) if options.retry else _typed(options)
     if order is None:
         return None
@@ -118,9 +119,9 @@ def _order(options: Options) -> Order | None:
     except re.error as error:
         raise Refusal(f"--match takes a regular expression, such as '\\.pt$'; this one has {error.msg}") from None
     if order.nodes and (options.endpoint or options.region or options.profile or options.anonymous):
-        raise Refusal("nodes use the endpoint and the credentials of their own agent and hosts file; state them there")
+        raise Refusal("with --nodes, set the endpoint and credentials for their own agents and hosts files")
     if options.background and (not order.nodes or options.report or order.dry):
-        raise Refusal("--background needs --nodes, and has neither a report nor a dry run")
+        raise Refusal("--background needs --nodes, and cannot be combined with --report or --dry-run")
     return order
 
 
@@ -132,11 +133,13 @@ def _typed(options: Options) -> Order:
         raise Refusal("one side must be a bucket (s3://, gs://, az://), and the other must not")
     if options.artifacts:
         if is_url(source):
-            raise Refusal("--artifacts names a source; to make artifacts of objects, transfer them to a watched folder")
+            raise Refusal(
+                "--artifacts applies only to uploads; to ingest objects, download them to a watched directory"
+            )
         return Order(source, destination, artifacts=True)
     path, nodes = destination if is_url(source) else source, tuple[str, ...]()
     if not path:
-        raise Refusal("the folder's name is empty; this folder is written .")
+        raise Refusal("the directory name is empty; use . for the current directory")
     with suppress(Refused):
         if not os.path.lexists(path) and not (address := read_address(path)).ssh:
             path, nodes = address.path or ".", (address.host,)
@@ -158,21 +161,21 @@ def _rate(text: str | None) -> int:
 
 
 def _line(directory: Path, needed: bool) -> Line | None:
-    """Where no agent runs, there are no budgets to obey."""
+    """Connect to the local agent, or return None if it is unavailable and not `needed`. Then no rate limit applies."""
     try:
         return Line(directory)
     except CommandError as error:
         older = isinstance(error, AgentResponseError) and error.message.startswith("there is no command")
-        message = "the agent of this machine is a release without transfers" if older else error.message
+        message = "the local agent is too old for `spore transfer`; upgrade it" if older else error.message
         if needed:
             raise CommandError(message, error.exit_code) from None
         if not isinstance(error, NoAgent):
-            note(f"the egress limits of this node are not obeyed: {message}")
+            note(f"this node's upload rate limits do not apply: {message}")
         return None
 
 
 def _located(url: str, options: Options, line: Line | None, down: bool = False) -> tuple[Location, Head]:
-    """What is typed goes before what the hosts file has for this bucket."""
+    """Resolve a bucket URL. Command-line options override the bucket's settings in the hosts file."""
     typed = read_location(url, options.endpoint, options.region, options.profile)
     if line is None:
         return typed, {}
@@ -185,12 +188,12 @@ def _with_nodes(order: Order, facts: Head) -> Order:
     known = facts["nodes"]
     for glob in order.nodes:
         if not any(fnmatchcase(node, glob) for node in known):
-            raise Refusal(f"no node is called {glob}; `spore peers` lists them, and --nodes chooses")
+            raise Refusal(f"no node matches {glob}; `spore peers` lists the names for --nodes")
     nodes = tuple(node for node in sorted(known) if any(fnmatchcase(node, glob) for glob in order.nodes))
     return replace(order, nodes=nodes, rates=tuple(known[node]["rate"] for node in nodes))
 
 
-# --- the work ---
+# --- running the job ---
 
 
 def _alone(order: Order, node: str, location: Location, line: Line | None, options: Options) -> Outcome:
@@ -214,16 +217,18 @@ def _alone(order: Order, node: str, location: Location, line: Line | None, optio
     ending = work.result()
     if (
         isinstance(ending, BucketUnusableError | Refusal) and not state.chunks[-1].size_bytes
-    ):  # a mistake, not a bad day
+    ):  # a usage error, not a transient failure
         raise ending
     return {node: state}, state.failures
 
 
 def _together(order: Order, line: Line, options: Options) -> Outcome | None:
-    """A transfer that was under way has listed the source before this command was typed, so another follows it."""
+    """Run the job on the nodes. A job that was already running listed the source earlier, so a second job follows
+    it.
+    """
     place, standing, is_new = _placed(order, line)
     if options.background:
-        note("the nodes are at work; the same command without --background shows how far they are")
+        note("the nodes have started; run the same command without --background to see their progress")
         return None
     earlier, failures = _watched(place, standing, line, options)
     if is_new or order.dry or any(failure.name == EVERYTHING for failure in failures):
@@ -240,14 +245,14 @@ def _placed(order: Order, line: Line) -> tuple[str, Standing, bool]:
     placed = line.ask("order", order=order.plain())
     standing = Standing.read(line.ask("look", place=placed["place"]))
     if not placed["new"]:
-        note(f"this transfer is under way already, ordered by {standing.order.who}")
+        note(f"this transfer is already under way, started by {standing.order.who}")
     return placed["place"], standing, placed["new"]
 
 
 def _watched(place: str, standing: Standing, line: Line, options: Options) -> Outcome:
     run = standing.order.run
     began = at_work = time.monotonic()
-    unheard: list[str] = []  # nodes that were stopped before their first word
+    unheard: list[str] = []  # nodes that were stopped before they reported anything
     with closing(Progress(quiet=options.as_json or options.dry)) as progress:
         try:
             while not standing.order.ended:
@@ -261,16 +266,17 @@ def _watched(place: str, standing: Standing, line: Line, options: Options) -> Ou
                 elif now - at_work >= max(RETURN_SECONDS * standing.is_awaited(), TOLD_SECONDS * standing.is_untold()):
                     break
         except KeyboardInterrupt:
-            note("the nodes stop; what they have moved stays")
+            note("stopping the nodes; the files already copied are kept")
             unheard = standing.silent()
-    with closing(Line(options.directory)) as fresh:  # an interruption may have cut a message in two
+    # an interrupt may have left a partial message on the old connection
+    with closing(Line(options.directory)) as fresh:
         fresh.ask("end", place=place, run=run)
     failures = [failure for failure in standing.failures() if failure.node not in unheard]
     if unheard and Failure(EVERYTHING, STOPPED) not in failures:
         failures.append(Failure(EVERYTHING, STOPPED))
     for node, why in standing.absent().items():
         if node not in unheard and Failure(EVERYTHING, why, node) not in failures:
-            note(f"others did the part of {node}: {why}")
+            note(f"other nodes took over the share of {node}: {why}")
     return dict(standing.states), failures
 
 
@@ -296,12 +302,14 @@ def _conclude(order: Order, outcome: Outcome, facts: Head, options: Options, lin
         print_estimate(order, report)
     else:
         ours = (sum(chunk.end_ms - chunk.start_ms for chunk in state.chunks) / 1000 for state in states.values())
-        print_outcome(order, report, max([seconds, *ours]))  # the nodes may have begun before this command
+        print_outcome(order, report, max([seconds, *ours]))  # the nodes may have started before this command
     written = _write(options.report, report, options, line) if options.report and not order.dry else ""
     if failures:
         again = f"`{_retry_command(written, options)}`" if written else "running it again"
         raise CommandError(
-            "not all of it could be moved" if order.dry else f"not all was moved; {again} goes on", EXIT_NOT_ACHIEVED
+            "some files cannot be copied" if order.dry else f"some files were not copied; {again} resumes",
+            EXIT_NOT_ACHIEVED,
+            code=Code.TRANSFER_FAILED,
         )
 
 
@@ -309,7 +317,7 @@ def _conclude(order: Order, outcome: Outcome, facts: Head, options: Options, lin
 
 
 def _retry_command(report: str, options: Options) -> str:
-    """A report names no server: whoever can write one could else have the credentials sent anywhere."""
+    """Return the retry command. Reports omit the endpoint, or their author could redirect the user's credentials."""
     stated = {"--endpoint": options.endpoint, "--region": options.region, "--profile": options.profile}
     words = [word for pair in stated.items() if pair[1] for word in pair] + ["--anonymous"] * options.anonymous
     return shlex.join(["spore", "transfer", "--retry", report, *words])
@@ -332,7 +340,7 @@ def _read(origin: str, options: Options) -> bytes:
 
 
 def _write(target: str, report: Report, options: Options, line: Line | None) -> str:
-    """Returns where it lies: here, if its place fails, for the list of failures is needed most just then."""
+    """Write the report and return its location. If the upload fails, save it locally, so that it is not lost."""
     content, path = json.dumps(report, indent=2).encode() + b"\n", Path(target)
     if is_url(target):
         try:
@@ -343,13 +351,15 @@ def _write(target: str, report: Report, options: Options, line: Line | None) -> 
         except (BucketError, ValueError) as error:
             path = Path(f"result_all-{time.strftime('%Y%m%d-%H%M%S')}.json")
             path.write_bytes(content)
-            raise CommandError(f"the report is in {path}, for {error}") from None
+            raise CommandError(
+                f"the report is in {path}, because its upload failed: {error}", code=Code.BUCKET_ERROR
+            ) from None
     path = path / FILE_NAME if path.is_dir() or target.endswith("/") else path
     try:
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content)
     except OSError as error:
-        raise CommandError(f"the report {path} cannot be written: {error.strerror}") from None
+        raise CommandError(f"the report {path} cannot be written: {error.strerror}", code=code_of(error)) from None
     return str(path)
 
 

@@ -1,4 +1,4 @@
-"""`spore ui`: the address of the page, and the way there from where the user sits."""
+"""`spore ui`: print or open the dashboard's URL, with an SSH tunnel command if needed."""
 
 from __future__ import annotations
 
@@ -17,44 +17,44 @@ from node.ipc.address import user_name
 from node.ipc.client import Client
 from node.render.text import plain, print_json
 
-BROWSER_SECONDS = 10.0  # for a browser that has yet to start
+BROWSER_SECONDS = 10.0  # how long the redirect file is kept for a browser that is starting
 
 
 @click.command()
-@click.option("--no-browser", is_flag=True, help="Only print the address.")
-@click.option("--close", is_flag=True, help="Make your addresses void; root and the agent's user: everybody's.")
+@click.option("--no-browser", is_flag=True, help="Only print the URL.")
+@click.option("--close", is_flag=True, help="Revoke your URLs (all URLs, for root or the agent's user).")
 @folder_option
 @json_option
 def ui(no_browser: bool, close: bool, directory: Path, as_json: bool) -> None:
-    """Open the page of this node in a browser.
+    """Open this node's dashboard in a browser.
 
-    It says whether this machine may end, what moves, and how the fleet is. Without a screen, the address is printed
-    with the `ssh` command that leads there.
+    The dashboard shows whether this machine can be destroyed, the active transfers, and the state of the cluster.
+    Without a display, the command prints the URL and an `ssh` command for a tunnel to it.
     """
     with Client(directory) as client:
         facts = client.ask("page", close=close)
     if as_json:
         print_json(facts)
     elif close:
-        print(f"addresses that are void now: {facts['closed']}")
+        print(f"dashboard URLs revoked: {facts['closed']}")
     else:
         screen = has_screen(os.environ)
         if not screen:
             print(f"On your own machine, run\n\n    {tunnel(facts['port'], os.environ)}\n")
-        print(f"{'The page is at' if screen else 'and open'}\n\n    {facts['url']}\n")
+        print(f"{'The dashboard is at' if screen else 'and open'}\n\n    {facts['url']}\n")
         days = round((facts["expires_at"] - time.time()) / 86_400)
-        print(f"Whoever has this address acts as you, for {days} days or until `spore ui --close`.", flush=True)
+        print(f"Anyone with this URL can act as you, for {days} days or until `spore ui --close`.", flush=True)
         if screen and not no_browser:
             _open(facts["url"])
 
 
 def has_screen(env: Mapping[str, str]) -> bool:
-    """A display that SSH forwards is none: a browser is painful over it."""
+    """Return whether there is a local display. A browser over X11 forwarding is too slow to use."""
     return bool(env.get("DISPLAY") or env.get("WAYLAND_DISPLAY")) and not env.get("SSH_CONNECTION")
 
 
 def tunnel(port: int, env: Mapping[str, str]) -> str:
-    """SSH_CONNECTION is the client's address and port, then the server's (ssh(1), ENVIRONMENT)."""
+    """Return the `ssh` tunnel command. SSH_CONNECTION has the client's address and port, then the server's (ssh(1))."""
     reached = env.get("SSH_CONNECTION", "").split()
     host, ssh_port = reached[2:] if len(reached) == 4 else (socket.gethostname(), "22")
     user = env.get("SUDO_USER") or user_name(os.getuid())
@@ -63,13 +63,15 @@ def tunnel(port: int, env: Mapping[str, str]) -> str:
 
 
 def _open(url: str) -> None:
-    """By way of a private file, since every local user can read a browser's command line. It lies in the home folder:
-    a browser in a sandbox has a /tmp of its own."""
+    """Open the URL through a private redirect file, because every local user can read a browser's command line.
+
+    The file is in the home directory, because a sandboxed browser has its own /tmp.
+    """
     import tempfile
     import webbrowser
 
     with (
-        suppress(OSError, KeyboardInterrupt),  # the address is printed
+        suppress(OSError, KeyboardInterrupt),  # the URL is already printed
         tempfile.NamedTemporaryFile("w", prefix="spore-ui-", suffix=".html", dir=Path.home()) as file,
     ):
         file.write(f'<!doctype html><title>spore</title><meta http-equiv="refresh" content="0;url={url}">')

@@ -11,12 +11,13 @@ from node.cli.options import folder_option, json_option
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from node.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
+from protocol.errors import Code
 
 
 @click.command()
 @click.argument("pattern", metavar="[NAME]", required=False, default="")
 @click.option("--list", "only_list", is_flag=True, help="List the matching trash, and restore nothing.")
-@click.option("--version", metavar="V", default="", help="This version: the first digits of its digest.")
+@click.option("--version", metavar="V", default="", help="Restore the version whose digest starts with V.")
 @click.option("--replace", is_flag=True, help="Make it the newest version, even if the name has a newer one.")
 @folder_option
 @json_option
@@ -72,7 +73,7 @@ def _restore(directory: Path, pattern: str, version: str, replace: bool, as_json
         print_json(rows)
     _print_not_asked(not_asked)
     if failed := [row for row in rows if row["error"]]:
-        raise CommandError(f"{counted(len(failed), 'artifact')} could not be restored")
+        raise CommandError(f"{counted(len(failed), 'artifact')} could not be restored", code=Code.UNAVAILABLE)
 
 
 def _outcome(row: Fields) -> str:

@@ -1,1 +1,1 @@
-"""Human-readable output that is too long for its command's module: reports and plots."""
+"""Human-readable output that is long, or shared between commands: reports and plots."""

@@ -1,6 +1,6 @@
-"""A run as a picture: coverage by the age of a record against theory, copies over time, control traffic per node.
+"""Plots a simulation run: gossip coverage against theory, copies over time, and control traffic per node.
 
-Vertical lines mark what was rehearsed. The title carries the command that makes the picture again.
+Vertical lines mark the injected failures. The title includes the command that reproduces the plot.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from simulations.reporting.samples import Samples, hop_ms, theory
 
 
 def draw(samples: Samples, command: str, verdict: str) -> str:
-    """The whole SVG, one text."""
+    """Return the SVG document."""
     marks = _marks(samples)
     return picture(verdict, command, (_coverage(samples), _copies(samples, marks), _traffic(samples, marks)))
 
 
 def _marks(samples: Samples) -> tuple[tuple[float, str], ...]:
-    """What was asked to happen and when; `fill` holds from the beginning on and needs no line."""
+    """Return the time and label of each scripted failure. `fill` applies from the start, so it has no line."""
     script = samples.world.options.script
     killed: Counter[int] = Counter()
     for action in script:
@@ -58,7 +58,9 @@ def _copies(samples: Samples, marks: tuple[tuple[float, str], ...]) -> Panel:
         Curve("fewest", [(row.seconds, row.copies_min) for row in rows], "b"),
     )
     y_max = max([row.copies_mean for row in rows], default=1.0) * 1.1
-    return Panel("Copies of an artifact, the first included", "seconds", "stores", curves, max(2, y_max), marks=marks)
+    return Panel(
+        "Copies of an artifact, including the origin's", "seconds", "stores", curves, max(2, y_max), marks=marks
+    )
 
 
 def _traffic(samples: Samples, marks: tuple[tuple[float, str], ...]) -> Panel:

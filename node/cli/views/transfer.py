@@ -1,4 +1,4 @@
-"""What `spore transfer` prints: its progress, for the whole and for each node; its outcome; a dry run's estimate."""
+"""The output of `spore transfer`: total and per-node progress, the result, and the estimate of a dry run."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Progress:
 
 def progress_lines(states: Mapping[str, State], alive: Collection[str], rates: Mapping[str, float]) -> list[str]:
     chunks = [chunk for state in states.values() for chunk in state.chunks]
-    # A new plan counts from the beginning again, and finds what was moved: so never less than that.
+    # A repartition resets the counters, so never show less than the bytes already copied.
     shares = sum(state.done_bytes + state.flying_bytes for node, state in states.items() if node in alive)
     done = max(shares, sum(map(_moved_bytes, states.values())))
     total, rate, failed = totals(states), sum(rates.values()), sum(state.failed for state in states.values())
@@ -84,8 +84,8 @@ def _moved_bytes(state: State) -> int:
 
 def _doing(state: State, alive: bool) -> str:
     if state.phase == FAILED or not alive:
-        return state.trouble if state.phase == FAILED else "away"
-    return state.trouble if state.phase == MOVING else "waits for the others"
+        return state.trouble if state.phase == FAILED else "unreachable"
+    return state.trouble if state.phase == MOVING else "waiting for other nodes"
 
 
 def print_outcome(order: Order, report: Report, seconds: float) -> None:
@@ -100,12 +100,12 @@ def print_outcome(order: Order, report: Report, seconds: float) -> None:
     words = [f"moved {counted(files, 'file')}, {in_bytes(size_bytes)}, in {in_time(seconds)}"]
     words[0] += f" ({in_bytes(size_bytes / seconds)}/s)" if size_bytes else ""
     if report["replaced_files"]:
-        words.append(f"{report['replaced_files']:,} replaced what had their names")
+        words.append(f"{report['replaced_files']:,} replaced existing files")
     _print_rest(order, report, files, words)
     for path in report["kept"]:
-        print(f"what differed is kept as {plain(path)}")
+        print(f"the replaced file is kept as {plain(path)}")
     if report["kept"] and report["replaced_files"] > len(report["kept"]):
-        print("and so are the others, each as NAME~TIME")
+        print("the other replaced files are kept as NAME~TIME")
 
 
 def print_estimate(order: Order, report: Report) -> None:
@@ -121,11 +121,13 @@ def print_estimate(order: Order, report: Report) -> None:
         print_table(("node", "files", "bytes", "time", "cost"), priced, right=("files", "bytes", "time", "cost"))
     words = [f"would move {counted(report['files'], 'file')}, {in_bytes(report['bytes'])}"]
     if report["replaced_files"]:
-        words.append(f"{report['replaced_files']:,} would replace what has their names")
+        words.append(f"{report['replaced_files']:,} would replace existing files")
     _print_rest(order, report, report["files"], words)
     if report["bytes"]:
         pace = (
-            "at the egress limit" if all(row["limit"] for row in nodes) else "if a node without a limit moves 1 Gbit/s"
+            "at the egress limit"
+            if all(row["limit"] for row in nodes)
+            else "assuming 1 Gbit/s for each node without a limit"
         )
         print(f"it would take about {in_time(report['seconds'])}, {pace}")
         unknown = "its cost is not known: see `egress_prices` in the hosts file"
@@ -150,4 +152,4 @@ def _print_rest(order: Order, report: Report, moved: int, words: list[str]) -> N
     for message in messages[:LISTED_MAX]:
         note(message)
     if len(messages) > LISTED_MAX:
-        note(f"and {len(messages) - LISTED_MAX:,} more; --report and --json have all")
+        note(f"and {len(messages) - LISTED_MAX:,} more; --report and --json list all")

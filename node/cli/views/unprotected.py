@@ -1,4 +1,4 @@
-"""What `spore risk` says of files that lie in the root and are not protected."""
+"""Lists the files in the root that spore does not protect, for `spore risk` and `spore safe`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_table
 
 
 def print_unprotected(facts: dict[str, Any]) -> None:
-    """The largest first, with what to add to the hosts file."""
+    """Print the groups of files, largest first, and the hosts file entries that would protect them."""
     groups = facts["groups"]
     if not groups:
         if not facts["complete"]:
-            print("not all folders of the root were looked at yet: there may be files that are not protected")
+            print("the scan of the root is incomplete: there may be unprotected files")
         return
     least = "" if facts["complete"] else "at least "
     print(f"not protected: {least}{counted(facts['files'], 'file')} in the root, {in_bytes(facts['bytes'])}")
@@ -21,9 +21,9 @@ def print_unprotected(facts: dict[str, Any]) -> None:
     cells = [(_where(group), f"{group['files']:,}", in_bytes(group["bytes"]), _why(group)) for group in shown]
     print_table(["where", "files", "size", "why"], cells, right=["files", "size"])
     if len(groups) > LISTED_MAX:
-        print(f"and {len(groups) - LISTED_MAX:,} more: `spore risk --unprotected --json` has them")
+        print(f"and {len(groups) - LISTED_MAX:,} more: `spore risk --unprotected --json` lists all")
     if lines := [group["add"] for group in shown if group["add"]]:
-        print("to protect what no kind takes, add what you need of this below `kinds:` in the hosts file:")
+        print("to protect files that match no kind, add the lines you need under `kinds:` in the hosts file:")
         for line in lines:
             print(f"  {plain(line)}")
 

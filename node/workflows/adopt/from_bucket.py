@@ -1,5 +1,7 @@
-"""`spore adopt` of a bucket that agents have filled: the newest version of every name comes back, unless it was deleted
-or the fleet has it. This command reads the bucket, with the credentials of whoever runs it."""
+"""Adopts the newest version of each artifact in a backup bucket, unless it was deleted or the cluster has it.
+
+The command reads the bucket itself, with the user's credentials.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +20,18 @@ from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, BucketUnusableError, Control, Info, Unavailable
 from node.workflows.adopt.submit import Attempt, Delivery, Poured, Unreadable
 from node.workflows.progress import Position, ProgressLine
+from protocol.errors import Code
 from protocol.values import Record, State
 
-THREADS = 16  # a list tells no metadata, so each object is asked for it
-PAGE = 256  # objects that are asked about, or small ones that are read, at one time
-SMALL_BYTES = 256 << 10  # a page of them has 64 MiB at most
-PATIENCE_SECONDS = 20.0  # with a store that does not answer: somebody sits and waits
-LOGGED_SECONDS = 30.0  # between lines of progress where there is no terminal
+THREADS = 16  # a listing has no metadata, so each object needs its own request
+PAGE = 256  # objects per batch of metadata requests or small downloads
+SMALL_BYTES = 256 << 10  # limits a batch of small objects to 64 MiB
+PATIENCE_SECONDS = 20.0  # object store timeout; short, because a user is waiting
+LOGGED_SECONDS = 30.0  # between progress lines when stderr is not a terminal
 
 
 def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
-    """Returns what could not be read. Raises CommandError."""
+    """Adopt from the bucket, and return a message for the first invalid object, if any. Raises CommandError."""
     line = ProgressLine("adopt", logged_seconds=LOGGED_SECONDS)
     try:
         location, control = location_of(url, directory), Control(patience_seconds=PATIENCE_SECONDS)
@@ -51,7 +54,7 @@ class _Restoration:
         self._copy, self._threads, self._line = copy, threads, line
         self._newest: dict[str, tuple[Record, Info]] = {}
         self._troubles: list[str] = []
-        self._foreign: list[str] = []  # of one page: the keys of what other programs wrote
+        self._foreign: list[str] = []  # keys in the current batch that other programs wrote
 
     def run(self, delivery: Delivery) -> list[str]:
         listed, count = self._copy.bucket.objects(self._copy.keys.prefix), 0
@@ -65,7 +68,9 @@ class _Restoration:
             self._line.show(Position(count, unit="objects"))
         if not self._newest:
             where = self._copy.bucket.location
-            raise CommandError(f"no agent has put anything below {where}; `spore transfer` fetches other objects")
+            raise CommandError(
+                f"there is no spore backup at {where}; `spore transfer` downloads other objects", code=Code.NOT_FOUND
+            )
         records = [record for _, (record, _) in sorted(self._newest.items()) if record.state is State.LIVE]
         delivery.gone += len(self._newest) - len(records)
         for first in range(0, len(records), PAGE):
@@ -89,7 +94,7 @@ class _Restoration:
             return None
         record = self._copy.record_of(info)
         if record is None or record.size != info.size:
-            self._troubles.append(f"{self._copy.bucket.named(info.key)} is not what its metadata says")
+            self._troubles.append(f"{self._copy.bucket.named(info.key)} does not match its metadata")
             return None
         return record, info
 
@@ -109,7 +114,9 @@ class _Restoration:
         return Poured(pour)
 
     def _read(self, record: Record) -> bytes:
-        """Nothing where that fails: then it is tried once more, by a way that tells why."""
+        """Download a small object. Return b"" on failure, so that the caller retries by streaming, which reports
+        why.
+        """
         content = bytearray()
         with suppress(BucketError):
             self._copy.bucket.read(self._newest[record.name][1], content.extend)

@@ -1,5 +1,4 @@
-"""`spore adopt` of a copy that agents made outside the fleet: the newest version of every name comes back, unless
-somebody who is there has that one or a newer one."""
+"""Finds the artifacts in an SSH backup whose newest version no live node has."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ def is_copy(folder: Path) -> bool:
 
 
 def missed(client: Client, folder: Path) -> list[tuple[Record, Path]]:
-    """What the fleet lacks of a copy, each with its file there."""
+    """Return the records that the cluster lacks, each with the path of its file in the backup."""
     from node.backup.ssh_index import remote_name
 
     return [(record, folder / remote_name(record)) for record in _newest(folder) if not _is_there(client, record)]
@@ -41,7 +40,7 @@ def _newest(folder: Path) -> list[Record]:
 def _is_there(client: Client, record: Record) -> bool:
     try:
         facts = client.ask("where", name=record.name)
-    except AgentResponseError:  # nobody knows the name
+    except AgentResponseError:  # the cluster does not know the name
         return False
     held = facts["logged"] or any(holder["state"] == "alive" for holder in facts["holders"])
     return held and facts["version"] >= record.hlc

@@ -1,5 +1,7 @@
-"""What `spore adopt` hands to the agent: artifacts under their own name, stamp and origin, from wherever their bytes
-lie."""
+"""Submits recovered artifacts to the agent under their original name, timestamp and origin.
+
+The content is sent over the local socket: the agent never opens a path that a caller supplies.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +21,17 @@ if TYPE_CHECKING:
     from storage.blobstore.folder_blob import FolderBlob
 
 BLOCK_BYTES = 1 << 20
-PAGE_BYTES = 48 << 10  # of the records in one question: a request has 64 KiB at most
+PAGE_BYTES = 48 << 10  # for the records in one request, which is limited to 64 KiB
 
 
 class Unreadable(SporeError):
-    """The rest of what is poured cannot be had; one sentence."""
+    """The rest of a streamed source cannot be read."""
 
     code = Code.IO_ERROR
 
 
 class Poured(NamedTuple):
-    """Bytes that come from afar: `pour` hands them to its argument in order, or raises Unreadable."""
+    """Remote content. `stream` passes the bytes in order to its argument, or raises UnreadableSourceError."""
 
     pour: Callable[[Callable[[memoryview], object]], None]
 
@@ -40,7 +42,7 @@ Row = dict[str, Any]
 
 @dataclass(slots=True)
 class Attempt:
-    """One artifact on its way: where else its bytes may be, and why they did not come from elsewhere."""
+    """An artifact being submitted, with its remaining content sources and the errors of those already tried."""
 
     record: Record
     contents: Iterator[Content]
@@ -49,23 +51,23 @@ class Attempt:
 
 @dataclass(slots=True)
 class Delivery:
-    """Takes artifacts to the agent, and keeps account: a row for each that was missing, and how many were not."""
+    """Submits artifacts to the agent. Records a row for each missing artifact, and counts the skipped ones."""
 
     client: Client
     rows: list[Row] = field(default_factory=list)
-    there: int = 0  # live nodes have them
-    gone: int = 0  # deleted, or outlived by newer versions
-    foreign: int = 0  # objects in a bucket that no agent wrote
+    there: int = 0  # stored on live nodes
+    gone: int = 0  # deleted or superseded
+    foreign: int = 0  # bucket objects that no agent wrote
 
     def bring(
         self, records: Iterable[Record], contents: Callable[[Record], Iterator[Content]], left_ms: int = 0
     ) -> None:
-        """Those that the fleet lacks. Of several versions of a name the newest comes first."""
+        """Submit the records that the cluster lacks. The versions of a name must be ordered newest first."""
         for page in _pages(records):
             self.deliver(Attempt(record, contents(record)) for record in self.missing(page, left_ms))
 
     def missing(self, records: Iterable[Record], left_ms: int = 0) -> list[Record]:
-        """Those that the fleet lacks; the others are accounted for."""
+        """Return the records that the cluster lacks, and count the others."""
         missing = []
         for page in _pages(records):
             asked = [[r.name, r.hlc, r.origin, r.digest.hex(), _listed(r.meta)] for r in page]
@@ -80,8 +82,10 @@ class Delivery:
         return missing
 
     def deliver(self, attempts: Iterable[Attempt]) -> None:
-        """A page at most, sent before the first answer is read: so small artifacts share their syncs. Each comes from
-        the first of its places that still has its bytes."""
+        """Submit at most one batch, trying each artifact's sources in order until the agent accepts one.
+
+        All requests are sent before the first response is read, so that small artifacts share their fsyncs.
+        """
         waiting = dict(enumerate(attempts))
         while waiting:
             for number, attempt in list(waiting.items()):
@@ -102,7 +106,7 @@ class Delivery:
             try:
                 _send(self.client, number, attempt.record, content)
                 return True
-            except Unreadable as error:  # the agent refuses what it got instead
+            except Unreadable as error:  # the padding was sent, and the agent will reject it
                 attempt.reasons.append(str(error))
                 return True
             except ConnectionError:
@@ -119,11 +123,12 @@ class Delivery:
 
 
 def _pages(records: Iterable[Record]) -> Iterator[list[Record]]:
-    """No two of one page are versions of one name: of the older one it is asked once the newer is there."""
+    """Split records into batches. An older version of a name starts a new batch, so it is checked after the newer."""
     page: dict[str, Record] = {}
     size = 0
     for record in records:
-        line = len(json.dumps([record.name, record.origin, _listed(record.meta)])) + 100  # its digest and its stamp
+        # allows for digest and timestamp
+        line = len(json.dumps([record.name, record.origin, _listed(record.meta)])) + 100
         if page and (record.name in page or size + line > PAGE_BYTES):
             yield list(page.values())
             page, size = {}, 0
@@ -138,7 +143,7 @@ def _listed(meta: tuple[tuple[str, str | int], ...]) -> list[list[str | int]]:
 
 
 def _send(client: Client, number: int, record: Record, content: Content) -> None:
-    """Raises OSError before anything was sent."""
+    """Send one put request with its content. An OSError from the source is raised before anything is sent."""
     from protocol.names import is_folder
 
     arguments = {
@@ -162,14 +167,14 @@ def _send(client: Client, number: int, record: Record, content: Content) -> None
         return
     if not isinstance(content, Path):
         if content.size != record.size:
-            raise OSError(f"{content.place.path} has changed since it was accepted; `spore put` it as it is now")
+            raise OSError(f"{content.place.path} has changed since it was accepted; use `spore put` to store it")
         client.sock.sendall(request_line(number, "put", arguments))
         for block in _archive(content):
             client.sock.sendall(block)
         return
     with content.open("rb") as file:
         if file.seek(0, 2) != record.size:
-            raise OSError(f"{content} has changed since it was accepted; `spore put` it to have it as it is now")
+            raise OSError(f"{content} has changed since it was accepted; use `spore put` to store it")
         file.seek(0)
         client.sock.sendall(request_line(number, "put", arguments))
         for block in _blocks(file, record.size):
@@ -177,7 +182,7 @@ def _send(client: Client, number: int, record: Record, content: Content) -> None
 
 
 def _pour(client: Client, content: Poured, size: int) -> None:
-    """As many bytes as were announced, as `_blocks` has them."""
+    """Send exactly `size` bytes, padding with zeros after a read error, like `_blocks`."""
 
     def write(piece: memoryview) -> None:
         nonlocal size
@@ -193,7 +198,7 @@ def _pour(client: Client, content: Poured, size: int) -> None:
 
 
 def _archive(folder: FolderBlob) -> Iterator[bytes]:
-    """As many bytes as were announced, as `_blocks` has them."""
+    """Yield the directory's archive, padding with zeros after a read error, like `_blocks`."""
     from storage.errors import StoreError
 
     done = 0
@@ -206,7 +211,7 @@ def _archive(folder: FolderBlob) -> Iterator[bytes]:
 
 
 def _blocks(file: BinaryIO, size: int) -> Iterator[bytes]:
-    """As many bytes as were announced: zeros for what cannot be read, which is refused by its digest."""
+    """Yield exactly `size` bytes. Unreadable parts become zeros, which the agent rejects by their digest."""
     while size:
         wanted = min(BLOCK_BYTES, size)
         try:
