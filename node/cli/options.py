@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from node.ipc.address import FOLDER_VARIABLE
+from node.ipc.client import Client
 from node.render import WIDE
 
 SECONDS_MAX = 365 * 86_400.0  # a duration above a year is almost certainly a typo
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 class UserPath(click.Path):
@@ -31,27 +31,16 @@ def default_folder() -> Path:
     return Path.home() / ".spore"
 
 
-def folder_option(command: Command) -> Command:
-    """Add `--dir`, which defaults to $SPORE_DIR and then to ~/.spore."""
-    return click.option(
-        "--dir",
-        "directory",
-        metavar="DIR",
-        type=UserPath(),
-        envvar=FOLDER_VARIABLE,
-        default=default_folder,
-        help=f"The node's data directory (default: ${FOLDER_VARIABLE}, or ~/.spore).",
-    )(command)
-
-
-def folder_argument(command: Command) -> Command:
-    argument = click.argument("folder", metavar="[DIR]", required=False, type=UserPath())
-    return argument(folder_option(command))
-
-
-def chosen(folder: Path | None, directory: Path) -> Path:
-    """Return the data directory: the DIR argument takes precedence over `--dir`."""
-    return directory if folder is None else folder
+folder_option = click.option(
+    "--dir",
+    "directory",
+    metavar="DIR",
+    type=UserPath(),
+    envvar=FOLDER_VARIABLE,
+    default=default_folder,
+    help=f"The node's data directory (default: ${FOLDER_VARIABLE}, or ~/.spore).",
+)
+folder_argument = click.argument("folder", metavar="[DIR]", required=False, type=UserPath())
 
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON with stable fields.")
@@ -85,3 +74,46 @@ class Seconds(click.ParamType):  # type: ignore[type-arg]  # generic since click
 
 
 SECONDS = Seconds()
+
+
+class Subcommand(click.Command):
+    """A command whose help ends with examples, and that records its data directory for the error handler."""
+
+    examples: tuple[str, ...] = ()
+
+    def invoke(self, ctx: click.Context) -> Any:
+        given = ctx.params.get("folder")  # the DIR argument, or the flag of `put`
+        ctx.ensure_object(dict)["directory"] = given if isinstance(given, Path) else ctx.params.get("directory")
+        return super().invoke(ctx)
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Examples"):
+            formatter.write("".join(f"  {example}\n" for example in self.examples))
+
+
+def command(*examples: str, wide: bool = False) -> Callable[[Callable[..., Any]], Subcommand]:
+    """Define a command with these example command lines. `wide` adds `--wide`, for a command that prints tables.
+
+    A function with a `directory` parameter gets `--dir`, and one with `as_json` gets `--json`.
+    """
+
+    def define(function: Callable[..., Any]) -> Subcommand:
+        made, parameters = click.command(cls=Subcommand)(function), inspect.signature(function).parameters
+        made.examples = examples
+        shared = (
+            (folder_option, "directory" in parameters),
+            (json_option, "as_json" in parameters),
+            (wide_option, wide),
+        )
+        for option, wanted in shared:
+            if wanted:
+                option(made)
+        return made
+
+    return define
+
+
+def ask(directory: Path, request: str, /, **arguments: Any) -> Any:
+    """Send one request to the agent, on a new connection, and return its response."""
+    with Client(directory) as client:
+        return client.ask(request, **arguments)

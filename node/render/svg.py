@@ -44,7 +44,7 @@ class Curve:
 
     label: str
     points: Points
-    look: str
+    css_class: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +66,8 @@ class Bar:
 
     label: str
     value: float
-    words: str
-    look: str
+    text: str
+    css_class: str
 
 
 def picture(title: str, command: str, panels: Sequence[Panel]) -> str:
@@ -103,9 +103,11 @@ def bars(rows: Sequence[Bar], ticks: Sequence[tuple[float, str]], title: str = "
     for index, bar in enumerate(rows):
         y = BAR * index + 12
         label = _shortened(bar.label, LABEL_CHARACTERS * (3 if title else 1))
-        parts += [_spread("", 0, y, label), _spread(f"t{bar.look}", 100, y, bar.words)]
+        parts += [_spread("", 0, y, label), _spread(f"t{bar.css_class}", 100, y, bar.text)]
         parts.append(f'<rect class="track" y="{y + 6}" width="100%" height="6" rx="3"/>')
-        parts.append(f'<rect class="f{bar.look}" y="{y + 6}" width="{max(2, percent(bar.value))}%" height="6" rx="3"/>')
+        parts.append(
+            f'<rect class="f{bar.css_class}" y="{y + 6}" width="{max(2, percent(bar.value))}%" height="6" rx="3"/>'
+        )
     parts += [_spread("small faint", percent(at), BAR * len(rows) + 8, words) for at, words in ticks]
     return _fluid(parts, BAR * len(rows) + 12, title)
 
@@ -137,9 +139,9 @@ def _fluid(parts: list[str], height: int, title: str = "") -> str:
     return "\n".join([opening, *parts, "</svg>"]) + "\n"
 
 
-def _spread(look: str, percent: float, y: int, words: str) -> str:
+def _spread(css_class: str, percent: float, y: int, words: str) -> str:
     anchor = {0: "start", 100: "end"}.get(round(percent), "middle")
-    return f'<text class="{look}" x="{percent:g}%" y="{y}" text-anchor="{anchor}">{_escaped(words)}</text>'
+    return f'<text class="{css_class}" x="{percent:g}%" y="{y}" text-anchor="{anchor}">{_escaped(words)}</text>'
 
 
 def _shortened(words: str, most: int) -> str:
@@ -208,16 +210,16 @@ def _curves(panel: Panel, frame: Frame) -> list[str]:
     parts = []
     for index, curve in enumerate(panel.curves):
         pixels = " ".join(f"{frame.x(at)},{frame.y(value)}" for at, value in curve.points)
-        parts.append(f'<polyline class="line {curve.look}" points="{pixels}"/>')
+        parts.append(f'<polyline class="line {curve.css_class}" points="{pixels}"/>')
         y = frame.top + 14 + 18 * index
         key = f'x1="{frame.right + 8}" x2="{frame.right + 26}" y1="{y - 4}" y2="{y - 4}"'
-        parts.append(f'<line class="line {curve.look}" {key}/>')
-        parts.append(_text(f"t{curve.look[0]}", frame.right + 32, y, curve.label))
+        parts.append(f'<line class="line {curve.css_class}" {key}/>')
+        parts.append(_text(f"t{curve.css_class[0]}", frame.right + 32, y, curve.label))
     return parts
 
 
-def _text(look: str, x: float, y: float, words: str, more: str = "") -> str:
-    shown = f' class="{look}"' if look else ""
+def _text(css_class: str, x: float, y: float, words: str, more: str = "") -> str:
+    shown = f' class="{css_class}"' if css_class else ""
     return f'<text{shown} x="{x:g}" y="{y:g}"{" " + more if more else ""}>{_escaped(words)}</text>'
 
 

@@ -7,6 +7,8 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from protocol.errors import with_codes
+
 Fields = dict[str, Any]
 LISTED_MAX = 20  # rows in a list that is not the command's main output; beyond this, a total is more useful
 DIGEST_CHARACTERS = 12  # digest prefix in tables: enough to distinguish artifacts, short enough to read
@@ -14,14 +16,14 @@ DIGEST_CHARACTERS = 12  # digest prefix in tables: enough to distinguish artifac
 
 def print_json(value: Any) -> None:
     """Print one indented JSON value, with a `why_code` beside each `why`. NaN is invalid JSON and raises an error."""
-    print(json.dumps(value, indent=2, allow_nan=False))
+    print(json.dumps(with_codes(value), indent=2, allow_nan=False))
 
 
 def print_json_rows(rows: Iterable[Fields]) -> None:
     """Stream a JSON array of any length, one row per line."""
     before = "["
     for row in rows:
-        print(f"{before}\n  {json.dumps(row, allow_nan=False)}", end="")
+        print(f"{before}\n  {json.dumps(with_codes(row), allow_nan=False)}", end="")
         before = ","
     print("[]" if before == "[" else "\n]")
 
@@ -79,3 +81,13 @@ def moment(seconds: float) -> str:
 
 def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def amount(totals: Fields) -> str:
+    """Format `artifacts` and `bytes`, as in `3 artifacts, 1.5 KiB`."""
+    return f"{counted(totals['artifacts'], 'artifact')}, {in_bytes(totals['bytes'])}"
+
+
+def ago(seconds: float | None) -> str:
+    """Format the time since a Unix time, or return "" if there is none."""
+    return f"{in_time(max(0.0, time.time() - seconds))} ago" if seconds else ""

@@ -12,9 +12,9 @@ from node.ipc.errors import AgentStartingError, NoAgent
 
 START_SECONDS = 60.0
 PEERS_SECONDS = 5.0  # to wait for the first peer; without a network the command continues anyway
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 LOG, PROCESS = "agent.log", "agent.pid"
-SAID = "spore agent: "  # prefix of the error line of an agent that fails to start
+ERROR_PREFIX = "spore agent: "  # prefix of the error line of an agent that fails to start
 
 
 def is_laptop(directory: Path) -> bool:
@@ -69,13 +69,13 @@ def _await(directory: Path, process: int | None, peers_seconds: float) -> None:
                     return
         except (NoAgent, TimeoutError):
             if time.monotonic() > until or (process and os.waitpid(process, os.WNOHANG)[0]):
-                raise NoAgent(_why_not(directory)) from None
-        time.sleep(LOOK_SECONDS)
+                raise NoAgent(_startup_error(directory)) from None
+        time.sleep(POLL_SECONDS)
 
 
-def _why_not(directory: Path) -> str:
+def _startup_error(directory: Path) -> str:
     log = directory / LOG
     last = log.read_text(errors="replace").strip().rpartition("\n")[2] if log.exists() else ""
-    if last.startswith(SAID):
-        return f"the agent does not start: {last.removeprefix(SAID)}; then run `spore agent {directory}`"
+    if last.startswith(ERROR_PREFIX):
+        return f"the agent does not start: {last.removeprefix(ERROR_PREFIX)}; then run `spore agent {directory}`"
     return f"the agent does not start; {log} says why"

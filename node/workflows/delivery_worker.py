@@ -33,7 +33,7 @@ def main() -> None:
     with (outbox.parent / f".{outbox.name}.lock").open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # the worker of a killed agent may still be running
         try:
-            _bring_all(order, outbox)
+            _deliver_all(order, outbox)
         except (Broken, Refused) as error:
             print(json.dumps([None, str(error), 0]))
             sys.exit(1)
@@ -41,7 +41,7 @@ def main() -> None:
             _clear(outbox)
 
 
-def _bring_all(order: dict[str, Any], outbox: Path) -> None:
+def _deliver_all(order: dict[str, Any], outbox: Path) -> None:
     directory, stated = Path(order["directory"]), order["target"]
     recipient = recipient_of(
         order["name"], Target(**stated | {"ssh": stated["ssh"] and Ssh(**stated["ssh"])}), directory
@@ -54,11 +54,11 @@ def _bring_all(order: dict[str, Any], outbox: Path) -> None:
         with connect(address, directory, paced(order["bytes_per_second"])) as channel:
             channel.open(request | {"path": address.path})
             for number in numbers:
-                why, kept = _bring(order, number, outbox, paths[number].removeprefix(f"{first}/"), channel)
+                why, kept = _deliver(order, number, outbox, paths[number].removeprefix(f"{first}/"), channel)
                 print(json.dumps([number, why, kept]), flush=True)
 
 
-def _bring(order: dict[str, Any], number: int, outbox: Path, path: str, channel: Channel) -> tuple[str, int]:
+def _deliver(order: dict[str, Any], number: int, outbox: Path, path: str, channel: Channel) -> tuple[str, int]:
     name, size = order["artifacts"][number]
     try:
         _clear(outbox)

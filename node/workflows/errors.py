@@ -20,7 +20,7 @@ def usage_errors(*kinds: type[Exception], writing: Path | None = None) -> Iterat
     except OSError as error:
         if writing is None:
             raise
-        message = f"{writing} cannot be written ({error.strerror or error}); run this as the agent's user"
+        message = f"{writing} cannot be written ({error.strerror or error}); check the path, and run this as its owner"
         raise CommandError(message, EXIT_USAGE, code=code_of(error)) from error
 
 
@@ -28,3 +28,16 @@ def row_code(row: dict[str, Any], default: Code) -> Code:
     """Return the code of a row's `why`, or `default` if it has none that this release knows."""
     code = row["why"].code if isinstance(row.get("why"), Reason) else Code.__members__.get(why_code(row).upper())
     return default if code in (None, Code.UNSPECIFIED) else Code(code)
+
+
+def read_limit(text: str | None) -> int | None:
+    """Parse `--limit` into bytes per second, or None for no limit. Raises CommandError."""
+    if text is None:
+        return None
+    from node.config.errors import BadValueError
+    from node.config.values import read_rate
+
+    try:
+        return read_rate(text).bytes_per_second
+    except BadValueError as error:
+        raise CommandError(f"--limit: {error.message}; write 50, or '400 Mbit/s'", EXIT_USAGE) from None

@@ -42,7 +42,7 @@ def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
     watchers = [threading.Thread(target=source.watch, daemon=True) for source in mirror.sources]
     for watcher in watchers:
         watcher.start()
-    told: Fields = {"notes": []}
+    published: Fields = {"notes": []}
     for tick in count():
         if not registered.file.exists():
             return
@@ -50,30 +50,30 @@ def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
             raise CommandError("the mirror stopped because its file watcher failed", code=Code.IO_ERROR)
         paused = registered.paused.exists()
         if tick % NODES_TICKS == 0:
-            mirror.follow_nodes(_tell, paused)
+            mirror.follow_nodes(_log_batch, paused)
         for lane in mirror.lanes:
             lane.pause(paused)
         status: Fields = {"state": "paused" if paused else "running", "pid": os.getpid(), "notes": list(mirror.notes())}
         status["destinations"] = mirror.facts()
-        if status != told:
+        if status != published:
             registered.write_status(status)
-            for message in set(status["notes"]) - set(told["notes"]):
-                _say(message)
-            told = status
+            for message in set(status["notes"]) - set(published["notes"]):
+                _log(message)
+            published = status
             yield status
         time.sleep(TICK_SECONDS)
 
 
-def _tell(lane: Lane, outcome: Outcome | None) -> None:
+def _log_batch(lane: Lane, outcome: Outcome | None) -> None:
     place = place_of({"host": lane.address.host, "path": lane.path})
     if outcome is None:
-        _say(f"{place}  {lane.state}: {lane.why}")
+        _log(f"{place}  {lane.state}: {lane.why}")
         return
     facts = listed(outcome)
     one = "{change}: {path}".format(**facts["changes"][0]) if len(facts["changes"]) == 1 else ""
-    _say(f"{place}  {one or summed(facts['changes'])}", *remarks(facts))
+    _log(f"{place}  {one or summed(facts['changes'])}", *remarks(facts))
 
 
-def _say(line: str, *more: str) -> None:
+def _log(line: str, *more: str) -> None:
     with suppress(OSError):  # a full disk or a closed pipe must not stop the mirror
         os.write(1, "\n".join([f"{time.strftime('%H:%M:%S')} {plain(line)}", *more, ""]).encode())

@@ -1,33 +1,36 @@
-"""The moving line of a long command, on stderr: how far, how fast, how long still, and why it stalls.
+"""Progress of long commands on stderr: amount, rate, time left, and the reason for a stall.
 
-It appears on terminals. Into a pipe or a file only a command that may take an hour writes, a line now and then.
+On a terminal the display is redrawn in place. In a pipe or a file, only commands that may run for an hour log it.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from textwrap import wrap
 
 from node.ipc.client import Client
-from node.ipc.errors import CommandError
-from node.render.text import in_bytes, in_time, plain
+from node.ipc.errors import AgentResponseError, CommandError
+from node.render.text import amount, counted, in_bytes, in_time, plain
+from protocol.errors import Code
 
-REDRAW_SECONDS = 0.1  # faster is flicker
-POLL_SECONDS = 0.5  # between questions to the agent, each a few hundred microseconds of its time
-STALLED_SECONDS = 2.0  # without a byte; shorter pauses are ordinary
-RATE_WINDOW_SECONDS = 5.0  # the rate of the last seconds: a start-up or an old stall must not blur it
+REDRAW_SECONDS = 0.1  # faster redraws flicker
+POLL_SECONDS = 0.5  # between requests to the agent, each of which costs it a few hundred microseconds
+STALLED_SECONDS = 2.0  # without progress; shorter pauses are normal
+RATE_WINDOW_SECONDS = 5.0  # short, so that the start-up or an old stall does not distort the rate
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """How far a command is. `total` 0: unknown. `unit` "bytes", or the plural of what is counted."""
+    """The progress of a command. `total` is 0 if unknown. `unit` is "bytes" or another plural noun."""
 
     done: float
     total: float = 0
@@ -35,36 +38,72 @@ class Position:
     why: str = ""
 
 
-class ProgressLine:
-    """Shows positions in one line; where stderr is no terminal, in a new one each `logged_seconds` (0: never)."""
+class RateMeter:
+    """Measures the rate of a counter over the last `RATE_WINDOW_SECONDS`."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque()
+
+    def add(self, now: float, done: float) -> tuple[float, float]:
+        """Add a sample. Return the rate per second, and the length of the period that it covers."""
+        if self._samples and done < self._samples[-1][1]:  # the counter restarted, as when a put begins to replicate
+            self._samples.clear()
+        self._samples.append((now, done))
+        while now - self._samples[0][0] > RATE_WINDOW_SECONDS and len(self._samples) > 2:
+            self._samples.popleft()
+        then, before = self._samples[0]
+        return (done - before) / (now - then) if now > then else 0.0, now - then
+
+
+class Display:
+    """Redraws lines on a terminal. Elsewhere it prints them every `logged_seconds`, or never if that is 0.
+
+    With `delay`, the first lines appear only after one such interval. Any thread may draw.
+    """
+
+    def __init__(self, logged_seconds: float = 0, delay: bool = False) -> None:
+        self._terminal = sys.stderr.isatty()
+        self.shown = self._terminal or logged_seconds > 0
+        self._pause_seconds = REDRAW_SECONDS if self._terminal else logged_seconds
+        self._drawn_at = time.monotonic() if delay else -math.inf
+        self._erase = ""  # the escape sequence that removes the lines on the screen
+        self._lock = threading.Lock()
+
+    def draw(self, make_lines: Callable[[], list[str]]) -> None:
+        with self._lock:
+            if not self.shown or time.monotonic() - self._drawn_at < self._pause_seconds:
+                return
+            self._drawn_at, lines = time.monotonic(), [plain(line) for line in make_lines()]
+            if not self._terminal:
+                print(*lines, sep="\n", file=sys.stderr, flush=True)
+                return
+            columns, rows = os.get_terminal_size(sys.stderr.fileno())
+            # A long line is wrapped, not cut, because it ends with the limit that the command waits for.
+            width = max(1, (columns or 80) - 1)
+            lines = [part for line in lines for part in wrap(line, width)][: max(1, (rows or 24) - 1)]
+            print((self._erase or "\r\x1b[2K") + "\n".join(lines), end="", file=sys.stderr, flush=True)
+            self._erase = "\r\x1b[2K" + "\x1b[A\x1b[2K" * (len(lines) - 1)
+
+    def clear(self) -> None:
+        """Erase the lines, so that other output can follow."""
+        with self._lock:
+            print(self._erase, end="", file=sys.stderr, flush=True)
+            self._erase = ""
+
+
+class ProgressLine(Display):
+    """Shows a `Position` as one labelled line."""
 
     def __init__(self, label: str, *, logged_seconds: float = 0, clock: Callable[[], float] = time.monotonic) -> None:
-        self._label, self._clock = label, clock
-        self._drawn_over = sys.stderr.isatty()
-        self.shown = self._drawn_over or logged_seconds > 0
-        self._pause_seconds = REDRAW_SECONDS if self._drawn_over else logged_seconds
-        self._drawn = -math.inf
-        self._past: deque[tuple[float, float]] = deque()
-        self._lock = threading.Lock()  # a poller and the command itself may both draw
+        super().__init__(logged_seconds)
+        self._label, self._clock, self._meter = label, clock, RateMeter()
 
     def show(self, position: Position) -> None:
-        with self._lock:
-            now = self._clock()
-            if not self.shown or now - self._drawn < self._pause_seconds:
-                return
-            self._drawn = now
-            if not self._drawn_over:
-                print(f"{self._label}  {self.describe(position)}", file=sys.stderr, flush=True)
-                return
-            from shutil import get_terminal_size
-
-            line = f"{self._label}  {self.describe(position)}"[: get_terminal_size().columns - 1]
-            sys.stderr.write(f"\r\x1b[2K{line}")
-            sys.stderr.flush()
+        self.draw(lambda: [f"{self._label}  {self.describe(position)}"])
 
     def describe(self, position: Position) -> str:
-        """The line without its label: `512.0 MiB of 1.0 GiB, 48.0 MiB/s, 11 s left, being sent to node-b`."""
-        rate, seconds = self._rate(position.done)
+        """Return the line without its label: `512.0 MiB of 1.0 GiB, 48.0 MiB/s, 11 s left, being sent to node-b`."""
+        rate, seconds = self._meter.add(self._clock(), position.done)
         parts = [_amount(position)]
         if rate > 0:
             parts.append(f"{in_bytes(rate)}/s" if position.unit == "bytes" else f"{rate:,.1f} {position.unit}/s")
@@ -74,39 +113,28 @@ class ProgressLine:
             parts.append("stalled")
         return ", ".join([*parts, *([plain(position.why)] if position.why else [])])
 
-    def _rate(self, done: float) -> tuple[float, float]:
-        """What moved each second, over how many seconds."""
-        now = self._clock()
-        self._past.append((now, done))
-        while now - self._past[0][0] > RATE_WINDOW_SECONDS and len(self._past) > 2:
-            self._past.popleft()
-        then, before = self._past[0]
-        return (done - before) / (now - then) if now > then else 0.0, now - then
-
-    def clear(self) -> None:
-        """Take the line away, for what is printed next."""
-        with self._lock:
-            if self._drawn_over and self._drawn > 0:
-                sys.stderr.write("\r\x1b[2K")
-                sys.stderr.flush()
-
 
 def _amount(position: Position) -> str:
     if position.unit == "bytes":
-        total = f" of {in_bytes(position.total)}" if position.total else ""
-        return f"{in_bytes(position.done)}{total}"
+        return in_bytes(position.done) + (f" of {in_bytes(position.total)}" if position.total else "")
     total = f" of {position.total:,.0f}" if position.total else ""
     return f"{position.done:,.0f}{total} {position.unit}"
 
 
 @contextmanager
-def watching(directory: Path, line: ProgressLine, look: Callable[[Client], Position]) -> Iterator[None]:
-    """While the body waits for its answer, ask the agent how far it is, over a connection of its own."""
+def watching(directory: Path, line: ProgressLine, poll: Callable[[Client], Position]) -> Iterator[None]:
+    """Poll the agent for progress in a thread with its own connection, while the body waits for its response."""
     if not line.shown:
         yield
         return
     stop = threading.Event()
-    watcher = threading.Thread(target=_watch, args=(directory, line, look, stop), daemon=True)
+
+    def watch() -> None:
+        with suppress(CommandError, OSError), Client(directory) as client:  # the body's request reports any failure
+            while not stop.wait(POLL_SECONDS):
+                line.show(poll(client))
+
+    watcher = threading.Thread(target=watch, daemon=True)
     watcher.start()
     try:
         yield
@@ -116,10 +144,39 @@ def watching(directory: Path, line: ProgressLine, look: Callable[[Client], Posit
         line.clear()
 
 
-def _watch(directory: Path, line: ProgressLine, look: Callable[[Client], Position], stop: threading.Event) -> None:
-    try:
-        with Client(directory) as client:
-            while not stop.wait(POLL_SECONDS):
-                line.show(look(client))
-    except (CommandError, OSError):
-        return  # the answer that the body waits for will tell
+class ReplicationProgress:
+    """Polls the bytes that other nodes have received: of one artifact, or without `name` of the whole backlog."""
+
+    def __init__(self, name: str = "", copies: int = 0) -> None:
+        self._name, self._copies = name, copies
+        self._total = 0  # the largest backlog so far, because the agent counts only pending artifacts
+
+    def __call__(self, client: Client) -> Position:
+        if not self._name:
+            return self._backlog(client)
+        try:
+            facts = client.ask("progress", name=self._name, copies=self._copies)
+        except AgentResponseError as error:
+            if error.code is not Code.UNSUPPORTED_REQUEST:
+                raise
+            facts = client.ask("progress", name=self._name)
+        why = f"{facts['copies']} of {self._copies} copies, {facts['why'] or 'waiting'}"
+        return Position(facts["bytes_done"], facts["bytes_total"], why=why)
+
+    def _backlog(self, client: Client) -> Position:
+        try:
+            facts = client.ask("progress")
+            count, size, done, why = (facts[key] for key in ("artifacts", "bytes_total", "bytes_done", "why"))
+        except AgentResponseError:  # an older agent reports only whole artifacts
+            rows = client.ask("risk")
+            count, size, done, why = len(rows), sum(row["size"] for row in rows), 0, rows[0]["why"] if rows else ""
+        self._total = max(self._total, size)
+        return Position(self._total - size + done, self._total, why=why or f"{counted(count, 'artifact')} at risk")
+
+
+def uploading(client: Client) -> Position:
+    """Return the bytes that this node has uploaded to its buckets, and what is still pending."""
+    buckets = [place for place in client.ask("status")["external"] if "url" in place]
+    left = {key: sum(place["waiting"][key] for place in buckets) for key in ("artifacts", "bytes")}
+    why = next((place["why"] for place in buckets if place["why"]), f"{amount(left)}, not backed up yet")
+    return Position(sum(place["sent_bytes"] for place in buckets), why=why)

@@ -12,18 +12,19 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from node.host.atomic_files import replace_file
 from node.host.interpreter import python_running
 from node.ipc.address import FOLDER_VARIABLE, user_name
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentStartingError, CommandError, NoAgent
-from node.workflows.background import LOOK_SECONDS, started_here
+from node.workflows.background import POLL_SECONDS, started_here
 from node.workflows.systemd_unit import Unit
 from protocol.errors import Code
 
 BOOTED = Path("/run/systemd/system")  # exists if the machine was booted with systemd: sd_booted(3)
 LAST_FLUSH_SECONDS = 600.0  # for a replaced agent to exit; far above `flush_seconds`
 LOG_LINES = 5
-READ = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # prefixes of the variables that an agent reads
+AGENT_VARIABLES = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # prefixes of the variables that an agent reads
 
 
 def text_of(unit: Unit, directory: Path) -> str:
@@ -51,21 +52,18 @@ def install(unit: Unit, directory: Path) -> None:
         raise CommandError(f"{unit.path} runs the node at {other}; remove it, or give another --name", EXIT_USAGE)
     running = _running_outside(unit, directory)
     unit.path.parent.mkdir(parents=True, exist_ok=True)
-    temp_file = unit.path.with_suffix(".draft")
-    temp_file.write_text(text)
-    temp_file.chmod(0o644)
-    temp_file.replace(unit.path)
+    replace_file(unit.path, text.encode(), mode=0o644)
     _systemctl(unit, "daemon-reload")
     _systemctl(unit, "enable", unit.path.name)
     if running:
-        _end(running)
+        _stop_process(running)
     if _run("systemctl", *unit.scope, "restart", unit.path.name).returncode:
-        why = _last_words(unit)
+        why = _startup_error(unit)
         raise CommandError(f"{unit.path} is written, but the agent does not start: {why}", code=Code.STARTUP_FAILED)
     print(f"the agent of {directory} runs as {unit.path}")
-    print(_lasting(unit))
+    print(_enable_linger(unit))
     print(f"to see its log: `{_journal(unit)}`; to remove it: `{_removal(unit)}`")
-    if stated := sorted(name for name in os.environ if name.startswith(READ) and name != FOLDER_VARIABLE):
+    if stated := sorted(name for name in os.environ if name.startswith(AGENT_VARIABLES) and name != FOLDER_VARIABLE):
         print(f"the unit does not inherit {', '.join(stated)} from this shell: set them in {unit.environment}")
 
 
@@ -122,13 +120,13 @@ def _running_outside(unit: Unit, directory: Path) -> int:
     return int(process)
 
 
-def _end(process: int) -> None:
+def _stop_process(process: int) -> None:
     print(f"stopping the running agent, process {process}", flush=True)
     until = time.monotonic() + LAST_FLUSH_SECONDS
     with suppress(ProcessLookupError, FileNotFoundError):
         os.kill(process, signal.SIGTERM)
         while time.monotonic() < until and not _is_zombie(process):
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
 
 
 def _is_zombie(process: int) -> bool:
@@ -136,7 +134,7 @@ def _is_zombie(process: int) -> bool:
     return Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"Z"
 
 
-def _lasting(unit: Unit) -> str:
+def _enable_linger(unit: Unit) -> str:
     """Enable lingering if needed, and describe when the unit runs. User units stop at logout without it:
     loginctl(1).
     """
@@ -148,7 +146,7 @@ def _lasting(unit: Unit) -> str:
     return f"IT STOPS WHEN YOU LOG OUT, until you run `sudo loginctl enable-linger {user}`"
 
 
-def _last_words(unit: Unit) -> str:
+def _startup_error(unit: Unit) -> str:
     lines = _run("journalctl", *unit.scope, "-u", unit.path.name, "-o", "cat", "-n", "20").stdout.splitlines()
     said = [line.removeprefix("spore agent: ") for line in lines[-LOG_LINES:] if line.startswith("spore agent: ")]
     return f"{said[-1]}; then install it again" if said else f"`{_journal(unit)}` says why"

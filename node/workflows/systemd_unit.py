@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import math
 import os
-import pwd
 import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from node.ipc.address import user_name
 from node.ipc.errors import EXIT_USAGE, CommandError
+from node.workflows.errors import usage_errors
 
 MARK = "# Written by `spore service install` for "
 STOP_MARGIN_SECONDS = 30  # added to the final flush, like `spore_agent_stop_margin_seconds` in the Ansible role
@@ -87,14 +88,13 @@ class Unit:
         from node.pki.identity import IdentityError
         from node.pki.load_node import load_node
 
-        try:
+        owner = user_name(directory.stat().st_uid)
+        with usage_errors(ConfigError, IdentityError, StartupError):
             identity, fleet = load_node(directory)
             host = fleet.host(identity.node)
             if self.system and host.root:  # `~` is the home directory of the unit's user, not of the installing one
-                host = replace(host, root=re.sub(r"^~(?=/|$)", f"~{_owner(directory)}", host.root))
+                host = replace(host, root=re.sub(r"^~(?=/|$)", f"~{owner}", host.root))
             root = root_of(host, directory)
-        except (ConfigError, IdentityError, StartupError) as error:
-            raise CommandError(str(error), EXIT_USAGE) from error
         node = identity.node
         mounts = " ".join(_word(str(path)) for path in (directory, root))
         start = " ".join(_word(word).replace("$", "$$") for word in [*command, "agent", str(directory)])
@@ -106,7 +106,7 @@ class Unit:
             *([SYSTEM_ORDER, f"RequiresMountsFor={mounts}"] if self.system else []),
             "StartLimitIntervalSec=0",
             "\n[Service]",
-            *([f"User={_owner(directory)}", SYSTEM_RIGHTS] if self.system else []),
+            *([f"User={owner}", SYSTEM_RIGHTS] if self.system else []),
             f"EnvironmentFile=-{str(self.environment).replace('%', '%%')}",
             f"ExecStart={start}",
             f"TimeoutStopSec={math.ceil(fleet.flush_seconds(node) + STOP_MARGIN_SECONDS)}",
@@ -119,14 +119,6 @@ class Unit:
 
 def _config() -> Path:
     return Path(os.path.expanduser(os.environ.get("XDG_CONFIG_HOME") or "~/.config"))
-
-
-def _owner(directory: Path) -> str:
-    user = directory.stat().st_uid
-    try:
-        return pwd.getpwuid(user).pw_name
-    except KeyError:
-        return str(user)
 
 
 def _word(text: str) -> str:

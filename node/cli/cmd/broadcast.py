@@ -1,14 +1,12 @@
 """`spore broadcast`: copy an artifact to every eligible node, and show each node's progress."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any
 
 import click
 
-from node.cli.options import SECONDS, folder_option, json_option
+from node.cli.options import SECONDS, command
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import in_bytes, in_time, plain, print_json, print_table
@@ -16,12 +14,10 @@ from node.workflows.progress import POLL_SECONDS, Position, ProgressLine
 from protocol.errors import Code
 
 
-@click.command()
+@command("spore broadcast model/best.pth", wide=True)
 @click.argument("name")
 @click.option("--timeout", metavar="S", type=SECONDS, default=0.0, help="Stop waiting after S (default: never).")
 @click.option("--detach", is_flag=True, help="Start the broadcast and exit without waiting.")
-@folder_option
-@json_option
 def broadcast(name: str, timeout: float, detach: bool, directory: Path, as_json: bool) -> None:
     """Copy the newest version of an artifact to every eligible node.
 

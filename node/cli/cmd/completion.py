@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.cli.options import default_folder
+from node.cli.options import command, default_folder
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import code_of
@@ -29,7 +29,7 @@ WORD = r"[\w./~+@-]*"
 ZSH_FIRST = "(( $+functions[compdef] )) || { autoload -Uz compinit && compinit -i; }\n"
 
 
-@click.command()
+@command("spore completion --install")
 @click.argument("shell", metavar="[SHELL]", required=False, type=click.Choice(SHELLS))
 @click.option("--install", is_flag=True, help="Load completion in every new shell.")
 @click.option("--remove", is_flag=True, help="Undo --install.")
@@ -115,23 +115,14 @@ def _remove(shell: str) -> None:
         lines = start.read_bytes().splitlines(keepends=True)
         kept = [line for line in lines if not line.rstrip().endswith(MARK.encode())]
         if kept != lines:
-            _replace(start.resolve(), b"".join(kept))  # the file may be a symlink into a dotfiles repository
+            from node.host.atomic_files import replace_file
+
+            # Resolve the path, because the file may be a symlink into a dotfiles repository.
+            replace_file(start.resolve(), b"".join(kept), mode=start.stat().st_mode & 0o777)
     print(f"completion is disabled in every new {shell}")
 
 
-def _replace(path: Path, content: bytes) -> None:
-    """A full disk must not leave half of a user's own file."""
-    temp_file = path.with_name(f"{path.name}.spore")
-    try:
-        temp_file.touch(0o600)
-        temp_file.write_bytes(content)
-        temp_file.chmod(path.stat().st_mode & 0o777)
-        temp_file.replace(path)
-    finally:
-        temp_file.unlink(missing_ok=True)
-
-
-class Known(click.types.StringParamType):
+class AgentNames(click.types.StringParamType):
     """A string parameter whose completions come from the agent."""
 
     def __init__(self, names: Callable[[Client, str], Iterable[str]]) -> None:
@@ -168,5 +159,5 @@ class PathText(click.types.StringParamType):
 
 
 PATH_TEXT = PathText()
-ARTIFACT = Known(lambda client, typed: (row["name"] for row in client.rows("ls", glob=f"{typed}*")))
-NODE = Known(lambda client, typed: (p["node"] for p in client.ask("peers") if p["node"].startswith(typed)))
+ARTIFACT = AgentNames(lambda client, typed: (row["name"] for row in client.rows("ls", glob=f"{typed}*")))
+NODE = AgentNames(lambda client, typed: (p["node"] for p in client.ask("peers") if p["node"].startswith(typed)))

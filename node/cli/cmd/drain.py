@@ -1,16 +1,13 @@
-"""Commands for nodes that go: drain, remove."""
-
-from __future__ import annotations
+"""`spore drain`: replicate a node's data so that the node can be stopped."""
 
 from pathlib import Path
 
 import click
 
-from node.cli.cmd.ls import amount
-from node.cli.options import SECONDS, folder_option, json_option
+from node.cli.options import SECONDS, command
 from node.ipc.client import Client, patient
 from node.ipc.errors import CommandError
-from node.render.text import in_time, plain, print_json
+from node.render.text import amount, in_time, print_json
 from node.workflows.errors import row_code
 from node.workflows.progress import Position, ProgressLine, watching
 from protocol.errors import Code
@@ -19,7 +16,7 @@ DRAIN_SECONDS = 3600.0  # a node may have terabytes of data to replicate
 LOGGED_SECONDS = 10.0  # between progress lines when stderr is not a terminal
 
 
-@click.command()
+@command("spore drain --deadline 30m")
 @click.option(
     "--copies",
     metavar="K",
@@ -29,8 +26,6 @@ LOGGED_SECONDS = 10.0  # between progress lines when stderr is not a terminal
 )
 @click.option("--deadline", metavar="S", type=SECONDS, default=DRAIN_SECONDS, help="Give up after S (default: 1h).")
 @click.option("--undo", is_flag=True, help="Accept replicas again.")
-@folder_option
-@json_option
 def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_json: bool) -> None:
     """Replicate this node's data so that it can be stopped.
 
@@ -51,7 +46,7 @@ def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_j
     if undo:
         _say(as_json, "this node accepts replicas again")
     elif facts["safe"]:
-        _say(as_json, f"no data depends on this node; it may be stopped{_news(facts['at_risk'])}")
+        _say(as_json, f"no data depends on this node; it may be stopped{_new_data(facts['at_risk'])}")
     elif facts["draining"]:
         raise CommandError(
             f"not safe to stop after {in_time(deadline)}: {facts['why']}; the drain continues",
@@ -63,7 +58,7 @@ def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_j
         )
 
 
-def _news(risk: dict[str, int]) -> str:
+def _new_data(risk: dict[str, int]) -> str:
     """Describe the artifacts ingested since the drain finished. The agent's final flush replicates them."""
     if not risk["artifacts"]:
         return " (`spore drain --undo` reverses the drain)"
@@ -73,21 +68,3 @@ def _news(risk: dict[str, int]) -> str:
 def _say(as_json: bool, message: str) -> None:
     if not as_json:
         print(message)
-
-
-@click.command()
-@click.argument("node")
-@folder_option
-@json_option
-def remove(node: str, directory: Path, as_json: bool) -> None:
-    """Declare a node permanently lost.
-
-    Its copies no longer count, so repair starts immediately. Its certificates are revoked, and it can return only by
-    joining again.
-    """
-    with Client(directory) as client:
-        facts = client.ask("remove", node=node)
-    if as_json:
-        print_json(facts)
-    else:
-        print(f"{plain(facts['node'])} is removed permanently; delete it from the hosts file too")

@@ -1,14 +1,12 @@
 """`spore find`: search the replicated SQLite databases for a row ID, or count their rows."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
 
 import click
 
-from node.cli.options import SECONDS, folder_option, json_option
+from node.cli.options import SECONDS, command
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_DONE, EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import (
@@ -25,15 +23,13 @@ from node.render.text import (
 )
 
 
-@click.command()
+@command("spore find game-4711 --in '*hex8*'", "spore find --count", wide=True)
 @click.argument("key", metavar="[ID]", required=False)
 @click.option("--count", is_flag=True, help="Count the rows of each database instead of searching.")
 @click.option("--in", "glob", metavar="GLOB", help="Search only databases whose names match GLOB (quote it).")
 @click.option("--rows", metavar="TABLE.COLUMN", default="", help="The ID column (default: `rows` of the kind).")
 @click.option("--fetch", is_flag=True, help="Download the databases that their holders cannot search.")
 @click.option("--timeout", metavar="S", type=SECONDS, default=60.0, help="Give up after S (default: 60).")
-@folder_option
-@json_option
 def find(
     key: str | None,
     count: bool,

@@ -1,20 +1,18 @@
 """`spore get`: download and verify an artifact, and rename it into place atomically."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 
 import click
 
-from node.cli.options import folder_option, json_option
+from node.cli.options import ask, command
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import counted, in_bytes, plain, print_json
 from protocol.errors import Code
 
 
-@click.command()
+@command("spore get model/best.pth", "spore get --newest 'checkpoint/run7/*' -o resume")
 @click.argument("name")
 @click.option("-o", "--output", metavar="PATH", help="Output path, or - for stdout (default: NAME's last part).")
 @click.option(
@@ -22,8 +20,6 @@ from protocol.errors import Code
 )
 @click.option("--newest", is_flag=True, help="Treat NAME as a glob (quote it) and get the newest match.")
 @click.option("--version", metavar="V", default="", help="Get an older version, as listed by `spore versions`.")
-@folder_option
-@json_option
 def get(name: str, output: str | None, here: bool, newest: bool, version: str, directory: Path, as_json: bool) -> None:
     """Download an artifact from any node that stores it.
 
@@ -70,8 +66,7 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
 def _take_path(name: str, output: str | None, directory: Path, as_json: bool) -> None:
     if output:
         raise CommandError("--here takes the path from the artifact's name; omit -o", EXIT_USAGE)
-    with Client(directory) as client:
-        facts = client.ask("here", name=name)
+    facts = ask(directory, "here", name=name)
     if as_json:
         print_json(facts)
         return

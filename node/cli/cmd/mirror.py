@@ -1,13 +1,14 @@
-"""The commands mirror, mirrors, fetch and send: their options. The work is imported when one of them is run."""
-
-from __future__ import annotations
+"""`spore mirror`: keep a directory synchronized to other machines."""
 
 from pathlib import Path
 from typing import Any
 
 import click
 
-from node.cli.options import SECONDS, UserPath, folder_option, json_option
+from node.cli.options import SECONDS, UserPath, command
+from node.ipc.errors import CommandError
+from node.render.text import counted
+from protocol.errors import Code
 
 _FILE = UserPath()
 dry_option = click.option("--dry-run", "dry", is_flag=True, help="List the changes without making them.")
@@ -15,7 +16,7 @@ ssh_option = click.option("--ssh", metavar="COMMAND", default="ssh", help="The S
 limit_option = click.option("--limit", metavar="RATE", help="Upload rate limit, such as 50 (MB/s) or '400 Mbit/s'.")
 
 
-@click.command()
+@command("spore mirror src gpu-1:project --background", "spore mirror . 'gpu-*:code' --once")
 @click.argument("places", metavar="SRC DEST…", nargs=-1, required=True)
 @click.option("--once", is_flag=True, help="Synchronize once and exit.")
 @click.option("--background", is_flag=True, help="Run in the background until `spore mirrors stop`.")
@@ -33,68 +34,19 @@ limit_option = click.option("--limit", metavar="RATE", help="Upload rate limit, 
 @click.option("--task", metavar="FILE", type=_FILE, help="Mirror a SkyPilot task's directories; pass only machines.")
 @click.option("--osmo", metavar="FILE", type=_FILE, help="Read timing and rate limit from OSMO's rsync settings.")
 @ssh_option
-@folder_option
-@json_option
-def mirror(**options: Any) -> None:
+def mirror(directory: Path, as_json: bool, **options: Any) -> None:
     """Keep a directory synchronized to other machines.
 
     DEST is NODE:PATH, 'GLOB:PATH' or USER@HOST:PATH. As with rsync, SRC/ means the contents of the directory, and SRC
     means the directory itself. Files that git ignores are not copied.
     """
-    from node.cli.cmd.mirror_impl import run_mirror
+    from node.cli.views.mirror import finish, print_mirrors
+    from node.workflows.mirroring import run_mirror
 
-    run_mirror(**options)
-
-
-@click.command()
-@click.argument("action", metavar="[stop|pause|resume]", required=False, type=click.Choice(["stop", "pause", "resume"]))
-@click.argument("names", metavar="[NAME…]", nargs=-1)
-@folder_option
-@json_option
-def mirrors(action: str | None, names: tuple[str, ...], directory: Path, as_json: bool) -> None:
-    """List, stop, pause or resume your mirrors.
-
-    Without NAME, `pause` and `resume` apply to all mirrors. `stop` needs a NAME if there are several.
-    """
-    from node.cli.cmd.mirror_impl import run_mirrors
-
-    run_mirrors(action, names, directory, as_json)
-
-
-@click.command()
-@click.argument("remote", metavar="NODE:PATH")
-@click.argument("local", metavar="[LOCAL]", default=".")
-@dry_option
-@ssh_option
-@folder_option
-@json_option
-def fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path, as_json: bool) -> None:
-    """Copy a file or directory here from another machine.
-
-    USER@HOST:PATH uses SSH. Running the command again resumes an interrupted copy and transfers only the changes.
-    """
-    from node.cli.cmd.mirror_impl import run_fetch
-
-    run_fetch(remote, local, dry, ssh, directory, as_json)
-
-
-@click.command()
-@click.argument("runs", metavar="RUN…", nargs=-1, required=True)
-@click.option("--to", metavar="TARGET", multiple=True, help="A target's name, or NODE:PATH (repeatable).")
-@dry_option
-@click.option("--newest-only/--all-versions", default=None, help="Send only the newest of each series (default: all).")
-@click.option("--metadata-only", is_flag=True, help="Send only a sweep's configuration and logs.")
-@click.option("--runs-only", is_flag=True, help="Send only a sweep's wandb runs.")
-@limit_option
-@ssh_option
-@folder_option
-@json_option
-def send(**options: Any) -> None:
-    """Copy finished runs to named targets.
-
-    RUN is a path, or the name of a sweep in the current project. Targets are defined in the hosts file or in
-    .hsm/sync_config.yaml. Nothing is deleted at a target, and the previous version of a replaced file is kept.
-    """
-    from node.cli.cmd.mirror_impl import run_send
-
-    run_send(**options)
+    result = run_mirror(directory=directory, as_json=as_json, **options)
+    if result.background is not None:
+        print_mirrors([result.background], [], as_json)
+    if result.destinations is not None:
+        finish(result.destinations, options["dry"], as_json)
+    if count := result.unsupported_mounts:
+        raise CommandError(f"{counted(count, 'mount')} of the task cannot be mirrored", code=Code.UNSUPPORTED_FILE)

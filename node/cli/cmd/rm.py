@@ -1,23 +1,19 @@
 """`spore rm`: delete one name, one version, or all names that a glob or a prefix selects."""
 
-from __future__ import annotations
-
-import json
 import shlex
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import click
 
-from node.cli.cmd.ls import print_set_apart
-from node.cli.options import SECONDS, folder_option, json_option
-from node.ipc.address import LINE_BYTES_MAX
+from node.cli.options import SECONDS, command
+from node.cli.views.artifacts import print_conflict_copies
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
 from node.render.text import LISTED_MAX, Fields, counted, in_bytes, in_time, plain, print_json, print_table, short
 from node.workflows.errors import row_code
+from node.workflows.removal import remove_listed, select_expired, select_matches, select_version
 from protocol.errors import Code
 
 SHOWN_MAX = 10  # names in the confirmation prompt
@@ -35,7 +31,7 @@ class _Options:
         return not self.yes and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
 
 
-@click.command()
+@command("spore rm model/old.pth", "spore rm 'game/*' --expire 30d --dry-run", wide=True)
 @click.argument("name")
 @click.option(
     "--expire", metavar="AGE", type=SECONDS, default=None, help="Delete the matches of NAME that are older than AGE."
@@ -43,8 +39,6 @@ class _Options:
 @click.option("--version", metavar="V", default="", help="Delete only this version, as listed by `spore versions`.")
 @click.option("--dry-run", "-n", is_flag=True, help="List what would be deleted, and delete nothing.")
 @click.option("--yes", "-y", is_flag=True, help="Do not prompt. Scripts need this to delete a whole kind.")
-@folder_option
-@json_option
 def rm(name: str, expire: float | None, version: str, dry_run: bool, yes: bool, directory: Path, as_json: bool) -> None:
     """Delete artifacts on every node.
 
@@ -79,17 +73,13 @@ def _remove(client: Client, name: str, options: _Options) -> None:
         print_json(facts)
     else:
         print(f"{plain(facts['name'])} is deleted; each node removes its copy when it learns of the deletion")
-        print_set_apart(facts.get("set_apart", ()))
-        _print_way_back(name)
+        print_conflict_copies(facts.get("set_apart", ()))
+        _print_undo_hint(name)
 
 
 def _remove_selected(client: Client, pattern: str, refusal: AgentResponseError, options: _Options) -> None:
     """Delete the artifacts that a glob or a prefix selects. If there are none, raise the exact name's error."""
-    try:
-        selected = [row for row in client.rows("matching", pattern=pattern) if row["match"] != "name"]
-    except AgentResponseError:
-        selected = []  # an older agent, or an invalid pattern
-    if not selected:
+    if not (selected := select_matches(client, pattern)):
         raise refusal
     whole_kind = not pattern.partition("/")[2].strip("*?/")  # "model/$UNSET" also expands to this
     if whole_kind and not (options.yes or options.asks):
@@ -105,7 +95,7 @@ def _remove_selected(client: Client, pattern: str, refusal: AgentResponseError, 
         )
     if options.asks and (whole_kind or bare_prefix or len(selected) > 1):
         _confirm(selected, "")
-    _report(_remove_listed(client, selected), "", pattern, options)
+    _report(remove_listed(client, selected), "", pattern, options)
 
 
 def _expire(client: Client, glob: str, older_seconds: float, options: _Options) -> None:
@@ -113,8 +103,7 @@ def _expire(client: Client, glob: str, older_seconds: float, options: _Options) 
     if not (options.dry_run or options.asks):
         _report(client.ask("expire", glob=glob, older_seconds=older_seconds), age, glob, options)
         return
-    rows = list(client.rows("matching", pattern=glob, older_seconds=older_seconds))
-    selected, kept = [row for row in rows if row["match"] == "glob"], [r["name"] for r in rows if r["match"] != "glob"]
+    selected, kept = select_expired(client, glob, older_seconds)
     if options.dry_run:
         if not options.as_json:
             _print_kept(kept)
@@ -122,46 +111,18 @@ def _expire(client: Client, glob: str, older_seconds: float, options: _Options) 
         return
     if selected:  # ask even for one name, because the user may have omitted the unit of the age
         _confirm(selected, age)
-    _report(_remove_listed(client, selected) | ({"kept": kept} if kept else {}), age, glob, options)
+    _report(remove_listed(client, selected) | ({"kept": kept} if kept else {}), age, glob, options)
 
 
 def _remove_version(client: Client, name: str, version: str, options: _Options) -> None:
     if options.dry_run:
-        kept = client.ask("versions", name=name)
-        meant = [row for row in kept if row["digest"].startswith(version.lower())]
-        if len({row["digest"] for row in meant}) != 1:
-            raise CommandError(f"{version} does not identify one version; see `spore versions {name}`", EXIT_USAGE)
-        _print_dry_run([{**meant[0], "folder": False}], options)
+        _print_dry_run([select_version(client, name, version)], options)
         return
     facts = client.ask("rm", name=name, version=version)
     if options.as_json:
         print_json(facts)
     else:
         print(f"version {short(facts['digest'])} of {plain(name)} is removed; the newest is {short(facts['newest'])}")
-
-
-def _remove_listed(client: Client, selected: list[Fields]) -> Fields:
-    """Delete exactly the listed versions: a name that was written after the listing is kept."""
-    total: Fields = {"removed": 0, "refused": []}
-    for page in _pages(selected):
-        facts = client.ask("rm_listed", artifacts=page)
-        total["removed"] += facts["removed"]
-        total["refused"] += facts["refused"]
-    return total
-
-
-def _pages(selected: list[Fields]) -> Iterator[list[list[object]]]:
-    """Split the list into requests that fit the socket's line limit."""
-    page: list[list[object]] = []
-    size_bytes = 0
-    for row in selected:
-        page.append([row["name"], row["digest"], row["folder"]])
-        size_bytes += len(json.dumps(page[-1]))
-        if size_bytes > LINE_BYTES_MAX // 2:
-            yield page
-            page, size_bytes = [], 0
-    if page:
-        yield page
 
 
 def _shown(row: Fields) -> str:
@@ -199,7 +160,7 @@ def _report(facts: Fields, age: str, pattern: str, options: _Options) -> None:
         print(f"{counted(facts['removed'], 'artifact')}{age} deleted, on every node")
         _print_kept(facts.get("kept", []))
         if facts["removed"]:
-            _print_way_back(pattern)
+            _print_undo_hint(pattern)
         if facts["refused"]:
             print_table(["kept", "why"], [(kept["name"], kept["why"]) for kept in facts["refused"][:LISTED_MAX]])
     if facts["refused"]:
@@ -216,7 +177,7 @@ def _print_kept(names: list[str]) -> None:
         print(f"kept {counted(len(names) - LISTED_MAX, 'more newest checkpoint')}")
 
 
-def _print_way_back(pattern: str) -> None:
+def _print_undo_hint(pattern: str) -> None:
     """Print how to undo the deletion. Only on a terminal, so that scripts see the output of earlier releases."""
     if sys.stdout.isatty():
         print(plain(f"to undo this within 24 hours, if the disks have space: spore undelete {shlex.quote(pattern)}"))

@@ -1,26 +1,25 @@
 """`spore safe`: print the agent's verdict on whether this machine can be destroyed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 
 import click
 
-from node.cli.cmd.wait import FLUSH_SECONDS, at_risk, uploading
-from node.cli.options import SECONDS, folder_option, json_option
+from node.cli.cmd.flush import FLUSH_SECONDS
+from node.cli.options import SECONDS, command
+from node.cli.views.artifacts import print_unprotected
 from node.ipc.client import Client
-from node.ipc.errors import AgentResponseError, CommandError
+from node.ipc.errors import CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
 from node.workflows.errors import row_code
-from node.workflows.progress import ProgressLine, watching
+from node.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
+from node.workflows.safety import request_verdict
 from protocol.errors import Code, Reason
 
-PATIENCE_SECONDS = 10.0  # extra wait after the deadline, in case the agent is paused or hung
-OLDER_AGENT = "safe takes no '"  # how an agent of an older release refuses an argument
+GRACE_SECONDS = 10.0  # extra wait after the deadline, in case the agent is paused or hung
 
 
-@click.command()
+@command("spore safe", "spore safe --with 'gpu-*' --ignore 'logs/*'", wide=True)
 @click.option("--deadline", metavar="S", type=SECONDS, default=FLUSH_SECONDS, help="Give up after S (default: 60).")
 @click.option(
     "--ignore",
@@ -33,8 +32,6 @@ OLDER_AGENT = "safe takes no '"  # how an agent of an older release refuses an a
 )
 @click.option("--local", is_flag=True, help="With --with: check only this node's data.")
 @click.option("--outside", is_flag=True, help="Also require verified backups in the configured buckets.")
-@folder_option
-@json_option
 def safe(
     deadline: float,
     ignore: tuple[str, ...],
@@ -52,10 +49,10 @@ def safe(
     arguments = {"deadline_seconds": deadline, **{name: value for name, value in given.items() if value}}
     try:
         with (
-            Client(directory, deadline + PATIENCE_SECONDS) as client,
-            watching(directory, ProgressLine("safe"), uploading if outside else at_risk()),
+            Client(directory, deadline + GRACE_SECONDS) as client,
+            watching(directory, ProgressLine("safe"), uploading if outside else ReplicationProgress()),
         ):
-            facts = _ask(client, arguments)
+            facts = request_verdict(client, arguments)
     except TimeoutError:
         raise CommandError(
             "not safe to destroy this machine: its agent did not answer in time; see its log", code=Code.TIMEOUT
@@ -63,7 +60,7 @@ def safe(
     if as_json:
         print_json(facts)
     elif facts["safe"]:
-        print("\n".join(map(plain, _yes(facts))))
+        print("\n".join(map(plain, _describe_safe(facts))))
     else:
         _print_reasons(facts)
     if not facts["safe"]:
@@ -71,29 +68,7 @@ def safe(
         raise CommandError(f"not safe to destroy this machine: {plain(why)}", code=why.code)
 
 
-def _ask(client: Client, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Request the verdict. An older agent that still runs after an upgrade rejects `ignore`, so apply it here."""
-    try:
-        return dict(client.ask("safe", **arguments))
-    except AgentResponseError as refusal:
-        if not refusal.message.startswith(OLDER_AGENT):
-            raise
-        if "ending" in arguments or "local" in arguments:
-            raise CommandError(
-                "the running agent is too old for --with; restart it to upgrade it", code=Code.UNSUPPORTED_REQUEST
-            ) from None
-    from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, decide
-
-    ignore = arguments.pop("ignore", ())
-    facts = dict(client.ask("safe", **arguments))
-    groups = [(FileGroup(each["folder"], each["example"], each["files"]), each) for each in facts["unprotected"]]
-    lost = {row["name"]: row["why"] for row in (*facts["lost"], *facts.get("outside", {}).get("missing", ()))}
-    files = FileReport(facts["complete"], lost, [group for group, _ in groups])
-    verdict = decide(Evidence(CopyReport(complete=True), files, store_trouble="", ignore=ignore))
-    return facts | {"safe": verdict.safe, "unprotected": [each for key, each in groups if key in verdict.unprotected]}
-
-
-def _yes(facts: dict[str, Any]) -> list[str]:
+def _describe_safe(facts: dict[str, Any]) -> list[str]:
     """Describe a positive verdict. An older agent reports none of the optional details."""
     where = "on other nodes" + " or in a bucket" * ("buckets" in facts)
     directories = " and ".join(facts.get("directories", ["its root"]))
@@ -143,8 +118,6 @@ def _print_reasons(facts: dict[str, Any]) -> None:
     _print_rows("not in the bucket", missing)
     _print_rows("would be lost", [row for row in facts["lost"] if row["name"] not in shown])
     if groups := facts["unprotected"]:
-        from node.cli.views.unprotected import print_unprotected
-
         sums = {key: sum(group[key] for group in groups) for key in ("files", "bytes")}
         print_unprotected({**sums, "complete": True, "groups": groups})
 

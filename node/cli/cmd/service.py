@@ -1,23 +1,20 @@
 """`spore service`: install the agent as a systemd unit on one machine, without Ansible."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path
 
 import click
 
-from node.cli.options import folder_option
+from node.cli.options import command
 from node.ipc.errors import EXIT_USAGE, CommandError
 from protocol.errors import code_of
 
 
-@click.command()
+@command("spore service install")
 @click.argument("action", metavar="install|remove|show", type=click.Choice(["install", "remove", "show"]))
 @click.option("--system/--user", default=None, help="A system or a user unit (default: system for root, else user).")
 @click.option("--name", metavar="NAME", default="spore", help="The unit's name, to run a second node (default: spore).")
-@folder_option
 def service(action: str, system: bool | None, name: str, directory: Path) -> None:
     """Run the agent as a systemd service.
 

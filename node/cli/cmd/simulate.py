@@ -1,4 +1,4 @@
-"""Commands that need no node: simulate rehearses a fleet's failures, demo shows a real cluster at work."""
+"""`spore simulate`: run the deterministic simulator and report the result."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.cli.options import SECONDS, UserPath, json_option
+from node.cli.options import SECONDS, UserPath, command
+from node.cli.views import write_plot
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
 from node.workflows.progress import Position, ProgressLine
-from protocol.errors import Code, code_of
+from protocol.errors import Code
 
 if TYPE_CHECKING:
     from protocol.fleet import Fleet
@@ -33,7 +34,7 @@ LOGGED_SECONDS = 10.0  # between progress lines when stderr is not a terminal
 EXPLAIN_SECONDS = 60.0
 
 
-@click.command()
+@command("spore simulate spot-storm --nodes 20", "spore simulate --hosts hosts.yaml --kill 'gpu-*:30'", wide=True)
 @click.argument("scenario", required=False)
 @click.option("--nodes", metavar="N", type=click.IntRange(min=1), help="Number of nodes (default: from the seed).")
 @click.option("--seed", metavar="S", type=int, default=1, help="The random seed of the run (default: 1).")
@@ -54,7 +55,6 @@ EXPLAIN_SECONDS = 60.0
     help="Time limit for finding settings that lose less data (default: 1m).",
 )
 @click.option("--plot", metavar="FILE", type=UserPath(), help="Write charts of the run to this SVG file.")
-@json_option
 def simulate(
     scenario: str | None,
     nodes: int | None,
@@ -104,13 +104,13 @@ def simulate(
     facts = _facts(report)
     if not as_json:
         _print_report(facts)
-    explaining = _Explaining(case, report, remedies, line)
-    facts |= {"remedies": explaining.remedies(), "shrunk": explaining.shrunk()}
+    reruns = _Reruns(case, report, remedies, line)
+    facts |= {"remedies": reruns.remedies(), "shrunk": reruns.shrunk()}
     line.clear()
     if as_json:
         print_json({name: facts[name] for name in FIELDS})
     else:
-        _print_explained(facts, explaining.over, remedies)
+        _print_explained(facts, reruns.over, remedies)
     return 0 if report.passed else EXIT_NOT_ACHIEVED
 
 
@@ -138,14 +138,11 @@ def _run(case: Case, plot: Path | None) -> Report:
 
     report, samples = run_sampled(case)
     verdict = f"{_verdict(asdict(report) | {'passed': report.passed})} ({report.nodes} nodes)"
-    try:
-        plot.write_text(draw(samples, f"{report.reproduce} --plot {plot}", verdict))
-    except OSError as error:
-        raise CommandError(f"{plot} cannot be written: {error.strerror}", code=code_of(error)) from error
+    write_plot(plot, draw(samples, f"{report.reproduce} --plot {plot}", verdict))
     return report
 
 
-class _Explaining:
+class _Reruns:
     """Reruns a failed case within a time limit, to shrink a violation and to find settings that lose less data."""
 
     def __init__(self, case: Case, report: Report, seconds: float, line: ProgressLine) -> None:
@@ -158,14 +155,14 @@ class _Explaining:
     def _watch(self, at_seconds: float, _busy_seconds: float) -> None:
         if time.monotonic() >= self.until:
             self.over = True
-            raise _TimeOver
+            raise _OutOfTimeError
         self.line.show(Position(at_seconds, unit=SIMULATED, why="the same run with another setting"))
 
     def remedies(self) -> list[dict[str, Any]]:
         from simulations.reporting.remedies import tried
 
         found = []
-        with suppress(_TimeOver):
+        with suppress(_OutOfTimeError):
             for remedy in tried(self.case, self.report):
                 found.append(asdict(remedy))
         return sorted(found, key=lambda remedy: int(remedy["lost"]))
@@ -181,13 +178,13 @@ class _Explaining:
     def _run(self, case: Case) -> Report:
         from simulations import run_case
 
-        with suppress(_TimeOver):
+        with suppress(_OutOfTimeError):
             if not self.over:
                 return run_case(case)
         return replace(self.report, violations=())  # out of time: count this case as passing
 
 
-class _TimeOver(Exception):
+class _OutOfTimeError(Exception):
     """Aborts a rerun when the time limit expires."""
 
 
@@ -298,15 +295,3 @@ def _print_remedies(facts: dict[str, Any]) -> None:
         print(
             f"{early} of {facts['lost']} were not durable yet: `spore put --wait K` returns only when an artifact is."
         )
-
-
-@click.command()
-@click.option("--keep", is_flag=True, help="Leave the cluster running and keep its directory.")
-def demo(keep: bool) -> int:
-    """Run a local cluster of real agents, and kill some of them.
-
-    Checks the guarantees by inspecting the files on disk. Exits 0 only if all of them hold.
-    """
-    from node.demo.scenario import run
-
-    return run(keep)

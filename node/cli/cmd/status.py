@@ -1,6 +1,4 @@
-"""What stands how: `spore status` of this node, and of the others with `--cluster` or `spore peers`."""
-
-from __future__ import annotations
+"""`spore status`: show the state of this node, and optionally of the cluster."""
 
 import time
 from pathlib import Path
@@ -8,20 +6,26 @@ from typing import Any
 
 import click
 
-from node.cli.cmd.ls import amount, loss
-from node.cli.options import folder_option, json_option
-from node.ipc.client import Client
-from node.render.text import counted, in_bytes, in_time, plain, print_json, print_json_rows, print_table, yes
+from node.cli.cmd.peers import print_peers
+from node.cli.options import ask, command
+from node.cli.views.artifacts import loss
+from node.render.text import (
+    ago,
+    amount,
+    counted,
+    in_bytes,
+    in_time,
+    plain,
+    print_json,
+    print_table,
+)
 
 
-@click.command()
+@command("spore status", "spore status --cluster", wide=True)
 @click.option("--cluster", is_flag=True, help="Also show cluster totals and every node.")
-@folder_option
-@json_option
 def status(cluster: bool, directory: Path, as_json: bool) -> None:
     """Show this node's health, disk usage and data at risk."""
-    with Client(directory) as client:
-        facts = client.ask("status", cluster=cluster)
+    facts = ask(directory, "status", cluster=cluster)
     if as_json:
         print_json(facts)
         return
@@ -31,7 +35,7 @@ def status(cluster: bool, directory: Path, as_json: bool) -> None:
         if "cluster_totals" in facts:
             _print_totals(facts["cluster_totals"])
             print()
-        _print_peers(facts.get("cluster_members", []))
+        print_peers(facts.get("cluster_members", []))
 
 
 def _print_totals(totals: dict[str, Any]) -> None:
@@ -48,15 +52,17 @@ def _print_status(facts: dict[str, Any]) -> None:
     print(f"{facts['node']} of {facts['cluster']}: {plain(', '.join(traits))}, up {in_time(facts['uptime_seconds'])}")
     if facts.get("shut_out"):
         print(f"revoked  {plain(facts['shut_out'])}")
+    if facts.get("release"):
+        print(f"version  {plain(facts['release'])}")
     print(f"known    {amount(facts)}")
-    _print_danger(facts)
+    _print_risk(facts)
     _print_disk(facts["disk"])
     _print_root(facts.get("store", {}))
-    _print_siblings(facts)
+    _print_conflicts(facts)
     for name, why in sorted(facts.get("databases", {}).items()):
         print(f"not safe {plain(name)}: {plain(why)}")
     for place in facts.get("external", ()):
-        _print_outside(place)
+        _print_backup(place)
     members = facts["members"]
     print(f"members  {members['alive']} alive, {members['suspect']} suspect, {members['down']} down")
     _print_health(facts)
@@ -72,7 +78,7 @@ def _print_status(facts: dict[str, Any]) -> None:
         _print_breakers(broken)
 
 
-def _print_danger(facts: dict[str, Any]) -> None:
+def _print_risk(facts: dict[str, Any]) -> None:
     """Print the data at risk and any preemption notices."""
     risk = facts["at_risk"]
     print(f"at risk  {amount(risk)}{'  (see `spore risk`)' if risk['artifacts'] else ''}")
@@ -111,7 +117,7 @@ def _print_root(store: dict[str, Any]) -> None:
         print(f"config   {plain(message)}")
 
 
-def _print_siblings(facts: dict[str, Any]) -> None:
+def _print_conflicts(facts: dict[str, Any]) -> None:
     """Print conflict copies, and local files that block a newer version."""
     apart, behind = facts.get("set_apart", {}), facts.get("behind", {})
     if apart.get("artifacts"):
@@ -122,7 +128,7 @@ def _print_siblings(facts: dict[str, Any]) -> None:
         print(f"         and {behind['count'] - len(behind['paths'])} more")
 
 
-def _print_outside(place: dict[str, Any]) -> None:
+def _print_backup(place: dict[str, Any]) -> None:
     name = plain(place.get("url") or f"{place['host']}:{place['path']}")
     if place.get("schedule") != "live":
         print(f"backup   {name}: {_copied(place)}; {_next_copy(place)}")
@@ -139,11 +145,11 @@ def _copied(place: dict[str, Any]) -> str:
     if last is None:
         return "nothing was copied yet"
     node, sent = plain(last["node"]), amount({"artifacts": last["files"], "bytes": last["bytes"]})
-    ago = f"{in_time(max(0.0, time.time() - last['at']))} ago"
-    said = {"done": f"{node} copied {sent} {ago}", "running": f"{node} has copied {sent} so far"}
+    when = ago(last["at"])
+    said = {"done": f"{node} copied {sent} {when}", "running": f"{node} has copied {sent} so far"}
     left = f"; {last['left']} could not be copied" if last["left"] else ""
     why = f" ({plain(last['why'])})" if last["why"] else ""
-    return said.get(last["state"], f"{node} failed {ago}") + left + why
+    return said.get(last["state"], f"{node} failed {when}") + left + why
 
 
 def _next_copy(place: dict[str, Any]) -> str:
@@ -190,44 +196,3 @@ def _print_breakers(broken: list[dict[str, Any]]) -> None:
         right=["failures"],
         spare=["failures", "next try in"],
     )
-
-
-@click.command()
-@folder_option
-@json_option
-def peers(directory: Path, as_json: bool) -> None:
-    """List the other nodes and their state."""
-    with Client(directory) as client:
-        rows = client.ask("peers")
-    if as_json:
-        print_json_rows(rows)
-    else:
-        _print_peers(rows)
-
-
-def _print_peers(rows: list[dict[str, Any]]) -> None:
-    fields = ("node", "state", "role", "provider", "domain", "address", "rtt_ms")
-    headings = [*fields[:-1], "rtt ms", "disk", "accepting", "at risk"]
-    cells = [(*(peer[name] for name in fields), _used(peer), _accepts(peer), _pending(peer)) for peer in rows]
-    print_table(
-        headings, cells, right=["rtt ms", "disk", "at risk"], spare=["provider", "rtt ms", "role", "address", "domain"]
-    )
-    if any(p.get("policy") == "differs" and p["state"] == "alive" for p in rows):
-        names = ", ".join(p["node"] for p in rows if p.get("policy") == "differs" and p["state"] == "alive")
-        print(f"a different hosts file is in use on {plain(names)}")
-    for peer in rows:
-        if peer.get("unreachable"):
-            print(f"{peer['node']} cannot be reached: {plain(peer['unreachable'])}")
-
-
-def _pending(peer: dict[str, Any]) -> str | None:
-    """Return the amount of data that a peer reports as at risk."""
-    return in_bytes(peer["at_risk_bytes"]) if peer.get("at_risk_bytes") else None
-
-
-def _used(peer: dict[str, Any]) -> str | None:
-    return f"{100 * peer['used_bytes'] / peer['capacity_bytes']:.0f}%" if peer.get("capacity_bytes") else None
-
-
-def _accepts(peer: dict[str, Any]) -> str | None:
-    return yes(peer["accepting"]) if "accepting" in peer and peer["state"] != "down" else None

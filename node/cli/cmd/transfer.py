@@ -1,15 +1,15 @@
-"""The command transfer: its options. The work is imported when it is run."""
+"""`spore transfer`: copy many files to or from a bucket."""
 
-from __future__ import annotations
-
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import click
 
-from node.cli.options import SECONDS, folder_option, json_option
+from node.cli.options import SECONDS, command
 
 
-@click.command()
+@command("spore transfer data s3://bucket/data", "spore transfer s3://bucket/data data --nodes 'gpu-*'", wide=True)
 @click.argument("places", metavar="SRC DEST", nargs=-1)
 @click.option("--nodes", metavar="GLOB", multiple=True, help="Share the work among these nodes (repeatable).")
 @click.option("--artifacts", is_flag=True, help="Treat SRC as a glob of artifact names.")
@@ -27,14 +27,13 @@ from node.cli.options import SECONDS, folder_option, json_option
 @click.option("--region", metavar="NAME", default="", help="The bucket's region.")
 @click.option("--profile", metavar="NAME", default="", help="The credentials profile in ~/.aws.")
 @click.option("--anonymous", is_flag=True, help="Access a public bucket without credentials.")
-@folder_option
-@json_option
-def transfer(**options: Any) -> None:
+def transfer(directory: Path, as_json: bool, **options: Any) -> None:
     """Copy many files to or from a bucket.
 
     One side is an s3://, gs:// or az:// URL, and the other is a directory or a file. Files that already exist at the
     destination are skipped, and nothing is deleted. Running the command again resumes an interrupted transfer.
     """
-    from node.cli.cmd.transfer_impl import Options, run_transfer
+    from node.cli.views.transfer import print_report
+    from node.workflows.bucket_transfer import Options, run_transfer
 
-    run_transfer(Options(**options))
+    run_transfer(Options(directory=directory, as_json=as_json, print_report=partial(print_report, as_json), **options))

@@ -1,7 +1,5 @@
 """`spore ui`: print or open the dashboard's URL, with an SSH tunnel command if needed."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket
@@ -12,27 +10,23 @@ from pathlib import Path
 
 import click
 
-from node.cli.options import folder_option, json_option
+from node.cli.options import ask, command
 from node.ipc.address import user_name
-from node.ipc.client import Client
 from node.render.text import plain, print_json
 
 BROWSER_SECONDS = 10.0  # how long the redirect file is kept for a browser that is starting
 
 
-@click.command()
+@command("spore ui --no-browser")
 @click.option("--no-browser", is_flag=True, help="Only print the URL.")
 @click.option("--close", is_flag=True, help="Revoke your URLs (all URLs, for root or the agent's user).")
-@folder_option
-@json_option
 def ui(no_browser: bool, close: bool, directory: Path, as_json: bool) -> None:
     """Open this node's dashboard in a browser.
 
     The dashboard shows whether this machine can be destroyed, the active transfers, and the state of the cluster.
     Without a display, the command prints the URL and an `ssh` command for a tunnel to it.
     """
-    with Client(directory) as client:
-        facts = client.ask("page", close=close)
+    facts = ask(directory, "page", close=close)
     if as_json:
         print_json(facts)
     elif close:

@@ -1,26 +1,32 @@
 """`spore undelete`: list the trash of all nodes, and restore versions from it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 
 import click
 
-from node.cli.options import folder_option, json_option
+from node.cli.options import command
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
-from node.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
+from node.render.text import (
+    LISTED_MAX,
+    Fields,
+    counted,
+    in_bytes,
+    moment,
+    plain,
+    print_json,
+    print_table,
+    short,
+)
 from protocol.errors import Code
 
 
-@click.command()
+@command("spore undelete --list", "spore undelete model/best.pth", wide=True)
 @click.argument("pattern", metavar="[NAME]", required=False, default="")
 @click.option("--list", "only_list", is_flag=True, help="List the matching trash, and restore nothing.")
 @click.option("--version", metavar="V", default="", help="Restore the version whose digest starts with V.")
 @click.option("--replace", is_flag=True, help="Make it the newest version, even if the name has a newer one.")
-@folder_option
-@json_option
 def undelete(pattern: str, only_list: bool, version: str, replace: bool, directory: Path, as_json: bool) -> None:
     """List the trash, or restore artifacts from it.
 

@@ -1,1 +1,14 @@
 """Human-readable output that is long, or shared between commands: reports and plots."""
+
+from pathlib import Path
+
+from node.ipc.errors import CommandError
+from protocol.errors import code_of
+
+
+def write_plot(path: Path, svg: str) -> None:
+    """Write the file that `--plot` names."""
+    try:
+        path.write_text(svg, encoding="utf-8")
+    except OSError as error:
+        raise CommandError(f"{path} cannot be written: {error.strerror}", code=code_of(error)) from error

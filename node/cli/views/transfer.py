@@ -1,94 +1,23 @@
-"""The output of `spore transfer`: total and per-node progress, the result, and the estimate of a dry run."""
+"""The result of `spore transfer`, and the estimate of a dry run."""
 
 from __future__ import annotations
 
-import os
-import sys
-import time
-from collections import deque
-from collections.abc import Collection, Mapping
-
-from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_table
-from node.transfer.jobs import FAILED, MOVING, Order, State
-from node.transfer.reports import Report, totals
-
-DRAW_SECONDS, LOG_SECONDS = 0.25, 10.0  # on a terminal; into a file
-RATE_SECONDS = 10.0  # over which a rate is taken
+from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
+from node.transfer.jobs import Order
+from node.transfer.reports import Report
+from node.workflows.transfer_progress import note
 
 
-def note(message: str) -> None:
-    print(f"spore: {plain(message)}", file=sys.stderr)
+def print_report(as_json: bool, order: Order, report: Report, seconds: float) -> None:
+    if as_json:
+        print_json(report)
+    elif order.dry:
+        _print_estimate(order, report)
+    else:
+        _print_outcome(order, report, seconds)
 
 
-class Progress:
-    """On stderr: redrawn in place on a terminal, else a few lines now and then."""
-
-    def __init__(self, quiet: bool) -> None:
-        self._quiet, self._terminal = quiet, sys.stderr.isatty()
-        self._shown_at, self._lines = time.monotonic(), 0
-        self._moved: deque[tuple[float, dict[str, int]]] = deque()
-
-    def show(self, states: Mapping[str, State], alive: Collection[str]) -> None:
-        now = time.monotonic()
-        self._moved.append((now, {node: _moved_bytes(state) for node, state in states.items()}))
-        while now - self._moved[0][0] > RATE_SECONDS:
-            self._moved.popleft()
-        if self._quiet or now - self._shown_at < (DRAW_SECONDS if self._terminal else LOG_SECONDS):
-            return
-        self._shown_at, (then, before), (_, moved) = now, self._moved[0], self._moved[-1]
-        rates = {
-            node: max(0, size - before.get(node, size)) / max(now - then, DRAW_SECONDS) for node, size in moved.items()
-        }
-        self._draw(progress_lines(states, alive, rates))
-
-    def close(self) -> None:
-        if self._lines:
-            self._draw([])
-
-    def _draw(self, lines: list[str]) -> None:
-        if self._terminal:
-            columns, rows = os.get_terminal_size(sys.stderr.fileno())
-            lines = [line[: (columns or 80) - 1] for line in lines[: (rows or 24) - 1]]
-            sys.stderr.write(f"\x1b[{self._lines}F\x1b[J" if self._lines else "")
-            self._lines = len(lines)
-        sys.stderr.write("".join(f"{plain(line)}\n" for line in lines))
-        sys.stderr.flush()
-
-
-def progress_lines(states: Mapping[str, State], alive: Collection[str], rates: Mapping[str, float]) -> list[str]:
-    chunks = [chunk for state in states.values() for chunk in state.chunks]
-    # A repartition resets the counters, so never show less than the bytes already copied.
-    shares = sum(state.done_bytes + state.flying_bytes for node, state in states.items() if node in alive)
-    done = max(shares, sum(map(_moved_bytes, states.values())))
-    total, rate, failed = totals(states), sum(rates.values()), sum(state.failed for state in states.values())
-    words = [in_bytes(done)]
-    if total is not None and total[1]:
-        done = min(done, total[1])
-        words = [f"{100 * done // total[1]}%", f"{in_bytes(done)} of {in_bytes(total[1])}"]
-    words += [f"{counted(sum(chunk.files for chunk in chunks), 'file')} moved", f"{in_bytes(rate)}/s"]
-    words += [f"{in_time((total[1] - done) / rate)} left"] if total is not None and rate else []
-    words += [f"{failed:,} failed"] if failed else []
-    if len(states) == 1:
-        return [", ".join(words + [state.trouble for state in states.values() if state.trouble])]
-    width = max(map(len, states), default=0)
-    return [", ".join(words)] + [
-        f"  {node:{width}}  {in_bytes(_moved_bytes(state)):>10}  "
-        f"{in_bytes(rates.get(node, 0)):>10}/s  {_doing(state, node in alive)}".rstrip()
-        for node, state in sorted(states.items())
-    ]
-
-
-def _moved_bytes(state: State) -> int:
-    return sum(chunk.size_bytes for chunk in state.chunks) + state.flying_bytes
-
-
-def _doing(state: State, alive: bool) -> str:
-    if state.phase == FAILED or not alive:
-        return state.trouble if state.phase == FAILED else "unreachable"
-    return state.trouble if state.phase == MOVING else "waiting for other nodes"
-
-
-def print_outcome(order: Order, report: Report, seconds: float) -> None:
+def _print_outcome(order: Order, report: Report, seconds: float) -> None:
     by_node: dict[str, list[int]] = {}
     for result in report["benchmark_results"]:
         row = by_node.setdefault(result["node"], [0, 0])
@@ -108,7 +37,7 @@ def print_outcome(order: Order, report: Report, seconds: float) -> None:
         print("the other replaced files are kept as NAME~TIME")
 
 
-def print_estimate(order: Order, report: Report) -> None:
+def _print_estimate(order: Order, report: Report) -> None:
     from protocol.placement.prices import money
 
     nodes = report["nodes"]

@@ -1,1 +1,26 @@
 """Disaster recovery: imports artifacts from an offline data directory, a bucket or an SSH backup."""
+
+from pathlib import Path
+
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, CommandError
+from node.workflows.adopt.from_ssh_copy import adopt_backup, is_backup
+from node.workflows.adopt.submit import Delivery
+
+
+def adopt_from(source: Path | str, root: Path | None, directory: Path) -> tuple[Delivery, list[str]]:
+    """Import from a directory or a bucket URL. Return the results, and a message for each read error."""
+    if isinstance(source, Path) and source.resolve() == directory.resolve():
+        raise CommandError(f"{source} is this node's own data directory; start its agent instead", EXIT_USAGE)
+    with Client(directory) as client:
+        delivery = Delivery(client)
+        if isinstance(source, str):
+            from node.workflows.adopt.from_bucket import restore
+
+            return delivery, restore(delivery, source, directory)
+        if is_backup(source):
+            adopt_backup(delivery, source)
+            return delivery, []
+        from node.workflows.adopt.from_disk import adopt_disk
+
+        return delivery, adopt_disk(delivery, source, root or source / "files")

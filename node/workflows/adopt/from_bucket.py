@@ -18,7 +18,7 @@ from node.ipc.errors import EXIT_USAGE, CommandError
 from node.objectstore.configured import location_of
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import BucketError, BucketUnusableError, Control, Info, Unavailable
-from node.workflows.adopt.submit import Attempt, Delivery, Poured, Unreadable
+from node.workflows.adopt.submit import Attempt, Delivery, StreamedContent, UnreadableSourceError
 from node.workflows.progress import Position, ProgressLine
 from protocol.errors import Code
 from protocol.values import Record, State
@@ -26,7 +26,7 @@ from protocol.values import Record, State
 THREADS = 16  # a listing has no metadata, so each object needs its own request
 PAGE = 256  # objects per batch of metadata requests or small downloads
 SMALL_BYTES = 256 << 10  # limits a batch of small objects to 64 MiB
-PATIENCE_SECONDS = 20.0  # object store timeout; short, because a user is waiting
+TIMEOUT_SECONDS = 20.0  # object store timeout; short, because a user is waiting
 LOGGED_SECONDS = 30.0  # between progress lines when stderr is not a terminal
 
 
@@ -34,7 +34,7 @@ def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
     """Adopt from the bucket, and return a message for the first invalid object, if any. Raises CommandError."""
     line = ProgressLine("adopt", logged_seconds=LOGGED_SECONDS)
     try:
-        location, control = location_of(url, directory), Control(patience_seconds=PATIENCE_SECONDS)
+        location, control = location_of(url, directory), Control(patience_seconds=TIMEOUT_SECONDS)
     except ValueError as error:
         raise CommandError(str(error), EXIT_USAGE) from None
     try:
@@ -44,7 +44,7 @@ def restore(delivery: Delivery, url: str, directory: Path) -> list[str]:
             finally:
                 control.abort()
     except BucketError as error:
-        raise CommandError(str(error)) from None
+        raise CommandError(str(error), code=error.code) from None
     finally:
         line.clear()
 
@@ -53,7 +53,7 @@ class _Restoration:
     def __init__(self, copy: BucketCopy, threads: ThreadPoolExecutor, line: ProgressLine) -> None:
         self._copy, self._threads, self._line = copy, threads, line
         self._newest: dict[str, tuple[Record, Info]] = {}
-        self._troubles: list[str] = []
+        self._errors: list[str] = []
         self._foreign: list[str] = []  # keys in the current batch that other programs wrote
 
     def run(self, delivery: Delivery) -> list[str]:
@@ -79,7 +79,7 @@ class _Restoration:
             read = dict(zip(small, self._threads.map(self._read, small), strict=True))
             delivery.deliver(Attempt(r, iter([read.get(r) or self._object(r)])) for r in missing)
             self.show()
-        return self._troubles[:1]
+        return self._errors[:1]
 
     def show(self) -> None:
         self._line.show(Position(self._copy.bucket.control.received_bytes))
@@ -94,12 +94,12 @@ class _Restoration:
             return None
         record = self._copy.record_of(info)
         if record is None or record.size != info.size:
-            self._troubles.append(f"{self._copy.bucket.named(info.key)} does not match its metadata")
+            self._errors.append(f"{self._copy.bucket.named(info.key)} does not match its metadata")
             return None
         return record, info
 
-    def _object(self, record: Record) -> Poured:
-        def pour(write: Callable[[memoryview], object]) -> None:
+    def _object(self, record: Record) -> StreamedContent:
+        def stream(write: Callable[[memoryview], object]) -> None:
             def counted(piece: memoryview) -> None:
                 write(piece)
                 self.show()
@@ -109,9 +109,9 @@ class _Restoration:
             except (Unavailable, BucketUnusableError):
                 raise
             except BucketError as error:
-                raise Unreadable(str(error)) from None
+                raise UnreadableSourceError(str(error)) from None
 
-        return Poured(pour)
+        return StreamedContent(stream)
 
     def _read(self, record: Record) -> bytes:
         """Download a small object. Return b"" on failure, so that the caller retries by streaming, which reports

@@ -1,34 +1,26 @@
-"""Finds the artifacts in an SSH backup whose newest version no live node has."""
+"""Adopts the artifacts in an SSH backup whose newest version no live node has."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from node.backup.ssh_index import FILE, noted, remote_name
 from node.ipc.client import Client
 from node.ipc.errors import AgentResponseError
+from node.workflows.adopt.submit import Attempt, Delivery
+from protocol.values import Record, State
 
-if TYPE_CHECKING:
-    from protocol.values import Record
 
-
-def is_copy(folder: Path) -> bool:
-    from node.backup.ssh_index import FILE
-
+def is_backup(folder: Path) -> bool:
     return (folder / FILE).is_file()
 
 
-def missed(client: Client, folder: Path) -> list[tuple[Record, Path]]:
-    """Return the records that the cluster lacks, each with the path of its file in the backup."""
-    from node.backup.ssh_index import remote_name
-
-    return [(record, folder / remote_name(record)) for record in _newest(folder) if not _is_there(client, record)]
+def adopt_backup(delivery: Delivery, folder: Path) -> None:
+    for record in [record for record in _newest(folder) if not _is_there(delivery.client, record)]:
+        delivery.deliver([Attempt(record, iter([folder / remote_name(record)]))])
 
 
 def _newest(folder: Path) -> list[Record]:
-    from node.backup.ssh_index import FILE, noted
-    from protocol.values import State
-
     newest: dict[str, Record] = {}
     with (folder / FILE).open(encoding="utf-8", errors="replace", newline="\n") as lines:
         for record in map(noted, lines):

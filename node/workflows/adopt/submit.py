@@ -10,33 +10,34 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, Union
+from typing import Any, BinaryIO, NamedTuple
 
-from node.ipc.client import Client, request_line
-from node.ipc.errors import AgentResponseError
-from protocol.errors import Code, SporeError
+from node.ipc.client import Client, request_line, response_error
+from node.workflows.errors import row_code
+from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of, reason_of
+from protocol.names import called, is_folder
+from protocol.values import Record
+from storage.blobstore.folder_blob import FolderBlob
+from storage.errors import StoreError
 
-if TYPE_CHECKING:
-    from protocol.values import Record
-    from storage.blobstore.folder_blob import FolderBlob
-
+NO_CONTENT = Reason(Code.FILE_MISSING, "its content is not in the source")
 BLOCK_BYTES = 1 << 20
 PAGE_BYTES = 48 << 10  # for the records in one request, which is limited to 64 KiB
 
 
-class Unreadable(SporeError):
+class UnreadableSourceError(SporeError):
     """The rest of a streamed source cannot be read."""
 
     code = Code.IO_ERROR
 
 
-class Poured(NamedTuple):
+class StreamedContent(NamedTuple):
     """Remote content. `stream` passes the bytes in order to its argument, or raises UnreadableSourceError."""
 
-    pour: Callable[[Callable[[memoryview], object]], None]
+    stream: Callable[[Callable[[memoryview], object]], None]
 
 
-Content = Union[Path, bytes, Poured, "FolderBlob"]
+Content = Path | bytes | StreamedContent | FolderBlob
 Row = dict[str, Any]
 
 
@@ -46,7 +47,7 @@ class Attempt:
 
     record: Record
     contents: Iterator[Content]
-    reasons: list[str] = field(default_factory=list)
+    reasons: list[Reason] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -59,7 +60,7 @@ class Delivery:
     gone: int = 0  # deleted or superseded
     foreign: int = 0  # bucket objects that no agent wrote
 
-    def bring(
+    def submit_missing(
         self, records: Iterable[Record], contents: Callable[[Record], Iterator[Content]], left_ms: int = 0
     ) -> None:
         """Submit the records that the cluster lacks. The versions of a name must be ordered newest first."""
@@ -78,7 +79,7 @@ class Delivery:
                 if verdict["standing"] == "missing":
                     missing.append(record)
                 elif verdict["standing"] == "refused":
-                    self._account(record, why=verdict["why"])
+                    self._add_row(record, why=Reason(row_code(verdict, Code.INVALID_REQUEST), verdict["why"]))
         return missing
 
     def deliver(self, attempts: Iterable[Attempt]) -> None:
@@ -91,33 +92,32 @@ class Delivery:
             for number, attempt in list(waiting.items()):
                 if not self._sent(number, attempt):
                     del waiting[number]
-                    self._account(attempt.record, why=(attempt.reasons or ["its bytes are not there"])[0])
+                    self._add_row(attempt.record, why=(attempt.reasons or [NO_CONTENT])[0])
             for _ in range(len(waiting)):
                 line = self.client.read_line()
                 if line["id"] not in waiting:
-                    raise AgentResponseError(line["error"], line["exit"])
+                    raise response_error(line)
                 if "error" in line:
-                    waiting[line["id"]].reasons.append(line["error"])
+                    waiting[line["id"]].reasons.append(reason_of(response_error(line)))
                 else:
-                    self._account(waiting.pop(line["id"]).record, copies=line["answer"]["copies"])
+                    self._add_row(waiting.pop(line["id"]).record, copies=line["answer"]["copies"])
 
     def _sent(self, number: int, attempt: Attempt) -> bool:
         for content in attempt.contents:
             try:
                 _send(self.client, number, attempt.record, content)
                 return True
-            except Unreadable as error:  # the padding was sent, and the agent will reject it
-                attempt.reasons.append(str(error))
+            except UnreadableSourceError as error:  # the padding was sent, and the agent will reject it
+                attempt.reasons.append(reason_of(error))
                 return True
             except ConnectionError:
                 raise self.client.gone() from None
             except OSError as error:
-                attempt.reasons.append(f"{error.filename}: {error.strerror}" if error.filename else str(error))
+                text = f"{error.filename}: {error.strerror}" if error.filename else str(error)
+                attempt.reasons.append(Reason(code_of(error), text))
         return False
 
-    def _account(self, record: Record, copies: int = 0, why: str = "") -> None:
-        from protocol.names import called
-
+    def _add_row(self, record: Record, copies: int = 0, why: Reason = NO_REASON) -> None:
         facts = {"name": called(record.name), "origin": record.origin, "size": record.size}
         self.rows.append({**facts, "copies": copies, "why": why})
 
@@ -144,8 +144,6 @@ def _listed(meta: tuple[tuple[str, str | int], ...]) -> list[list[str | int]]:
 
 def _send(client: Client, number: int, record: Record, content: Content) -> None:
     """Send one put request with its content. An OSError from the source is raised before anything is sent."""
-    from protocol.names import is_folder
-
     arguments = {
         "kind": record.kind,
         "name": record.name,
@@ -161,9 +159,9 @@ def _send(client: Client, number: int, record: Record, content: Content) -> None
     if isinstance(content, bytes):
         client.sock.sendall(request_line(number, "put", arguments) + content)
         return
-    if isinstance(content, Poured):
+    if isinstance(content, StreamedContent):
         client.sock.sendall(request_line(number, "put", arguments))
-        _pour(client, content, record.size)
+        _send_stream(client, content, record.size)
         return
     if not isinstance(content, Path):
         if content.size != record.size:
@@ -181,7 +179,7 @@ def _send(client: Client, number: int, record: Record, content: Content) -> None
             client.sock.sendall(block)
 
 
-def _pour(client: Client, content: Poured, size: int) -> None:
+def _send_stream(client: Client, content: StreamedContent, size: int) -> None:
     """Send exactly `size` bytes, padding with zeros after a read error, like `_blocks`."""
 
     def write(piece: memoryview) -> None:
@@ -190,8 +188,8 @@ def _pour(client: Client, content: Poured, size: int) -> None:
         size -= len(piece)
 
     try:
-        content.pour(write)
-    except Unreadable:
+        content.stream(write)
+    except UnreadableSourceError:
         while size:
             write(memoryview(bytes(min(BLOCK_BYTES, size))))
         raise
@@ -199,8 +197,6 @@ def _pour(client: Client, content: Poured, size: int) -> None:
 
 def _archive(folder: FolderBlob) -> Iterator[bytes]:
     """Yield the directory's archive, padding with zeros after a read error, like `_blocks`."""
-    from storage.errors import StoreError
-
     done = 0
     while done < folder.size:
         block = bytearray(min(BLOCK_BYTES, folder.size - done))
@@ -211,7 +207,7 @@ def _archive(folder: FolderBlob) -> Iterator[bytes]:
 
 
 def _blocks(file: BinaryIO, size: int) -> Iterator[bytes]:
-    """Yield exactly `size` bytes. Unreadable parts become zeros, which the agent rejects by their digest."""
+    """Yield exactly `size` bytes. UnreadableSourceError parts become zeros, which the agent rejects by their digest."""
     while size:
         wanted = min(BLOCK_BYTES, size)
         try:

@@ -2,15 +2,19 @@
 
 import asyncio
 import json
+import shlex
 import socket
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
 from node.cli.app import spore as command
 from node.ipc.errors import ApiError
+from node.render.text import print_json, print_json_rows
+from protocol.errors import Code, Reason
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, process, put, spore, until  # noqa: F401 - fixtures
 
 HEAVY = {"aiohttp", "aiosqlite", "asyncio", "cryptography", "msgpack", "numpy", "prometheus_client", "psutil"} | {
@@ -49,10 +53,38 @@ def test_talking_to_the_agent_imports_nothing_heavy(agent: Agent) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(command.commands))
-def test_every_command_explains_itself(name: str) -> None:
+def test_every_command_has_a_description_and_examples_that_parse(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     result = spore(name, "--help")
     assert result.exit_code == 0
     assert result.stdout.startswith(f"Usage: spore {name}")
+    subcommand = command.commands[name]
+    assert subcommand.help
+    assert subcommand.callback.__module__ == f"node.cli.cmd.{name}"
+    examples = result.stdout.partition("\nExamples:\n")[2].splitlines()
+    assert examples
+    monkeypatch.setattr(
+        "node.cli.options.UserPath.convert", lambda _, value, *rest: Path(value)
+    )  # paths need not exist
+    for example in examples:
+        program, given, *arguments = shlex.split(example)
+        assert (program, given) == ("spore", name)
+        subcommand.make_context(name, arguments)
+
+
+def test_json_output_has_a_code_beside_every_why(capsys: pytest.CaptureFixture[str]) -> None:
+    row = {"why": Reason(Code.DISK_FULL, "no space")}
+    for printer in (print_json, print_json_rows):
+        printer([row])
+        assert json.loads(capsys.readouterr().out) == [{"why": "no space", "why_code": "disk_full"}]
+
+
+def test_the_version_is_printed() -> None:
+    assert spore("--version").stdout == f"spore, version {version('spore-agent')}\n"
+
+
+def test_an_unsupported_request_says_to_upgrade_whatever_its_text(agent: Agent) -> None:
+    agent.api.fault = ApiError("never heard of it", 2, code=Code.UNSUPPORTED_REQUEST)
+    assert spore("risk").stderr.endswith("(never heard of it); upgrade it, and restart it [unsupported_request]\n")
 
 
 @pytest.mark.parametrize(
@@ -83,6 +115,7 @@ def test_wrong_usage_is_one_sentence_and_exit_2(directory: Path, words: list[str
     result = spore(*words)
     assert result.exit_code == 2
     assert says in result.stderr
+    assert Code(result.stderr.rpartition("[")[2].rstrip("]\n")) is not Code.INTERNAL_ERROR
     assert len(result.stderr.splitlines()) == 1
     assert result.stdout == ""
 
@@ -96,7 +129,7 @@ def test_no_agent_is_exit_3_with_what_to_do(directory: Path, words: list[str]) -
     (directory / "identity").mkdir()
     result = spore(*words)
     assert result.exit_code == 3
-    assert result.stderr == f"spore: no agent runs at {directory}; start it with `spore agent {directory}`\n"
+    assert result.stderr == f"spore: no agent runs at {directory}; start it with `spore agent {directory}` [no_agent]\n"
 
 
 def test_a_socket_that_nobody_answers_at_is_no_agent(directory: Path) -> None:
@@ -119,7 +152,7 @@ def test_the_folder_comes_from_option_variable_or_home(
 def test_an_unexpected_failure_is_one_sentence_and_debug_shows_all(
     agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.cli.cmd.status.print_json_rows", lambda _: 1 / 0)
+    monkeypatch.setattr("node.cli.cmd.peers.print_json_rows", lambda _: 1 / 0)
     result = spore("peers", "--json")
     assert result.exit_code == 1
     assert result.stderr.startswith("spore: this failed unexpectedly (ZeroDivisionError: division by zero); run it as")
@@ -129,9 +162,9 @@ def test_an_unexpected_failure_is_one_sentence_and_debug_shows_all(
 
 def test_the_agent_s_own_errors_keep_their_sentence_and_exit_code(agent: Agent) -> None:
     for exit_code in (1, 2):
-        agent.api.fault = ApiError("the moon is in the way; wait", exit_code)
+        agent.api.fault = ApiError("the moon is in the way; wait", exit_code, code=Code.CONFLICT)
         result = spore("risk")
-        assert (result.exit_code, result.stderr) == (exit_code, "spore: the moon is in the way; wait\n")
+        assert (result.exit_code, result.stderr) == (exit_code, "spore: the moon is in the way; wait [conflict]\n")
 
 
 def test_an_agent_that_dies_while_asked_is_one_sentence(agent: Agent) -> None:

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from node.cli.app import GROUPS
 from node.cli.app import spore as command
-from node.cli.cmd import summary
+from node.cli.views import summary
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
 
 WELL = {
@@ -39,7 +40,7 @@ TROUBLES: list[tuple[dict[str, Any], str]] = [
 
 @pytest.mark.parametrize(("change", "says"), TROUBLES)
 def test_each_trouble_has_one_line(change: dict[str, Any], says: str) -> None:
-    first, line = summary.judged(WELL | change)
+    first, line = summary.summarize(WELL | change)
     assert (first, says in line) == ("not all is well on a of fleet:", True)
 
 
@@ -47,14 +48,14 @@ def test_each_trouble_has_one_line(change: dict[str, Any], says: str) -> None:
     "change", [{}, {**FULL, "excluded": True}, {"databases": {"x": "it has changed since its snapshot of 09:05:00"}}]
 )
 def test_what_is_ordinary_is_well(change: dict[str, Any]) -> None:
-    assert summary.judged(WELL | change)[0] == "all is well on a of fleet: 3 nodes up, nothing here is at risk"
+    assert summary.summarize(WELL | change)[0] == "all is well on a of fleet: 3 nodes up, nothing here is at risk"
 
 
 def test_a_node_that_is_away_is_named_unless_it_may_vanish_or_was_removed() -> None:
     peers = [{"node": "spot", "state": "down", "ephemeral": True}, {"node": "old", "state": "removed"}]
-    assert summary.judged(WELL, peers)[0].startswith("all is well")
+    assert summary.summarize(WELL, peers)[0].startswith("all is well")
     peers += [{"node": "b", "state": "down"}, {"node": "c", "state": "left"}, {"node": "d", "state": "alive"}]
-    assert summary.judged(WELL, peers)[1] == "  no answer from b, c; see `spore peers`"
+    assert summary.summarize(WELL, peers)[1] == "  no answer from b, c; see `spore peers`"
 
 
 def said() -> str:
@@ -94,8 +95,9 @@ def test_an_agent_that_hangs_does_not_keep_the_help_back(directory: Path, monkey
 
 
 def test_the_help_has_each_command_in_one_group_and_in_one_whole_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    groups = spore("--help").stdout.partition("\nEvery day:\n")[2].splitlines()
-    assert [line for line in groups if line[:1].isalpha()] == ["Moving:", "Fleet:", "Repair:"]
+    groups = spore("--help").stdout.partition("\nEveryday:\n")[2].splitlines()
+    assert [line for line in groups if line[:1].isalpha()] == [f"{title}:" for title in list(GROUPS)[1:]]
     lines = [line for line in groups if line.startswith(" ")]
     assert [line.split()[0] for line in lines] == list(command.commands)
+    assert list(command.commands)[:3] == ["status", "put", "get"]
     assert [line for line in lines if len(line) > 80 or line.endswith("...")] == []

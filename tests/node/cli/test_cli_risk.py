@@ -2,7 +2,7 @@
 
 import pytest
 
-from node.cli.cmd.ls import loss
+from node.cli.views.artifacts import loss
 
 SURVIVAL = {
     "lost_artifacts": 0,

@@ -183,9 +183,9 @@ def test_an_agent_that_cannot_start_says_why(folders: dict[str, Path]) -> None:
 def test_the_token_of_start_has_the_address_towards_the_other_hosts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.cli.cmd.setup._own_address", lambda: "203.0.113.7")
-    monkeypatch.setattr("node.cli.cmd.setup._start", lambda place, peers_seconds: 1)
-    monkeypatch.setattr("node.cli.cmd.setup._print_joins", lambda *_: None)
+    monkeypatch.setattr("node.workflows.create_cluster._own_address", lambda: "203.0.113.7")
+    monkeypatch.setattr("node.cli.cmd.init.start_agent", lambda place, peers_seconds: 1)
+    monkeypatch.setattr("node.cli.cmd.init._print_joins", lambda *_: None)
     for name, options, address in (("old", [], "203.0.113.7:7946"), ("new", ["--start"], "127.0.0.1:7946")):
         assert spore("init", tmp_path / name, "--node", "a", "--host", "b=127.0.0.2:7000", *options).exit_code == 0
         assert (

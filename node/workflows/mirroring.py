@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
@@ -28,20 +28,27 @@ from node.mirror.endpoint.tree import LINK, Tree
 from node.mirror.mirror import Mirror
 from node.mirror.plans import Plan, local_path, source_path
 from node.mirror.registry import Registered, folders_of, register, registered
-from node.render.text import Fields, counted, plain, print_json
+from node.render.text import Fields, counted, plain
 from node.workflows.background import agent_at, is_laptop
+from node.workflows.errors import read_limit
 from node.workflows.live_mirror import statuses
-from node.workflows.mirror_output import finish, note, print_mirrors
+from node.workflows.mirror_output import note
 from node.workflows.progress import REDRAW_SECONDS, Position, ProgressLine
-from protocol.errors import Code, code_of
+from protocol.errors import NO_REASON, Code, Reason, code_of
 
-HEEDED_SECONDS = 30.0  # for a mirror's process to react to a stop or pause request
+REACTION_SECONDS = 30.0  # for a mirror's process to react to a stop or pause request
 LOGGED_SECONDS = 30.0  # between progress lines when stderr is not a terminal
-AT_ONCE_MAX = 4  # connections per target in one send; sshd drops the eleventh concurrent login
+CONNECTIONS_MAX = 4  # connections per target in one send; sshd drops the eleventh concurrent login
+
+
+class MirrorResult(NamedTuple):
+    destinations: list[Fields] | None = None  # after a single pass
+    unsupported_mounts: int = 0
+    background: Fields | None = None  # the status of a mirror that was started in the background
 
 
 @contextmanager
-def _sentences() -> Iterator[None]:
+def _command_errors() -> Iterator[None]:
     gc.set_threshold(100_000)  # a batch allocates many objects and no reference cycles
     try:
         yield
@@ -60,8 +67,9 @@ def _sentences() -> Iterator[None]:
 # --- mirror ---
 
 
-@_sentences()
-def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options: Any) -> None:
+@_command_errors()
+def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options: Any) -> MirrorResult:
+    """Synchronize once, start a mirror in the background, or run one in this process until it is stopped."""
     plan, left = _plan(dry, **options)
     if plan.background and once:
         raise Refused("--once cannot be combined with --background")
@@ -72,8 +80,7 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
     _require_agent(mirror.addresses, Path(plan.directory))
     lanes = mirror.new_lanes()
     if not (once or dry):
-        _begin(plan, take_over, as_json)
-        return
+        return MirrorResult(background=_start(plan, take_over))
     if unmatched := mirror.unmatched():
         raise CommandError(f"no node matches {unmatched[0]}; `spore peers` lists them", code=Code.UNKNOWN_NODE)
     for source in mirror.sources if dry and not options["task"] else ():
@@ -85,9 +92,7 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
             )
             note(f"as with rsync: {how} {source.typed} will be copied into the destination")
     _run_once([[lane] for lane in lanes], "mirror")
-    finish([lane.facts(None) for lane in lanes], dry, as_json)
-    if left:
-        raise CommandError(f"{counted(left, 'mount')} of the task cannot be mirrored", code=Code.UNSUPPORTED_FILE)
+    return MirrorResult([lane.facts(None) for lane in lanes], left)
 
 
 def _plan(
@@ -115,7 +120,7 @@ def _plan(
         raise Refused("missing destination; use `spore mirror SRC NODE:PATH`")
     else:
         pairs = {source_path(places[0]): list(places[1:])}
-    plan = Plan(pairs, str(directory.absolute()), ssh=_words(ssh))
+    plan = Plan(pairs, str(directory.absolute()), ssh=_ssh_command(ssh))
     if osmo:
         from node.mirror.task_files import with_osmo
 
@@ -123,10 +128,10 @@ def _plan(
     for message in (*left, *notes):
         note(message)
     plan = plan._replace(**{name: value for name, value in stated.items() if value is not None})
-    return plan._replace(bytes_per_second=_rate(limit)) if limit else plan, len(left)
+    return plan._replace(bytes_per_second=read_limit(limit)) if limit else plan, len(left)
 
 
-def _begin(plan: Plan, take_over: bool, as_json: bool) -> None:
+def _start(plan: Plan, take_over: bool) -> Fields | None:
     mirror, lock = register(plan)
     if not plan.background:
         for number in (signal.SIGTERM, signal.SIGHUP):
@@ -136,15 +141,15 @@ def _begin(plan: Plan, take_over: bool, as_json: bool) -> None:
             with suppress(KeyboardInterrupt):
                 begun = False
                 for status in statuses(mirror, take_over):
-                    begun = begun or _has_begun(status)
+                    begun = begun or _has_started(status)
         finally:
             mirror.remove()
             lock.close()
-        return
+        return None
     mirror.start(lock, take_over)
     line = ProgressLine("first copy")
     try:
-        while not _has_begun(status := mirror.status()):
+        while not _has_started(status := mirror.status()):
             line.show(Position(sum(row["bytes"] for row in status.get("destinations", ()))))
             if not mirror.is_running():
                 log = mirror.log.read_text()[-300:]
@@ -157,10 +162,10 @@ def _begin(plan: Plan, take_over: bool, as_json: bool) -> None:
         note("the mirror continues in the background")
     finally:
         line.clear()
-    _show([mirror], [], as_json)
+    return _status(mirror)
 
 
-def _has_begun(status: Fields) -> bool:
+def _has_started(status: Fields) -> bool:
     """Return whether every destination has been tried. Raises CommandError if all of them reject the mirror."""
     states = {row["state"] for row in status.get("destinations", ())}
     if states == {"refused"}:
@@ -171,8 +176,9 @@ def _has_begun(status: Fields) -> bool:
 # --- mirrors ---
 
 
-@_sentences()
-def run_mirrors(action: str | None, names: Sequence[str], directory: Path, as_json: bool) -> None:
+@_command_errors()
+def run_mirrors(action: str | None, names: Sequence[str], directory: Path) -> tuple[list[Fields], list[Fields]]:
+    """Apply the action, if any. Return the status of each mirror and of each `send_to` target."""
     known = {mirror.name: mirror for mirror in registered(*folders_of(directory))}
     if unknown := [name for name in names if name not in known]:
         raise CommandError(
@@ -190,7 +196,7 @@ def run_mirrors(action: str | None, names: Sequence[str], directory: Path, as_js
     targets = []
     with suppress(CommandError), Client(directory) as client:
         targets = client.ask("targets")
-    _show(registered(*folders_of(directory)), targets, as_json)
+    return [_status(mirror) for mirror in registered(*folders_of(directory))], targets
 
 
 def _stop(mirror: Registered) -> None:
@@ -210,7 +216,7 @@ def _pause(mirror: Registered, paused: bool) -> None:
 
 
 def _await(mirror: Registered, state: str) -> None:
-    until = time.monotonic() + HEEDED_SECONDS
+    until = time.monotonic() + REACTION_SECONDS
     while mirror.is_running() and mirror.status().get("state") != state:
         if time.monotonic() > until:
             raise CommandError(
@@ -219,27 +225,18 @@ def _await(mirror: Registered, state: str) -> None:
         time.sleep(REDRAW_SECONDS)
 
 
-def _show(mirrors: list[Registered], targets: list[Fields], as_json: bool) -> None:
-    rows = []
-    for mirror in mirrors:
-        row: Fields = {"name": mirror.name, "state": "running", "pid": None, "notes": [], "destinations": []}
-        ended = {
-            "state": "ended",
-            "notes": [f"its process has exited; `spore mirrors resume {mirror.name}` restarts it"],
-        }
-        rows.append(row | (mirror.status() if mirror.is_running() else ended))
-    if as_json:
-        print_json({"mirrors": rows, "targets": targets})
-    else:
-        print_mirrors(rows, targets)
+def _status(mirror: Registered) -> Fields:
+    row: Fields = {"name": mirror.name, "state": "running", "pid": None, "notes": [], "destinations": []}
+    ended = {"state": "ended", "notes": [f"its process has exited; `spore mirrors resume {mirror.name}` restarts it"]}
+    return row | (mirror.status() if mirror.is_running() else ended)
 
 
 # --- fetch ---
 
 
-@_sentences()
-def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path, as_json: bool) -> None:
-    address = read_address(remote, _words(ssh))
+@_command_errors()
+def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path) -> Fields:
+    address = read_address(remote, _ssh_command(ssh))
     if address.is_glob:
         raise Refused(f"{address.host} may match several nodes; name one")
     _require_agent([address], directory)
@@ -253,25 +250,20 @@ def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path, as_
         receiver = Receiver(channel, place)
         with _progress("fetch", lambda: [receiver.burst]):
             end = receiver.serve()
-    why = next((f"{path or '.'}: {why}" for path, why in end["left"].items()), "")
-    why = why or "the source is empty" * (not end["files"])
+    why = NO_REASON if end["files"] else Reason(Code.FILE_MISSING, "the source is empty")
+    why = next((Reason(Code.TRANSFER_FAILED, f"{path or '.'}: {text}") for path, text in end["left"].items()), why)
     row = {"source": f"{address.host}:{said['source']}", "host": "", "path": place.path}
-    facts: Fields = {
-        "state": "behind" if why else "equal",
-        "why": why,
-        "files": end["files"],
-        "ignored": end["ignored"],
-    }
-    facts |= {"pending": len(end["left"]), "bytes": channel.moved_bytes}
+    facts: Fields = {"state": "behind" if why else "equal", "why": why, "files": end["files"]}
+    facts |= {"ignored": end["ignored"], "pending": len(end["left"]), "bytes": channel.moved_bytes}
     facts |= {"bytes_per_second": round(channel.moved_bytes / (time.monotonic() - began))}
     facts |= {"changed_at": time.time() if end["changes"] and not dry else None}
-    finish([row | facts | listed(Outcome(end["changes"], end["kept"], end["left"]))], dry, as_json)
+    return row | facts | listed(Outcome(end["changes"], end["kept"], end["left"]))
 
 
 # --- send ---
 
 
-@_sentences()
+@_command_errors()
 def run_send(
     runs: Sequence[str],
     to: Sequence[str],
@@ -282,16 +274,15 @@ def run_send(
     limit: str | None,
     ssh: str,
     directory: Path,
-    as_json: bool,
-) -> None:
+) -> list[Fields]:
     from node.mirror.runs import SERIES, VERSIONS, Selection, loads_of
     from node.mirror.targets import recipients
 
     if metadata_only and runs_only:
         raise Refused("--metadata-only cannot be combined with --runs-only")
-    targets, loads = recipients(to, directory, Path.cwd(), _words(ssh)), loads_of(runs, Path.cwd())
+    targets, loads = recipients(to, directory, Path.cwd(), _ssh_command(ssh)), loads_of(runs, Path.cwd())
     _require_agent([target.address for target in targets], directory)
-    way = partial(connect, directory=directory, pace=paced(_rate(limit) if limit else None))
+    way = partial(connect, directory=directory, pace=paced(read_limit(limit or None)))
     if not metadata_only and all(load.is_metadata for load in loads):
         note("no wandb run belongs to this sweep")
     lanes: dict[str, list[Lane]] = {}
@@ -309,13 +300,13 @@ def run_send(
             raise CommandError(
                 plain(f"these options leave nothing to send to {target.name}"), code=Code.INVALID_REQUEST
             )
-    _run_once([each[at::AT_ONCE_MAX] for each in lanes.values() for at in range(AT_ONCE_MAX)], "send")
+    _run_once([each[at::CONNECTIONS_MAX] for each in lanes.values() for at in range(CONNECTIONS_MAX)], "send")
     if links := sorted({path for each in lanes.values() for lane in each for path in _links_out(lane.tree)}):
         note(f"{counted(len(links), 'symlink')} such as {links[0]} point outside; their targets are not sent")
     ignored = {path for each in lanes.values() for lane in each for path in lane.tree.ignored}
     if weights := sorted(path for path in ignored if path.endswith((".ckpt", ".pth"))):
         note(f"not sent: {counted(len(weights), 'checkpoint')} such as {weights[0]}; pass its path to send one")
-    finish([{"target": name} | lane.facts(None) for name in lanes for lane in lanes[name]], dry, as_json)
+    return [{"target": name} | lane.facts(None) for name in lanes for lane in lanes[name]]
 
 
 def _links_out(tree: Tree) -> Iterator[str]:
@@ -371,18 +362,8 @@ def _require_agent(addresses: Iterable[Address], directory: Path) -> None:
         agent_at(directory)
 
 
-def _words(command: str) -> tuple[str, ...]:
+def _ssh_command(command: str) -> tuple[str, ...]:
     try:
         return tuple(shlex.split(command)) or ("ssh",)
     except ValueError as error:
         raise Refused(f"--ssh cannot be parsed: {error}") from None
-
-
-def _rate(text: str) -> int | None:
-    from node.config.errors import BadValueError
-    from node.config.values import read_rate
-
-    try:
-        return read_rate(text).bytes_per_second
-    except BadValueError as error:
-        raise Refused(f"--limit: {error.message}; write 50, or '400 Mbit/s'") from None

@@ -8,6 +8,7 @@ from typing import Any
 from node.api.handlers.policy import plan_facts
 from node.config import ConfigError, load_fleet
 from node.ipc.errors import EXIT_USAGE, CommandError
+from node.workflows.errors import usage_errors
 from protocol.chunks import digest_of
 from protocol.errors import Code
 from protocol.fleet import Fleet, Kind
@@ -20,15 +21,14 @@ def plan_offline(name: str, hosts_file: Path, origin: str | None) -> dict[str, A
     """Return the placement plan for `name`. The content digest breaks ties and is unknown, so the name's hash is
     used.
     """
-    try:
+    with usage_errors(ConfigError, InvalidNameError):
         fleet = load_fleet(hosts_file)
         check_name(name)
-    except (ConfigError, InvalidNameError) as refused:
-        raise CommandError(str(refused), EXIT_USAGE) from refused
     kind = fleet.kind_of(name)
     if kind is None:
         kinds = ", ".join(known.name for known in fleet.kinds)
-        raise CommandError(f"{hosts_file} has no kind {name.partition('/')[0]!r}; use one of {kinds}", EXIT_USAGE)
+        message = f"{hosts_file} has no kind {name.partition('/')[0]!r}; use one of {kinds}"
+        raise CommandError(message, EXIT_USAGE, code=Code.UNKNOWN_KIND)
     writer = _origin(fleet, kind, name, origin)
     members = hypothetical(fleet)
     store = next((member.store for member in members if member.node == writer), b"")

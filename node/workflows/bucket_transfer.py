@@ -8,31 +8,35 @@ import re
 import shlex
 import socket
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from node.cli.views.transfer import Progress, note, print_estimate, print_outcome
-from node.ipc.errors import EXIT_NO_AGENT, EXIT_NOT_ACHIEVED, EXIT_USAGE, AgentResponseError, CommandError, NoAgent
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError, NoAgent
 from node.mirror.addresses import read_address
 from node.mirror.endpoint.access import of_this_login
 from node.mirror.endpoint.channel import Broken, Head, Refused, reason
 from node.objectstore.locations import Location, is_url, read_location
 from node.objectstore.opening import open_bucket
 from node.objectstore.values import ANYTHING, BucketError, BucketUnusableError, Control
-from node.render.text import print_json
 from node.transfer import local
 from node.transfer.job_status import ANSWER_SECONDS, RETURN_SECONDS, Standing
 from node.transfer.jobs import EVERYTHING, STOPPED, Failure, Order, Refusal, State
 from node.transfer.reports import FILE_NAME, Report, order_to_retry, report_of
 from node.transfer.rpc_client import Line
 from node.transfer.runner import PROBLEMS
-from protocol.errors import Code, code_of
+from node.workflows.errors import read_limit
+from node.workflows.transfer_progress import Progress, note
+from protocol.errors import Code, SporeError, code_of
 
-LOOK_SECONDS = 0.1
-TOLD_SECONDS = 5.0  # after the job ends, for the statistics of all nodes to arrive
+POLL_SECONDS = 0.1
+STATISTICS_SECONDS = 5.0  # after the job ends, for the statistics of all nodes to arrive
+DRY_RUN_FIELDS = (
+    "source", "destination", "source_files", "source_bytes", "replaced_files", "failed_messages", "failures",
+)  # fmt: skip
 Outcome = tuple[dict[str, State], list[Failure]]
 
 
@@ -57,6 +61,7 @@ class Options:
     anonymous: bool
     directory: Path
     as_json: bool
+    print_report: Callable[[Order, Report, float], None]  # called with the duration, before the report is saved
 
 
 def run_transfer(options: Options) -> None:
@@ -64,43 +69,45 @@ def run_transfer(options: Options) -> None:
         with ExitStack() as stack:
             _run(options, stack)
     except (Refusal, Refused, BucketUnusableError, ValueError) as error:
-        raise CommandError(str(error), EXIT_USAGE) from None
+        raise CommandError(str(error), EXIT_USAGE, code=error.code if isinstance(error, SporeError) else None) from None
     except Broken:
         message = "the local agent has stopped; the nodes continue, and the same command shows their progress"
-        raise CommandError(message, EXIT_NO_AGENT) from None
+        raise NoAgent(message) from None
     except BucketError as error:
-        raise CommandError(str(error)) from None
+        raise CommandError(str(error), code=error.code) from None
 
 
 def _run(options: Options, stack: ExitStack) -> None:
-    order = _order(options)
+    order = _job(options)
     if order is None:
         note(f"nothing has failed in {options.retry}")
         return
-    line = _line(options.directory, needed=order.artifacts or bool(order.nodes))
+    line = _connect(options.directory, needed=order.artifacts or bool(order.nodes))
     if line is not None:
         stack.callback(line.close)
     node = line.node if line else socket.gethostname().partition(".")[0]
-    location, facts = _located(order.of_node(node).url, options, line, order.down)
+    location, facts = _locate(order.of_node(node).url, options, line, order.down)
     if options.report and not is_url(options.report) and not Path(options.report).absolute().parent.is_dir():
         raise Refusal(f"the report cannot be written: there is no directory {Path(options.report).parent}")
     began = time.monotonic()
     if line is not None and order.nodes:
         order = _with_nodes(order, facts)
-        if (outcome := _together(order, line, options)) is None:
+        if (outcome := _run_on_nodes(order, line, options)) is None:
             return
     else:
-        outcome = _alone(order, node, location, line, options)
+        outcome = _run_locally(order, node, location, line, options)
     _conclude(order, outcome, facts, options, line, time.monotonic() - began)
 
 
 # --- options ---
 
 
-def _order(options: Options) -> Order | None:
+def _job(options: Options) -> Order | None:
     if options.retry and options.places:
         raise Refusal("--retry takes source and destination from its report; omit them")
-    order = order_to_retry(_read(options.retry, options), options.retry) if options.retry else _typed(options)
+    order = (
+        order_to_retry(_read(options.retry, options), options.retry) if options.retry else _job_from_arguments(options)
+    )
     if order is None:
         return None
     order = replace(
@@ -112,7 +119,7 @@ def _order(options: Options) -> Order | None:
         dry=options.dry,
         streams=options.streams,
         patience_seconds=options.patience,
-        limit=_rate(options.limit),
+        limit=read_limit(options.limit) or 0,
     )
     try:
         re.compile(order.match)
@@ -125,7 +132,7 @@ def _order(options: Options) -> Order | None:
     return order
 
 
-def _typed(options: Options) -> Order:
+def _job_from_arguments(options: Options) -> Order:
     if len(options.places) != 2:
         raise Refusal("name one source and one destination, as in `spore transfer data s3://bucket/data`")
     source, destination = options.places
@@ -148,33 +155,21 @@ def _typed(options: Options) -> Order:
     return Order(source, path, nodes=nodes) if is_url(source) else Order(path, destination, nodes=nodes)
 
 
-def _rate(text: str | None) -> int:
-    if text is None:
-        return 0
-    from node.config.errors import BadValueError
-    from node.config.values import read_rate
-
-    try:
-        return read_rate(text).bytes_per_second or 0
-    except BadValueError as error:
-        raise Refusal(f"--limit: {error}; write 50 or '400 Mbit/s'") from None
-
-
-def _line(directory: Path, needed: bool) -> Line | None:
+def _connect(directory: Path, needed: bool) -> Line | None:
     """Connect to the local agent, or return None if it is unavailable and not `needed`. Then no rate limit applies."""
     try:
         return Line(directory)
     except CommandError as error:
-        older = isinstance(error, AgentResponseError) and error.message.startswith("there is no command")
+        older = isinstance(error, AgentResponseError) and error.code is Code.UNSUPPORTED_REQUEST
         message = "the local agent is too old for `spore transfer`; upgrade it" if older else error.message
         if needed:
-            raise CommandError(message, error.exit_code) from None
+            raise CommandError(message, error.exit_code, code=error.code) from None
         if not isinstance(error, NoAgent):
             note(f"this node's upload rate limits do not apply: {message}")
         return None
 
 
-def _located(url: str, options: Options, line: Line | None, down: bool = False) -> tuple[Location, Head]:
+def _locate(url: str, options: Options, line: Line | None, down: bool = False) -> tuple[Location, Head]:
     """Resolve a bucket URL. Command-line options override the bucket's settings in the hosts file."""
     typed = read_location(url, options.endpoint, options.region, options.profile)
     if line is None:
@@ -196,7 +191,7 @@ def _with_nodes(order: Order, facts: Head) -> Order:
 # --- running the job ---
 
 
-def _alone(order: Order, node: str, location: Location, line: Line | None, options: Options) -> Outcome:
+def _run_locally(order: Order, node: str, location: Location, line: Line | None, options: Options) -> Outcome:
     state = State()
     with ExitStack() as stack:
         progress = stack.enter_context(closing(Progress(quiet=options.as_json or order.dry)))
@@ -210,7 +205,7 @@ def _alone(order: Order, node: str, location: Location, line: Line | None, optio
         stack.callback(threads.shutdown, wait=False)
         work = threads.submit(local.run, way, node, state)
         with suppress(KeyboardInterrupt):
-            while not wait([work], LOOK_SECONDS).done:
+            while not wait([work], POLL_SECONDS).done:
                 progress.show({node: state}, (node,))
         if not work.done():
             return {node: state}, [Failure(EVERYTHING, STOPPED, node)]
@@ -222,26 +217,26 @@ def _alone(order: Order, node: str, location: Location, line: Line | None, optio
     return {node: state}, state.failures
 
 
-def _together(order: Order, line: Line, options: Options) -> Outcome | None:
+def _run_on_nodes(order: Order, line: Line, options: Options) -> Outcome | None:
     """Run the job on the nodes. A job that was already running listed the source earlier, so a second job follows
     it.
     """
-    place, standing, is_new = _placed(order, line)
+    place, standing, is_new = _submit(order, line)
     if options.background:
         note("the nodes have started; run the same command without --background to see their progress")
         return None
-    earlier, failures = _watched(place, standing, line, options)
+    earlier, failures = _watch(place, standing, line, options)
     if is_new or order.dry or any(failure.name == EVERYTHING for failure in failures):
         return earlier, failures
-    place, standing, _ = _placed(order, line)
-    states, failures = _watched(place, standing, line, options)
+    place, standing, _ = _submit(order, line)
+    states, failures = _watch(place, standing, line, options)
     for node, was in earlier.items():
         state = states.setdefault(node, State())
         state.chunks, state.kept = was.chunks + state.chunks, was.kept + state.kept
     return states, failures
 
 
-def _placed(order: Order, line: Line) -> tuple[str, Standing, bool]:
+def _submit(order: Order, line: Line) -> tuple[str, Standing, bool]:
     placed = line.ask("order", order=order.plain())
     standing = Standing.read(line.ask("look", place=placed["place"]))
     if not placed["new"]:
@@ -249,33 +244,35 @@ def _placed(order: Order, line: Line) -> tuple[str, Standing, bool]:
     return placed["place"], standing, placed["new"]
 
 
-def _watched(place: str, standing: Standing, line: Line, options: Options) -> Outcome:
+def _watch(place: str, standing: Standing, line: Line, options: Options) -> Outcome:
     run = standing.order.run
     began = at_work = time.monotonic()
-    unheard: list[str] = []  # nodes that were stopped before they reported anything
+    silent: list[str] = []  # nodes that were stopped before they reported anything
     with closing(Progress(quiet=options.as_json or options.dry)) as progress:
         try:
             while not standing.order.ended:
-                time.sleep(LOOK_SECONDS)
+                time.sleep(POLL_SECONDS)
                 if (latest := Standing.read(line.ask("look", place=place))).order.run != run:
                     break
                 standing, now = latest, time.monotonic()
                 progress.show(standing.states, standing.alive)
                 if standing.is_at_work() or (standing.silent() and now - began < ANSWER_SECONDS):
                     at_work = now
-                elif now - at_work >= max(RETURN_SECONDS * standing.is_awaited(), TOLD_SECONDS * standing.is_untold()):
+                elif now - at_work >= max(
+                    RETURN_SECONDS * standing.is_awaited(), STATISTICS_SECONDS * standing.is_untold()
+                ):
                     break
         except KeyboardInterrupt:
             note("stopping the nodes; the files already copied are kept")
-            unheard = standing.silent()
+            silent = standing.silent()
     # an interrupt may have left a partial message on the old connection
     with closing(Line(options.directory)) as fresh:
         fresh.ask("end", place=place, run=run)
-    failures = [failure for failure in standing.failures() if failure.node not in unheard]
-    if unheard and Failure(EVERYTHING, STOPPED) not in failures:
+    failures = [failure for failure in standing.failures() if failure.node not in silent]
+    if silent and Failure(EVERYTHING, STOPPED) not in failures:
         failures.append(Failure(EVERYTHING, STOPPED))
     for node, why in standing.absent().items():
-        if node not in unheard and Failure(EVERYTHING, why, node) not in failures:
+        if node not in silent and Failure(EVERYTHING, why, node) not in failures:
             note(f"other nodes took over the share of {node}: {why}")
     return dict(standing.states), failures
 
@@ -286,31 +283,14 @@ def _conclude(order: Order, outcome: Outcome, facts: Head, options: Options, lin
     if order.dry:
         from node.transfer.estimates import estimate
 
-        kept = (
-            "source",
-            "destination",
-            "source_files",
-            "source_bytes",
-            "replaced_files",
-            "failed_messages",
-            "failures",
-        )
-        report = {name: report[name] for name in kept} | estimate(order, states, facts)
-    if options.as_json:
-        print_json(report)
-    elif order.dry:
-        print_estimate(order, report)
-    else:
-        ours = (sum(chunk.end_ms - chunk.start_ms for chunk in state.chunks) / 1000 for state in states.values())
-        print_outcome(order, report, max([seconds, *ours]))  # the nodes may have started before this command
+        report = {name: report[name] for name in DRY_RUN_FIELDS} | estimate(order, states, facts)
+    ours = (sum(chunk.end_ms - chunk.start_ms for chunk in state.chunks) / 1000 for state in states.values())
+    options.print_report(order, report, max([seconds, *ours]))  # the nodes may have started before this command
     written = _write(options.report, report, options, line) if options.report and not order.dry else ""
     if failures:
         again = f"`{_retry_command(written, options)}`" if written else "running it again"
-        raise CommandError(
-            "some files cannot be copied" if order.dry else f"some files were not copied; {again} resumes",
-            EXIT_NOT_ACHIEVED,
-            code=Code.TRANSFER_FAILED,
-        )
+        message = "some files cannot be copied" if order.dry else f"some files were not copied; {again} resumes"
+        raise CommandError(message, code=Code.TRANSFER_FAILED)
 
 
 # --- reports ---
@@ -330,9 +310,9 @@ def _read(origin: str, options: Options) -> bytes:
         except OSError as error:
             raise Refusal(f"{origin} cannot be read: {error.strerror}") from None
     with ExitStack() as stack:
-        if line := _line(options.directory, needed=False):
+        if line := _connect(options.directory, needed=False):
             stack.callback(line.close)
-        location = _located(origin, options, line)[0]
+        location = _locate(origin, options, line)[0]
         found = stack.enter_context(open_bucket(location)).get(_report_key(location))
     if found is None:
         raise Refusal(f"there is no report at {origin}")
@@ -344,7 +324,7 @@ def _write(target: str, report: Report, options: Options, line: Line | None) -> 
     content, path = json.dumps(report, indent=2).encode() + b"\n", Path(target)
     if is_url(target):
         try:
-            location = _located(target, options, line)[0]
+            location = _locate(target, options, line)[0]
             with open_bucket(location, Control(patience_seconds=options.patience)) as bucket:
                 bucket.put(_report_key(location), content, ANYTHING)
             return location.url(_report_key(location))

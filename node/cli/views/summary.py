@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from node.cli.cmd.ls import amount
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
-from node.render.text import Fields, counted, in_bytes, plain
+from node.render.text import Fields, amount, counted, in_bytes, plain
 
 ANSWER_SECONDS = 2.0  # short, because the user may only want the help
 LINES_MAX = 8  # together with the help, this fills a 24-line terminal
@@ -16,7 +15,7 @@ NAMED_MAX = 3  # node names in one line
 CHANGED = "it has changed since"  # its last snapshot: so has every database that is being written, most of the time
 
 
-def verdict(directory: Path) -> list[str]:
+def health_lines(directory: Path) -> list[str]:
     """Return the lines of the summary. A missing or hung agent produces a line too, not an exception."""
     try:
         with Client(directory, ANSWER_SECONDS) as client:
@@ -28,16 +27,16 @@ def verdict(directory: Path) -> list[str]:
         return [plain(error.message)]
     except (OSError, ValueError) as error:
         return [plain(f"the agent at {directory} cannot be queried: {error}")]
-    return [plain(line) for line in judged(facts, peers)]
+    return [plain(line) for line in summarize(facts, peers)]
 
 
-def judged(facts: Fields, peers: Sequence[Fields] = ()) -> list[str]:
+def summarize(facts: Fields, peers: Sequence[Fields] = ()) -> list[str]:
     """Summarize the responses to `status` and `peers`, which may come from an older agent."""
     who = f"{facts['node']} of {facts['cluster']}"
-    troubles = [*_dangers(facts), *_missed(facts, peers), *_faults(facts)]
-    if troubles:
-        more = [f"and {len(troubles) - LINES_MAX} more: see `spore status`"] * (len(troubles) > LINES_MAX)
-        return [f"not all is well on {who}:", *(f"  {line}" for line in [*troubles[:LINES_MAX], *more])]
+    problems = [*_data_at_risk(facts), *_unreachable(facts, peers), *_faults(facts)]
+    if problems:
+        more = [f"and {len(problems) - LINES_MAX} more: see `spore status`"] * (len(problems) > LINES_MAX)
+        return [f"not all is well on {who}:", *(f"  {line}" for line in [*problems[:LINES_MAX], *more])]
     changed = len(facts.get("databases", {}))
     return [
         f"all is well on {who}: {counted(facts['members']['alive'], 'node')} up, nothing here is at risk",
@@ -45,7 +44,7 @@ def judged(facts: Fields, peers: Sequence[Fields] = ()) -> list[str]:
     ]
 
 
-def _dangers(facts: Fields) -> Iterator[str]:
+def _data_at_risk(facts: Fields) -> Iterator[str]:
     """Report data that could be lost or has too few copies."""
     for coming in facts.get("notices", {}).get("coming", ()):
         yield f"this machine is about to be terminated: {coming['why']}"
@@ -64,7 +63,7 @@ def _dangers(facts: Fields) -> Iterator[str]:
             yield f"the backup to {place.get('url') or place['host']} is incomplete; see `spore status`"
 
 
-def _missed(facts: Fields, peers: Sequence[Fields]) -> Iterator[str]:
+def _unreachable(facts: Fields, peers: Sequence[Fields]) -> Iterator[str]:
     """Report unreachable nodes. Ephemeral nodes are expected to vanish, so only the copies lost with them are
     reported.
     """

@@ -1,11 +1,19 @@
-"""Lists the files in the root that spore does not protect, for `spore risk` and `spore safe`."""
+"""Output that several commands share: unprotected files, conflict copies, and what a node would lose."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Any
 
-from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_table
+from node.render.text import (
+    LISTED_MAX,
+    amount,
+    counted,
+    in_bytes,
+    plain,
+    print_table,
+)
 
 
 def print_unprotected(facts: dict[str, Any]) -> None:
@@ -39,3 +47,24 @@ def _why(group: dict[str, Any]) -> str:
     if group["reason"] not in ("open", "waiting"):
         return str(group["why"])
     return f"{group['why']}, since {time.strftime('%m-%d %H:%M:%S', time.localtime(group['since']))}"
+
+
+def print_conflict_copies(siblings: Sequence[dict[str, Any]]) -> None:
+    """Print the conflict copies of an artifact."""
+    for sibling in siblings:
+        size, origin, name = in_bytes(sibling["size"]), plain(sibling["origin"]), plain(sibling["name"])
+        print(f"the version from {origin} is kept as the conflict copy {name}, {size}; `spore rm '{name}'` deletes it")
+
+
+def loss(total: dict[str, int], survival: dict[str, Any]) -> str:
+    """Describe the data with no remote copy, and how much of it a final flush could save after a preemption notice.
+
+    An older agent sends no `survival`, so the result is `total`, the data that is not durable.
+    """
+    if not survival:
+        return amount(total)
+    lost = {"artifacts": survival["lost_artifacts"], "bytes": survival["lost_bytes"]}
+    saved = {"artifacts": survival["savable_artifacts"], "bytes": survival["savable_bytes"]}
+    kinds = f" ({plain(', '.join(survival['lost_kinds']))})" if survival["lost_kinds"] else ""
+    notice = f"a notice of {survival['notice_seconds']:g} s could save" if survival["notice_seconds"] else "no notice:"
+    return f"{amount(lost)}{kinds}; {notice} {amount(saved)}"

@@ -1,0 +1,30 @@
+"""`spore age`: show the age of the newest version under each prefix."""
+
+import time
+from pathlib import Path
+
+import click
+
+from node.cli.options import UserPath, ask, command
+from node.cli.views import write_plot
+from node.render.text import in_time, print_json_rows, print_table
+
+
+@command("spore age 'game/*'", wide=True)
+@click.argument("glob", required=False)
+@click.option("--plot", metavar="FILE", type=UserPath(), help="Write a chart of the ages to this SVG file.")
+def age(glob: str | None, plot: Path | None, directory: Path, as_json: bool) -> None:
+    """Show the age of the newest versions, and who lacks them.
+
+    Prints a row for each kind, and for each directory or origin below it. GLOB (quote it) selects among these prefixes.
+    """
+    rows = ask(directory, "age", glob=glob)
+    if plot is not None:
+        from node.render.charts import ages
+
+        write_plot(plot, ages(rows, f"Age of the newest version, {time.strftime('%Y-%m-%d %H:%M %Z')}"))
+    if as_json:
+        print_json_rows(rows)
+        return
+    cells = [(r["prefix"], in_time(r["age_seconds"]), f"{r['copies']}", r["name"], ", ".join(r["stale"])) for r in rows]
+    print_table(["prefix", "age", "copies", "newest", "missing on"], cells, right=["copies"])

@@ -1,0 +1,22 @@
+"""`spore agent`: run the agent in the foreground."""
+
+from pathlib import Path
+
+from node.cli.options import command, folder_argument
+
+
+@command("spore agent ~/.spore")
+@folder_argument
+def agent(folder: Path | None, directory: Path) -> int:
+    """Run the agent in the foreground.
+
+    SIGTERM or SIGINT stops the agent after a final flush. A second signal, at least a second later, stops it
+    immediately. SIGHUP reloads the hosts file.
+    """
+    place = folder or directory
+    from node.ipc.startup import Starting
+
+    with Starting(place) as starting:
+        from node.daemon import run
+
+        return run(place, starting)

@@ -1,0 +1,17 @@
+"""`spore demo`: run a local cluster of real agents through a failure scenario."""
+
+import click
+
+from node.cli.options import command
+
+
+@command("spore demo --keep")
+@click.option("--keep", is_flag=True, help="Leave the cluster running and keep its directory.")
+def demo(keep: bool) -> int:
+    """Run a local cluster of real agents, and kill some of them.
+
+    Checks the guarantees by inspecting the files on disk. Exits 0 only if all of them hold.
+    """
+    from node.demo.scenario import run
+
+    return run(keep)

@@ -1,0 +1,96 @@
+"""`spore init`: create a cluster."""
+
+import socket
+from pathlib import Path
+
+import click
+
+from node.cli.cmd.completion import offer
+from node.cli.cmd.token import TOKEN_SECONDS
+from node.cli.options import (
+    command,
+    default_folder,
+    folder_argument,
+)
+from node.ipc.client import Client
+from node.workflows import CLUSTER_DEFAULT, HOSTS_FILE, PORT_DEFAULT
+
+
+@command("spore init --node gpu-1 --host gpu-2=10.0.0.2:7946 --start")
+@folder_argument
+@click.option("--node", metavar="NAME", help="This node's name (default: the hostname).")
+@click.option("--cluster", metavar="NAME", help=f"The cluster's name (default: {CLUSTER_DEFAULT}).")
+@click.option("--address", metavar="HOST:PORT", help=f"This node's address (default: detected, port {PORT_DEFAULT}).")
+@click.option(
+    "--host", "others", metavar="NAME=HOST:PORT", multiple=True, help="Another node of the cluster (repeatable)."
+)
+@click.option("--start", is_flag=True, help="Start the agent in the background and print the join commands.")
+def init(
+    folder: Path | None,
+    directory: Path,
+    node: str | None,
+    cluster: str | None,
+    address: str | None,
+    others: tuple[str, ...],
+    start: bool,
+) -> None:
+    """Create a cluster with this machine as its first node.
+
+    Creates the certificate authority, the node's identity and a commented hosts file in the data directory DIR. An
+    existing hosts file in DIR is used unchanged.
+    """
+    from node.workflows.create_cluster import create_cluster
+
+    place, named = folder or directory, node or host_name()
+    identity = create_cluster(place, cluster, named, address, others, start)
+    print(f"{identity.node} created cluster {identity.cluster} in {place}")
+    if start:
+        _print_joins(place, named, start_agent(place, peers_seconds=0))
+    else:
+        print(
+            f"next: add the other hosts to {place / HOSTS_FILE}, run `spore check {place}`, then `spore agent {place}`;"
+        )
+        print(f"      `spore token --dir {place}` creates a join token for another machine")
+    print(f"{'later:' if start else '':5} {_second_issuer(place, named)}, in case this node is lost")
+    if message := offer():
+        print(f"{'':{6 if start else 5}} {message}")
+
+
+def start_agent(place: Path, peers_seconds: float) -> int:
+    from node.workflows.background import LOG, start
+
+    process = start(place, peers_seconds)
+    print(f"its agent is running and logs to {place / LOG}")
+    option = "" if place == default_folder() else f" --dir {place}"
+    print(f"`kill {process}` stops it; `spore service install{option}` starts it at every boot")
+    return process
+
+
+def host_name() -> str:
+    """Return the default node name. Callers validate it later, with a message that states the rule."""
+    return socket.gethostname().partition(".")[0].lower()
+
+
+def _print_joins(place: Path, node: str, process: int) -> None:
+    """Print the `spore join` command for each other node in the hosts file. They share one token."""
+    from node.config import load_fleet
+
+    others = [name for name in load_fleet(place / HOSTS_FILE).hosts if name != node]
+    if not others:
+        print(f"next:  add the other hosts to {place / HOSTS_FILE}, and reload it with `kill -HUP {process}`;")
+        print(f"       `spore token --dir {place}` creates a join token for another machine")
+        return
+    with Client(place) as client:
+        word = client.ask("token", ttl_seconds=TOKEN_SECONDS, uses=len(others))["token"]
+    print("\nnext, within an hour, run the matching command on each other machine:")
+    print(*(f"  spore join {word} --node {name} --start" for name in others), "", sep="\n")
+
+
+def _second_issuer(place: Path, node: str) -> str:
+    """Return a hint on adding a second issuer, naming the node that the hosts file marks as one, if any."""
+    from node.config import load_fleet
+
+    marked = [name for name, host in load_fleet(place / HOSTS_FILE).hosts.items() if host.issuer and name != node]
+    if marked:
+        return f"once {marked[0]} runs, `spore issuer {marked[0]} --dir {place}` makes it an issuer too"
+    return "mark a second host `issuer: true`"

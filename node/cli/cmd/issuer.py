@@ -1,0 +1,25 @@
+"""`spore issuer`: give another node the certificate authority's key."""
+
+from pathlib import Path
+
+import click
+
+from node.cli.options import command
+from node.render.text import plain, print_json
+
+
+@command("spore issuer gpu-2")
+@click.argument("node")
+def issuer(node: str, directory: Path, as_json: bool) -> None:
+    """Make another node a certificate issuer.
+
+    Run this on an issuer. It sends the key of the certificate authority to NODE, which must be running and have
+    `issuer: true` in the hosts file.
+    """
+    from node.workflows.certificates import add_issuer
+
+    add_issuer(directory, node)
+    if as_json:
+        print_json({"node": node, "issuer": True})
+    else:
+        print(f"{plain(node)} can issue certificates now")

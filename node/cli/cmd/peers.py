@@ -1,0 +1,43 @@
+"""`spore peers`: list the other nodes."""
+
+from pathlib import Path
+from typing import Any
+
+from node.cli.options import ask, command
+from node.render.text import in_bytes, plain, print_json_rows, print_table, yes
+
+
+@command("spore peers --wide", wide=True)
+def peers(directory: Path, as_json: bool) -> None:
+    """List the other nodes and their state."""
+    rows = ask(directory, "peers")
+    if as_json:
+        print_json_rows(rows)
+    else:
+        print_peers(rows)
+
+
+def print_peers(rows: list[dict[str, Any]]) -> None:
+    fields = ("node", "state", "role", "provider", "domain", "address", "rtt_ms")
+    headings = [*fields[:-1], "rtt ms", "disk", "accepting", "at risk", "version"]
+    cells = [(*(p[name] for name in fields), _used(p), _accepts(p), _pending(p), p.get("release")) for p in rows]
+    spare = ["provider", "rtt ms", "role", "address", "domain", "version"]
+    print_table(headings, cells, right=["rtt ms", "disk", "at risk"], spare=spare)
+    if names := ", ".join(p["node"] for p in rows if p.get("policy") == "differs" and p["state"] == "alive"):
+        print(f"a different hosts file is in use on {plain(names)}")
+    for peer in rows:
+        if peer.get("unreachable"):
+            print(f"{peer['node']} cannot be reached: {plain(peer['unreachable'])}")
+
+
+def _pending(peer: dict[str, Any]) -> str | None:
+    """Return the amount of data that a peer reports as at risk."""
+    return in_bytes(peer["at_risk_bytes"]) if peer.get("at_risk_bytes") else None
+
+
+def _used(peer: dict[str, Any]) -> str | None:
+    return f"{100 * peer['used_bytes'] / peer['capacity_bytes']:.0f}%" if peer.get("capacity_bytes") else None
+
+
+def _accepts(peer: dict[str, Any]) -> str | None:
+    return yes(peer["accepting"]) if "accepting" in peer and peer["state"] != "down" else None

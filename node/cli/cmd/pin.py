@@ -1,0 +1,27 @@
+"""`spore pin`: keep a copy of an artifact on a node."""
+
+from pathlib import Path
+
+import click
+
+from node.cli.options import ask, command
+from node.render.text import plain, print_json
+
+
+@command("spore pin model/best.pth --node gpu-2")
+@click.argument("name")
+@click.option("--node", default="", help="The node (default: this one).")
+def pin(name: str, node: str, directory: Path, as_json: bool) -> None:
+    """Keep a copy of an artifact on a node.
+
+    A pin overrides the placement strategy and the node's role. A pinned copy is never evicted.
+    """
+    set_pin(name, node, directory, as_json, pinned=True)
+
+
+def set_pin(name: str, node: str, directory: Path, as_json: bool, pinned: bool) -> None:
+    facts = ask(directory, "pin", name=name, node=node, pinned=pinned)
+    if as_json:
+        print_json(facts)
+    else:
+        print(f"{plain(facts['name'])} is {'pinned to' if pinned else 'no longer pinned to'} {facts['node']}")

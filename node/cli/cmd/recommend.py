@@ -1,0 +1,20 @@
+"""`spore recommend`: suggest data moves and configuration changes."""
+
+from pathlib import Path
+
+from node.cli.options import ask, command
+from node.render.text import print_json_rows, print_table, yes
+
+
+@command("spore recommend", wide=True)
+def recommend(directory: Path, as_json: bool) -> None:
+    """Suggest data moves and configuration changes."""
+    rows = ask(directory, "recommend")
+    if as_json:
+        print_json_rows(rows)
+        return
+    if not rows:
+        print("nothing to do: every artifact is placed correctly, and every disk has free space")
+        return
+    cells = [(r["action"], r["name"], r["from"], r["to"], yes(r["by_itself"]), r["why"]) for r in rows]
+    print_table(["action", "artifact", "from", "to", "automatic", "why"], cells, spare=["from", "automatic"])

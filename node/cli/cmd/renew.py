@@ -1,0 +1,22 @@
+"""`spore renew`: renew this node's certificate."""
+
+import time
+from pathlib import Path
+
+from node.cli.options import ask, command
+from node.render.text import plain, print_json
+
+
+@command("spore renew")
+def renew(directory: Path, as_json: bool) -> None:
+    """Renew this node's certificate now.
+
+    Agents renew their certificates automatically after two thirds of their lifetime. Use this command while rotating
+    the certificate authority.
+    """
+    facts = ask(directory, "renew")
+    if as_json:
+        print_json(facts)
+    else:
+        until = time.strftime("%Y-%m-%d", time.gmtime(facts["not_after"]))
+        print(f"{plain(facts['node'])} has a certificate until {until}, signed by CA {facts['certificate'][:16]}…")

@@ -1,0 +1,75 @@
+"""`spore risk`: show the data that has too few copies."""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from node.cli.options import command
+from node.cli.views.artifacts import loss, print_unprotected
+from node.ipc.address import CLUSTER_RISKS_MAX
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.render.text import amount, counted, in_bytes, plain, print_json, print_json_rows, print_table
+
+
+@command("spore risk --cluster", wide=True)
+@click.option("--cluster", is_flag=True, help="Show the lost and under-replicated artifacts of the whole cluster.")
+@click.option("--unprotected", is_flag=True, help="Show only the files in the root that spore does not protect.")
+def risk(cluster: bool, unprotected: bool, directory: Path, as_json: bool) -> None:
+    """Show what would be lost if this node died now, and why."""
+    if cluster and unprotected:
+        raise CommandError("--unprotected covers only this node's root; omit --cluster", EXIT_USAGE)
+    with Client(directory) as client:
+        if unprotected:
+            facts = client.ask("unprotected")
+            print_json(facts) if as_json else print_unprotected(facts)
+            return
+        rows = client.ask("risk", cluster=cluster)
+        if as_json:
+            print_json_rows(rows)
+        elif cluster:
+            _print_cluster_risk(rows)
+        else:
+            _print_risk(rows, client.ask("status").get("survival", {}))
+            with suppress(AgentResponseError):  # an older agent lacks this request
+                print_unprotected(client.ask("unprotected"))
+
+
+def _print_risk(rows: list[dict[str, Any]], survival: dict[str, Any]) -> None:
+    if not rows:
+        print("nothing is at risk: every artifact accepted here is durable on other nodes")
+        return
+    cells = [(r["name"], in_bytes(r["size"]), f"{r['copies']} of {r['needed']}", r["why"]) for r in rows]
+    print_table(["name", "size", "receipts", "why"], cells, right=["size"], spare=["receipts"])
+    accepted = [row for row in rows if row["digest"]]
+    if databases := len(rows) - len(accepted):
+        print(f"{counted(databases, 'database')} would lose the changes since the last snapshot")
+    total = {"artifacts": len(accepted), "bytes": sum(row["size"] for row in accepted)}
+    print(f"if this node died now you would lose {loss(total, survival)}")
+    _print_unkept([row for row in accepted if not row["copies"]])
+
+
+def _print_unkept(rows: list[dict[str, Any]]) -> None:
+    """Warn about artifacts that changing the user's file would destroy. An older agent does not report `kept`."""
+    linked = [row for row in rows if row.get("kept") == "link"]
+    if linked:
+        total = {"artifacts": len(linked), "bytes": sum(row["size"] for row in linked)}
+        print(f"{amount(total)} kept as hard links: modifying such a file before it is replicated loses that version")
+    for row in rows:
+        if row.get("kept") == "file":
+            print(f"{plain(row['name'])}: modifying or deleting the file before it is replicated loses that version")
+
+
+def _print_cluster_risk(rows: list[dict[str, Any]]) -> None:
+    if not rows:
+        print("nothing is at risk: every artifact in the cluster has enough copies")
+        return
+    cells = [(r["name"], in_bytes(r["size"]), r["origin"], f"{r['copies']} of {r['needed']}", r["why"]) for r in rows]
+    print_table(["name", "size", "origin", "copies", "why"], cells, right=["size"], spare=["origin", "size"])
+    lost = [row for row in rows if row["lost"]]
+    total = {"artifacts": len(lost), "bytes": sum(row["size"] for row in lost)}
+    print(f"{amount(total)} with no live copy, {counted(len(rows) - len(lost), 'artifact')} with too few copies")
+    if len(rows) >= CLUSTER_RISKS_MAX:
+        print("the list is truncated: these artifacts are most at risk")

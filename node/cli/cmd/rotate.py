@@ -1,0 +1,44 @@
+"""`spore rotate`: replace the certificate authority."""
+
+import sys
+from pathlib import Path
+
+import click
+
+from node.cli.options import command
+from node.render.text import plain, print_json
+
+
+@command("spore rotate begin")
+@click.argument("step", type=click.Choice(["begin", "switch", "end"]), required=False)
+def rotate(step: str | None, directory: Path, as_json: bool) -> None:
+    """Replace the certificate authority, one step at a time.
+
+    Run this on an issuer. Without a step, it shows the state of the rotation. After each step, run `spore renew` on
+    this node and then on every other node.
+    """
+    from node.pki.rotation import state
+    from node.workflows.certificates import nodes_behind, other_issuers, rotate_authority
+
+    late = nodes_behind(directory)
+    identity = rotate_authority(directory, step)
+    if as_json:
+        print_json(state(identity))
+        return
+    if step and (others := other_issuers(directory, identity.node)):
+        print(
+            f"{plain(', '.join(others))} would keep signing with the old key and split the cluster: remove their "
+            "`issuer: true` from every node's hosts file before any node renews; after `end`, restore it and run "
+            "`spore issuer NODE`",
+            file=sys.stderr,
+        )
+    if late:
+        then = (
+            "nodes that are now rejected must rejoin"
+            if step
+            else "run it there before the next step, or they must rejoin"
+        )
+        print(f"{plain(', '.join(late))} did not run `spore renew` after the last step: {then}", file=sys.stderr)
+    print(f"signing CA: {identity.ca_pin[:16]}…; trusted CAs: {len(identity.authorities)}")
+    if step:
+        print("run `spore renew` here, then on every other node; then run the next step")

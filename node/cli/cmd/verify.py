@@ -1,0 +1,63 @@
+"""`spore verify`: check the stored data, or rebuild the manifest."""
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from node.cli.options import command
+from node.ipc.client import Client
+from node.ipc.errors import CommandError
+from node.render.text import counted, in_bytes, print_json, print_table, short
+from node.workflows.progress import Position, ProgressLine
+from protocol.errors import Code
+
+
+@command("spore verify", wide=True)
+@click.option(
+    "--rebuild", is_flag=True, help="Rebuild the manifest from the WAL, files and peers. Stop the agent first."
+)
+def verify(rebuild: bool, directory: Path, as_json: bool) -> None:
+    """Verify the checksums of all data on this node.
+
+    Damaged files are quarantined and fetched again from a good copy. Exits 1 if any file was damaged.
+    """
+    if rebuild:
+        _rebuild(directory, as_json)
+        return
+    result: dict[str, Any] = {}
+    line = ProgressLine("verify")
+    with Client(directory) as client:
+        for row in client.rows("verify"):
+            if row.get("result"):
+                result = {key: value for key, value in row.items() if key != "result"}
+            else:
+                line.show(Position(row["bytes"], row["bytes_total"]))
+    line.clear()
+    if as_json:
+        print_json(result)
+    else:
+        _print_verified(result)
+    if result["damaged"]:
+        found = counted(len(result["damaged"]), "damaged file")
+        raise CommandError(f"{found} quarantined and being fetched again; see `spore risk`", code=Code.DATA_DAMAGED)
+
+
+def _print_verified(result: dict[str, Any]) -> None:
+    print(f"{counted(result['checked'], 'file')}, {in_bytes(result['bytes'])}, checked")
+    if result["damaged"]:
+        rows = [(found["path"], short(found["digest"]), found["problem"]) for found in result["damaged"]]
+        print_table(["damaged", "digest", "problem"], rows)
+
+
+def _rebuild(directory: Path, as_json: bool) -> None:
+    from node.workflows.offline import rebuild_manifest
+
+    manifest = directory / "manifest.db"
+    aside = rebuild_manifest(manifest)
+    if as_json:
+        print_json({"manifest": str(manifest), "aside": None if aside is None else str(aside)})
+        return
+    if aside is not None:
+        print(f"the old manifest was moved to {aside}")
+    print(f"start the agent: it fills the new manifest from WAL, files and peers (`spore agent {directory}`)")

@@ -1,0 +1,28 @@
+"""`spore versions`: list the stored versions of an artifact."""
+
+from pathlib import Path
+
+import click
+
+from node.cli.options import ask, command
+from node.render.text import in_bytes, moment, print_json_rows, print_table, short
+
+
+@command("spore versions model/best.pth", wide=True)
+@click.argument("name")
+def versions(name: str, directory: Path, as_json: bool) -> None:
+    """List the stored versions of an artifact.
+
+    Lists the newest first, including conflict copies. `spore get NAME --version V` downloads one.
+    """
+    rows = ask(directory, "versions", name=name)
+    if as_json:
+        print_json_rows(rows)
+        return
+    cells = [
+        (short(r["digest"]), moment(r["modified_at"]), in_bytes(r["size"]), r["copies"], r["origin"], r["name"])
+        for r in rows
+    ]
+    print_table(
+        ["version", "modified", "size", "copies", "origin", "name"], cells, right=["size", "copies"], spare=["origin"]
+    )

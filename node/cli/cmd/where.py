@@ -1,0 +1,42 @@
+"""`spore where`: show the nodes that store an artifact."""
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from node.cli.options import ask, command
+from node.cli.views.artifacts import print_conflict_copies
+from node.render.text import ago, in_bytes, plain, print_json, print_table, short
+
+
+@command("spore where model/best.pth", wide=True)
+@click.argument("name")
+@click.option("--transfers", is_flag=True, help="Also show its recent transfers, and why each transport was chosen.")
+def where(name: str, transfers: bool, directory: Path, as_json: bool) -> None:
+    """Show which nodes store an artifact, and whether it is durable."""
+    facts = ask(directory, "where", name=name)
+    if as_json:
+        print_json(facts)
+        return
+    copies = "1 copy" if facts["copies"] == 1 else f"{facts['copies']} copies"
+    safe = "durable" if facts["durable"] else "not durable yet"
+    print(f"{plain(facts['name'])}  {in_bytes(facts['size'])}, {copies}, {safe}")
+    print(f"digest {facts['digest']}")
+    rows = [
+        (h["node"], short(h["store"]), h["domain"], h["state"], ago((h["verified_at"] or 0) / 1000))
+        for h in facts["holders"]
+    ]
+    print_table(["node", "store", "domain", "state", "verified"], rows, spare=["store", "verified"])
+    print_conflict_copies(facts.get("set_apart", ()))
+    if transfers:
+        print()
+        _print_choices(facts["transfers"])
+
+
+def _print_choices(choices: list[dict[str, Any]]) -> None:
+    if not choices:
+        print("this node knows of no recent transfer of this artifact")
+        return
+    rows = [(c["direction"], ", ".join(c["peers"]), c["transport"], c["why"], c["outcome"]) for c in choices]
+    print_table(["transfer", "peers", "transport", "why", "outcome"], rows, spare=["transfer"])

@@ -1,0 +1,68 @@
+"""The results of `spore mirror`, `fetch` and `send`, and the table of `spore mirrors`."""
+
+from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
+from node.render.text import Fields, ago, counted, in_bytes, plain, print_json, print_table
+from node.workflows.errors import row_code
+from node.workflows.mirror_output import place_of, remarks, summed
+from protocol.errors import Code
+
+
+def finish(rows: list[Fields], dry: bool, as_json: bool) -> None:
+    """Print the result. Raises CommandError unless every destination is in sync, or could be in a dry run."""
+    failed = [row for row in rows if row["state"] != "equal"]
+    if dry:
+        rows = [row | {"state": "behind"} if row["changes"] else row for row in rows]
+    if as_json:
+        print_json({"equal": all(row["state"] == "equal" for row in rows), "dry_run": dry, "destinations": rows})
+    for row in () if as_json else rows:
+        if len(rows) > 1 or row["state"] in ("equal", "behind"):
+            _print_result(row, dry)
+    if failed:
+        others = f" (and {counted(len(failed) - 1, 'other place')})" * (len(failed) > 1)
+        exit_code = EXIT_USAGE if all(row["state"] == "refused" for row in rows) else EXIT_NOT_ACHIEVED
+        message = plain(f"{place_of(failed[0])}{others} is not equal: {failed[0]['why']}")
+        raise CommandError(message, exit_code, code=row_code(failed[0], Code.TRANSFER_FAILED))
+
+
+def _print_result(row: Fields, dry: bool) -> None:
+    if row["state"] not in ("equal", "behind"):
+        print(plain(f"{place_of(row)}  {row['state']}: {row['why']}"))
+        return
+    if dry:
+        print(plain(f"{row['source']} → {place_of(row)}"))
+        for each in row["changes"]:
+            print(f"  {each['change']:8} {in_bytes(each['size']) if each['size'] else '':>10}  {plain(each['path'])}")
+    out = f", {len(row['left_out']):,} left out" * bool(row["left_out"])
+    counts = f"{counted(row['files'], 'path')}, {row['ignored']:,} ignored{out}"
+    print(plain(f"{place_of(row)}  {'dry run' if dry else row['state']}: {summed(row['changes'])} ({counts})"))
+    for line in remarks(row):
+        print(line)
+
+
+def print_mirrors(mirrors: list[Fields], targets: list[Fields], as_json: bool) -> None:
+    if as_json:
+        print_json({"mirrors": mirrors, "targets": targets})
+        return
+    headings = ["mirror", "to", "state", "last change", "pending", "bytes", "rate", "why"]
+    rows = [
+        (mirror["name"], place_of(row), row["state"], ago(row["changed_at"]), *_amounts(row), row["why"])
+        for mirror in mirrors
+        for row in mirror["destinations"]
+    ]
+    for row in targets:
+        state = "behind" if row["pending"] else "equal"
+        rows.append(("send_to", row["target"], state, ago(row["sent_at"]), row["pending"], "", "", row["why"]))
+    if rows:
+        print_table(headings, rows, right=headings[3:7], spare=["bytes", "rate", "last change"])
+    elif not mirrors:
+        print("no mirrors; `spore mirror SRC DEST` starts one")
+    for mirror in mirrors:
+        for message in mirror["notes"]:
+            print(plain(f"{mirror['name']}: {message}"))
+        for row in mirror["destinations"]:
+            if lines := list(remarks(row)):
+                print(plain(place_of(row)), *lines, sep="\n")
+
+
+def _amounts(row: Fields) -> tuple[int, str, str]:
+    return row["pending"], in_bytes(row["bytes"]), f"{in_bytes(row['bytes_per_second'])}/s"

@@ -1,0 +1,81 @@
+"""Chooses the kind and the name of each file given to `spore put`."""
+
+from __future__ import annotations
+
+import os
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from node.ipc.errors import EXIT_USAGE, CommandError
+from node.workflows import HOSTS_FILE
+from node.workflows.put.sources import Source
+from protocol.errors import Code
+
+if TYPE_CHECKING:  # with --kind, the configuration is never imported
+    from protocol.fleet import Fleet
+
+FILES_MATCHED_MAX = 100  # files of a directory that are matched to find its kind
+
+
+def name_sources(files: tuple[str, ...], kind: str | None, name: str | None, directory: Path) -> list[Source]:
+    if name is not None and len(files) > 1:
+        raise CommandError("--name names one file; put the files one at a time, or omit --name", EXIT_USAGE)
+    if "-" in files and name is None:
+        raise CommandError("standard input has no name; give one with --name", EXIT_USAGE)
+    fleet = None if kind is not None else _fleet(directory)
+    sources = []
+    for file in files:
+        path = None if file == "-" else Path(file)
+        named = name if name is not None else Path(file).absolute().name
+        sources.append(Source(path, kind or _kind_of(path or Path(named), fleet), named))
+    _reject_duplicate_names(sources)
+    return sources
+
+
+def _fleet(directory: Path) -> Fleet:
+    from node.config import ConfigError, load_fleet
+
+    try:
+        return load_fleet(directory / HOSTS_FILE)
+    except ConfigError as error:
+        first = str(error).splitlines()[0]
+        raise CommandError(
+            f"the kinds cannot be read ({first}); pass --kind", EXIT_USAGE, code=Code.INVALID_CONFIG
+        ) from error
+
+
+def _kind_of(path: Path, fleet: Fleet | None) -> str:
+    """Return the first kind whose globs match the path or a suffix of it: `/mnt/run7/models/best.pth` is a model.
+
+    A directory that matches no glob gets the kind of its files, if they all have the same one.
+    """
+    assert fleet is not None, "without --kind the fleet was loaded"
+    kind = _matching(path, fleet)
+    if kind is None and path.is_dir():
+        files = (Path(at, name) for at, _, names in os.walk(path) for name in sorted(names))
+        found = {_matching(file, fleet) for file in islice(files, FILES_MATCHED_MAX)} - {None}
+        kind = found.pop() if len(found) == 1 else None
+    if kind is not None:
+        return kind
+    kinds = ", ".join(kind.name for kind in fleet.kinds)
+    raise CommandError(
+        f"no kind's globs match {path}; say which with --kind ({kinds})", EXIT_USAGE, code=Code.NO_MATCHING_KIND
+    )
+
+
+def _matching(path: Path, fleet: Fleet) -> str | None:
+    kind = fleet.kind_of_end(str(path.absolute()))
+    return kind.name if kind is not None else None
+
+
+def _reject_duplicate_names(sources: list[Source]) -> None:
+    """Reject two files with the same name, which would silently become two versions of one artifact."""
+    seen: dict[tuple[str, str], Source] = {}
+    for source in sources:
+        other = seen.setdefault((source.kind, source.name), source)
+        if other is not source:
+            raise CommandError(
+                f"{other} and {source} would both be named {source.kind}/{source.name}; put each with its own --name",
+                EXIT_USAGE,
+            )

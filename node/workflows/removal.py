@@ -1,0 +1,57 @@
+"""Selects the artifacts that `spore rm` deletes, and deletes a selection in batches."""
+
+import json
+from collections.abc import Iterator
+
+from node.ipc.address import LINE_BYTES_MAX
+from node.ipc.client import Client
+from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
+from node.render.text import (
+    Fields,
+)
+
+
+def select_matches(client: Client, pattern: str) -> list[Fields]:
+    """Return the artifacts that `pattern` selects as a glob or a prefix."""
+    try:
+        return [row for row in client.rows("matching", pattern=pattern) if row["match"] != "name"]
+    except AgentResponseError:  # an older agent, or an invalid pattern
+        return []
+
+
+def select_expired(client: Client, glob: str, older_seconds: float) -> tuple[list[Fields], list[str]]:
+    """Return the expired artifacts, and the names that are kept as the newest checkpoint of their series."""
+    rows = list(client.rows("matching", pattern=glob, older_seconds=older_seconds))
+    return [row for row in rows if row["match"] == "glob"], [row["name"] for row in rows if row["match"] != "glob"]
+
+
+def select_version(client: Client, name: str, version: str) -> Fields:
+    """Return the one version of `name` whose digest starts with `version`."""
+    rows = [row for row in client.ask("versions", name=name) if row["digest"].startswith(version.lower())]
+    if len({row["digest"] for row in rows}) != 1:
+        raise CommandError(f"{version} does not identify one version; see `spore versions {name}`", EXIT_USAGE)
+    return {**rows[0], "folder": False}
+
+
+def remove_listed(client: Client, selected: list[Fields]) -> Fields:
+    """Delete exactly the listed versions: a name that was written after the listing is kept."""
+    total: Fields = {"removed": 0, "refused": []}
+    for page in _pages(selected):
+        facts = client.ask("rm_listed", artifacts=page)
+        total["removed"] += facts["removed"]
+        total["refused"] += facts["refused"]
+    return total
+
+
+def _pages(selected: list[Fields]) -> Iterator[list[list[object]]]:
+    """Split the list into requests that fit the socket's line limit."""
+    page: list[list[object]] = []
+    size_bytes = 0
+    for row in selected:
+        page.append([row["name"], row["digest"], row["folder"]])
+        size_bytes += len(json.dumps(page[-1]))
+        if size_bytes > LINE_BYTES_MAX // 2:
+            yield page
+            page, size_bytes = [], 0
+    if page:
+        yield page

@@ -1,0 +1,29 @@
+"""Asks the agent whether this machine can be destroyed, with a fallback for older agents."""
+
+from typing import Any
+
+from node.ipc.client import Client
+from node.ipc.errors import AgentResponseError, CommandError
+from protocol.errors import Code
+
+
+def request_verdict(client: Client, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Request the verdict. An older agent that still runs after an upgrade rejects `ignore`, so apply it here."""
+    try:
+        return dict(client.ask("safe", **arguments))
+    except AgentResponseError as refusal:
+        if refusal.code is not Code.UNSUPPORTED_REQUEST:
+            raise
+        if "ending" in arguments or "local" in arguments:
+            raise CommandError(
+                "the running agent is too old for --with; restart it to upgrade it", code=Code.UNSUPPORTED_REQUEST
+            ) from None
+    from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, decide
+
+    ignore = arguments.pop("ignore", ())
+    facts = dict(client.ask("safe", **arguments))
+    groups = [(FileGroup(each["folder"], each["example"], each["files"]), each) for each in facts["unprotected"]]
+    lost = {row["name"]: row["why"] for row in (*facts["lost"], *facts.get("outside", {}).get("missing", ()))}
+    files = FileReport(facts["complete"], lost, [group for group, _ in groups])
+    verdict = decide(Evidence(CopyReport(complete=True), files, store_trouble="", ignore=ignore))
+    return facts | {"safe": verdict.safe, "unprotected": [each for key, each in groups if key in verdict.unprotected]}
