@@ -32,11 +32,14 @@ from node.api.service import Service
 from node.config import HOSTS_FILE_NAME, ConfigError
 from node.config.errors import StartupError
 from node.config.local_host import root_of
+from node.dashboard.launcher import DashboardLauncher
 from node.host.atomic_files import open_lock
 from node.host.priority import go_first
 from node.host.restart import Restarts
 from node.host.sd_notify import Notifier
 from node.host.tuning import tune
+from node.ipc.errors import EXIT_USAGE
+from node.ipc.interface import JsonObject
 from node.ipc.startup import Starting
 from node.network.listener import ListenError
 from node.pki.identity import Identity, IdentityError
@@ -50,7 +53,6 @@ from storage.manifest.file import ManifestRejectedError
 from storage.mounts import is_on_fuse, network_file_system
 
 EXIT_UNSAFE = 1
-EXIT_USAGE = 2
 DISK_SECONDS = 2.0  # between looks whether the manifest has been unreadable for too long
 TOGETHER_SECONDS = 1.0  # signals within this are one: a whole process group is signalled, and a parent in it forwards
 END_SHARE, END_SECONDS_MIN, END_SECONDS_MAX = 0.05, 0.25, 1.0  # before the budget is over the process ends regardless
@@ -214,11 +216,15 @@ class _Process:
             self.announced = Announced(agent, self._stop)
         except ValueError as error:
             raise StartupError(str(error)) from error
-        self.service = Service(agent, self.announced.facts)
+        self.service = Service(agent, self.announced.facts, self._page)
+        self.dashboard = DashboardLauncher(self.service, agent.directory, agent.node, agent.report)
         self.admin = AdminServer(agent.directory / "agent.sock", self.service, halted=lambda: agent.halted)
 
+    async def _page(self, close: bool, user: int) -> JsonObject:
+        return await self.dashboard.ask(close, user)
+
     async def run(self, starting: Starting) -> int:
-        await self.service.entrance.resume()
+        await self.dashboard.resume()
         await self.admin.start()
         starting.end()
         self.agent.inspect_for_peer = partial(group.answer, self.agent)
@@ -249,7 +255,7 @@ class _Process:
             disk.cancel()
             await asyncio.gather(watchdog, disk, return_exceptions=True)
             await self.admin.stop()
-            await self.service.entrance.stop()
+            await self.dashboard.stop()
             self.service.close()
 
     async def _until_the_end(self) -> int:

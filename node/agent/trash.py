@@ -16,9 +16,11 @@ from typing import TYPE_CHECKING
 
 from node.dbsearch.queries import QueryFailedError, request
 from protocol.chunks import CHUNK_BYTES
+from protocol.errors import Reason, reason_of
 from protocol.names import called, is_folder
 from protocol.values import Digest, NodeId
-from storage.blobstore.trash import Reason, Trashed
+from storage.blobstore.trash import Reason as TrashReason
+from storage.blobstore.trash import Trashed
 from storage.manifest.queries import check_glob
 
 if TYPE_CHECKING:
@@ -67,7 +69,7 @@ async def local_page(context: AgentContext, pattern: str, after: str) -> tuple[l
     deleted = () if after else await context.manifest.queries.deleted_not_dropped()
     now_ns = context.now_ms() * 1_000_000
     pending = [
-        Trashed(record, Reason.DELETED, now_ns)
+        Trashed(record, TrashReason.DELETED, now_ns)
         for record in deleted
         if selects(pattern, record.name) and context.manifest.places(record.digest)
     ]
@@ -90,10 +92,11 @@ async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
 # --- all nodes ---
 
 
-async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict[NodeId, str]]:
+async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict[NodeId, Reason]]:
     """The selected versions in the trash of all nodes, and the reason for each node that could not be asked."""
+    check_glob(pattern)
     found: dict[tuple[str, Digest], Found] = {}
-    not_asked: dict[NodeId, str] = {}
+    not_asked: dict[NodeId, Reason] = {}
     connections = asyncio.Semaphore(NODES_AT_ONCE)
 
     async def collect(node: NodeId) -> None:
@@ -103,7 +106,7 @@ async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict
                 async with connections:
                     page, after = await _page(context, node, pattern, after)
             except QueryFailedError as error:
-                not_asked[node] = str(error)
+                not_asked[node] = reason_of(error)
                 return
             for each in page:
                 known = found.setdefault((each.record.name, each.record.digest), Found(each))

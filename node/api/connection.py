@@ -10,20 +10,21 @@ import asyncio
 import json
 import logging
 import select
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, cast
 
 from blake3 import blake3
 
 from node.api.content import Content
 from node.ipc.address import BLOCK_BYTES, INLINE_BYTES_MAX, LINE_BYTES_MAX
-from node.ipc.errors import ApiError, CommandError
+from node.ipc.errors import EXIT_USAGE, ApiError, CommandError
 from node.ipc.folder_names import names_folder, shown
-from node.ipc.interface import AgentApi, JsonObject, PutRequest, WaitRequest
-from node.ipc.requests import BadRequestError, Id, Request, read_request
-from protocol.errors import Code, Reason, code_of, with_codes
+from node.ipc.interface import AgentApi, JsonObject, PutRequest
+from node.ipc.requests import ROUTES, BadRequestError, Id, Request, read_request
+from protocol.errors import Code, Reason, code_of, reason_of, with_codes
+from protocol.names import InvalidNameError
+from storage.manifest.queries import InvalidQueryError
 
 REQUESTS_MAX = 1024  # in flight: with receipts 0.3 s away that still is 3,000 puts a second
 CONTENT_BYTES_MAX = 16 << 20  # of small contents in flight: 1,024 puts of 16 KiB; large ones have four blocks each
@@ -148,10 +149,9 @@ class Connection:
         """The last request of a connection: what the client says after its answer is for a mirror or a transfer."""
         await self._until(lambda: not self._tasks)
         cast(asyncio.Transport, self._writer.transport).pause_reading()
-        with _Answering(self, request.id):
+        with self._answering(request.id):
             sock = self._writer.get_extra_info("socket")
-            take = getattr(self._api, request.command)
-            self._answer(request.id, await take(**request.arguments, user=self._user, sock=sock))
+            self._answer(request.id, await self._api.route(request.command)(**self._arguments(request), sock=sock))
         raise ConnectionResetError
 
     async def _take_put(self, request: Request) -> None:
@@ -206,42 +206,28 @@ class Connection:
         return task
 
     async def _put(self, request_id: Id, put: PutRequest, content: bytes | AsyncIterator[bytes]) -> None:
-        with _Answering(self, request_id):
-            self._answer(request_id, await self._api.put(put, content))
+        with self._answering(request_id):
+            self._answer(request_id, await self._api.route("put")(put, content))
 
     async def _perform(self, request: Request) -> None:
         await asyncio.sleep(0)  # a small put that was sent before waits one turn for others, and is not to be overtaken
-        with _Answering(self, request.id):
-            # `rm` removes all that is called so; the name of a `take` stands below its kind, as that of a put does.
-            if "name" in request.arguments and request.command not in ("rm", "take"):
-                name = self._api.record_name(request.arguments["name"])
-                request = replace(request, arguments={**request.arguments, "name": name})
-            match request.command:
-                case "get":
-                    await self._get(request.id, **request.arguments)
-                case "ls" | "matching" | "trash" | "undelete" as command:
-                    await self._rows(request.id, getattr(self._api, command)(**request.arguments))
-                case "contents":
-                    await self._rows(request.id, self._api.contents(**request.arguments))
-                case "find" | "page" as command:
-                    self._answer(request.id, await getattr(self._api, command)(**request.arguments, user=self._user))
-                case "counts":
-                    await self._rows(request.id, self._api.counts(**request.arguments, user=self._user))
-                case "events":
-                    await self._rows(request.id, self._api.events(**request.arguments))
-                case "sync":
-                    await self._rows(request.id, self._api.sync(**request.arguments))
-                case "lend":
-                    await self._rows(request.id, self._api.lend(**request.arguments))
-                case "verify":
-                    await self._rows(request.id, self._api.verify(**request.arguments))
-                case "wait":
-                    self._answer(request.id, await self._api.wait(WaitRequest(**request.arguments)))
-                case command:
-                    self._answer(request.id, await getattr(self._api, command)(**request.arguments))
+        with self._answering(request.id):
+            command, arguments = request.command, self._arguments(request)
+            # `rm` resolves the name itself, and the name of a `take` does not include the kind.
+            if "name" in arguments and command not in ("rm", "take"):
+                arguments["name"] = self._api.record_name(arguments["name"])
+            if command == "get":
+                await self._get(request.id, **arguments)
+            elif isinstance(result := self._api.route(command)(**arguments), AsyncIterator):
+                await self._rows(request.id, result)
+            else:
+                self._answer(request.id, await result)
 
-    async def _get(self, request_id: Id, check: bool, **asked: Any) -> None:
-        facts, blocks = await self._api.get(**asked, user=self._user)
+    def _arguments(self, request: Request) -> dict[str, Any]:
+        return {**request.arguments, **({"user": self._user} if ROUTES[request.command].takes_user else {})}
+
+    async def _get(self, request_id: Id, check: bool, **arguments: Any) -> None:
+        facts, blocks = await self._api.route("get")(**arguments)
         await self._stream_out(request_id, facts, _checked(facts, blocks) if check else blocks)
 
     async def _rows(self, request_id: Id, rows: AsyncIterator[JsonObject]) -> None:
@@ -285,15 +271,21 @@ class Connection:
     def _refuse(self, request_id: Id, error: CommandError) -> None:
         self._send(error_line(request_id, error))
 
-    def refuse(self, request_id: Id, problem: BaseException) -> bool:
-        """Answer with an error, if this is one; whether it was."""
-        if isinstance(problem, ApiError):
-            self._refuse(request_id, problem)
-        elif isinstance(problem, Exception):
-            _LOGGER.error("admin: a request failed: %r", problem, exc_info=problem)
-            message = f"the agent failed at this ({type(problem).__name__}: {problem}); its log has more"
-            self._refuse(request_id, ApiError(message, code=code_of(problem)))
-        return isinstance(problem, Exception)
+    @contextmanager
+    def _answering(self, request_id: Id) -> Iterator[None]:
+        """Send an exception of the request as its error line. A cancelled request gets no response."""
+        try:
+            yield
+        except ConnectionError:
+            pass  # the client has disconnected, which `serve` notices
+        except ApiError as error:
+            self._refuse(request_id, error)
+        except (InvalidNameError, InvalidQueryError) as error:
+            self._refuse(request_id, ApiError(reason_of(error), EXIT_USAGE))
+        except Exception as error:
+            _LOGGER.error("admin: a request failed: %r", error, exc_info=error)
+            message = f"the agent failed at this ({type(error).__name__}: {error}); its log has more"
+            self._refuse(request_id, ApiError(message, code=code_of(error)))
 
     def _send(self, line: JsonObject, block: bytes = b"") -> None:
         """Queue a line. Those of one turn of the event loop leave together: one system call for many puts."""
@@ -355,21 +347,6 @@ async def close_writer(writer: asyncio.StreamWriter) -> None:
     except asyncio.CancelledError:
         writer.transport.abort()
         raise
-
-
-class _Answering:
-    """Turns what a request raises into its answer; a cancelled request has nobody to answer."""
-
-    def __init__(self, connection: Connection, request_id: Id) -> None:
-        self._connection, self._request_id = connection, request_id
-
-    def __enter__(self) -> None:
-        return None
-
-    def __exit__(self, _kind: object, problem: BaseException | None, _trace: object) -> bool:
-        if isinstance(problem, ConnectionError):
-            return True  # the client left; whoever reads from it notices
-        return problem is not None and self._connection.refuse(self._request_id, problem)
 
 
 async def _checked(facts: JsonObject, blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

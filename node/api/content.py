@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 
 from node.ipc.errors import ApiError
+from protocol.errors import Code
 
 BLOCKS_MAX = 4  # one being written, one hashed, and two to hide the wake-ups between
 
@@ -56,7 +57,7 @@ class Content:
         while not (self._blocks or self._ended or self._cut):
             await self._wait()
         if self._cut:
-            raise ApiError(self._cut)
+            raise ApiError(self._cut, code=Code.CANCELLED)
         if not self._blocks:
             raise StopAsyncIteration
         block = self._blocks.popleft()

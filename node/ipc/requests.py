@@ -33,107 +33,123 @@ class Argument:
     maximum: float = 0
 
 
+@dataclass(frozen=True, slots=True)
+class Route:
+    """One command. The method with the command's name in `node.api.handlers.<handler>` receives the arguments."""
+
+    handler: str
+    arguments: Mapping[str, Argument]
+    owners_only: bool = False  # it destroys data or admits nodes, as do `verify` with `rebuild` and `put` with `origin`
+    takes_user: bool = False  # the method also receives the caller's user id, which is 0 for root and the agent's user
+
+
 _TEXT = Argument(str)
 _WORD = Argument(str, "")
+_GLOB = Argument(str, None)
+_DURATION = Argument(float, ..., SECONDS_MAX)
 _COPIES = Argument(int, 0, COPIES_MAX)
 _SECONDS = Argument(float, 0.0, SECONDS_MAX)
 _FLAG = Argument(bool, False)
-_DATABASES = {
-    "glob": Argument(str, None),
-    "rows": _WORD,
-    "fetch": _FLAG,
-    "timeout_seconds": Argument(float, 60.0, SECONDS_MAX),
-}
+_DATABASES = {"glob": _GLOB, "rows": _WORD, "fetch": _FLAG, "timeout_seconds": Argument(float, 60.0, SECONDS_MAX)}
 
-COMMANDS: Mapping[str, Mapping[str, Argument]] = {
-    "put": {
-        "kind": _TEXT,
-        "name": _TEXT,
-        "size": Argument(int, ..., PUT_BYTES_MAX),
-        "mode": Argument(int, 0o644, 0o777),
-        "wait_copies": _COPIES,
-        "domains": _COPIES,
-        "timeout_seconds": _SECONDS,
-        "origin": _WORD,
-        "hlc": Argument(int, 0, HLC_MAX),
-        "digest": _WORD,
-        "meta": _WORD,
-        "outside": _FLAG,
-        "snapshot": _FLAG,
-        "folder": _FLAG,
-    },
-    "get": {"name": _TEXT, "version": _WORD, "newest": _FLAG, "check": _FLAG},
-    "take": {
-        "path": _TEXT,
-        "inode": Argument(int, 0),
-        "inside": Argument(list, None),
-        "kind": _WORD,
-        "name": _WORD,
-        "timeout_seconds": _SECONDS,
-    },
-    "latest": {"glob": _TEXT},
-    "here": {"name": _TEXT},
-    "ls": {"glob": Argument(str, None)},
-    "browse": {"glob": Argument(str, None), "after": _WORD, "limit": Argument(int, 100, 1_000)},
-    "contents": {"name": _TEXT},
-    "where": {"name": _TEXT},
-    "versions": {"name": _TEXT},
-    "find": {"key": _TEXT, **_DATABASES},
-    "counts": _DATABASES,
-    "rm": {"name": _TEXT, "version": _WORD},
-    "matching": {"pattern": _TEXT, "older_seconds": Argument(float, None, SECONDS_MAX)},
-    "rm_listed": {"artifacts": Argument(list)},
-    "trash": {"pattern": _WORD},
-    "undelete": {"pattern": _TEXT, "version": _WORD, "replace": _FLAG},
-    "status": {"cluster": _FLAG},
-    "peers": {},
-    "risk": {"cluster": _FLAG},
-    "unprotected": {},
-    "missing": {"records": Argument(list), "left_ms": Argument(int, 0, SIZE_MAX)},
-    "events": {"follow": _FLAG},
-    "wait": {"name": _TEXT, "copies": Argument(int, ..., COPIES_MAX), "domains": _COPIES, "timeout_seconds": _SECONDS},
-    "flush": {"deadline_seconds": Argument(float, ..., SECONDS_MAX)},
-    "safe": {
-        "deadline_seconds": Argument(float, ..., SECONDS_MAX),
-        "outside": _FLAG,
-        "ignore": Argument(list, None),
-        "ending": Argument(list, None),
-        "local": _FLAG,
-    },
-    "outside": {"name": _TEXT, "timeout_seconds": _SECONDS},
-    "verify": {"rebuild": _FLAG},
-    "token": {
-        "ttl_seconds": Argument(float, ..., SECONDS_MAX),
-        "uses": Argument(int, 1, 1_000_000),
-        "ephemeral": _FLAG,
-    },
-    "revoke": {"node": _TEXT},
-    "renew": {},
-    "remove": {"node": _TEXT},
-    "drain": {"copies": _COPIES, "deadline_seconds": Argument(float, 3600.0, SECONDS_MAX), "undo": _FLAG},
-    "progress": {"name": _TEXT},
-    "plan": {"name": _TEXT},
-    "age": {"glob": Argument(str, None)},
-    "recommend": {},
-    "expire": {"glob": _TEXT, "older_seconds": Argument(float, ..., SECONDS_MAX)},
-    "broadcast": {"name": _TEXT},
-    "delivery": {"name": _TEXT},
-    "pin": {"name": _TEXT, "node": Argument(str, ""), "pinned": Argument(bool, True)},
-    "sync": {
-        "glob": Argument(str, None),
-        "to": Argument(str, ""),
-        "priority": Argument(str, ""),
-        "timeout_seconds": _SECONDS,
-    },
-    "lend": {"digest": _TEXT, "to": _TEXT, "priority": Argument(str, "normal")},
-    "tunnel": {"node": _TEXT},
-    "transfer": {},
-    "targets": {},
-    "page": {"close": _FLAG},
-    "limit": {"node": Argument(str, ""), "rate": Argument(str, "")},
+ROUTES: Mapping[str, Route] = {
+    "put": Route(
+        "put",
+        {
+            "kind": _TEXT,
+            "name": _TEXT,
+            "size": Argument(int, ..., PUT_BYTES_MAX),
+            "mode": Argument(int, 0o644, 0o777),
+            "wait_copies": _COPIES,
+            "domains": _COPIES,
+            "timeout_seconds": _SECONDS,
+            "origin": _WORD,
+            "hlc": Argument(int, 0, HLC_MAX),
+            "digest": _WORD,
+            "meta": _WORD,
+            "outside": _FLAG,
+            "snapshot": _FLAG,
+            "folder": _FLAG,
+        },
+    ),
+    "get": Route("get", {"name": _TEXT, "version": _WORD, "newest": _FLAG, "check": _FLAG}, takes_user=True),
+    "take": Route(
+        "take",
+        {
+            "path": _TEXT,
+            "inode": Argument(int, 0),
+            "inside": Argument(list, None),
+            "kind": _WORD,
+            "name": _WORD,
+            "timeout_seconds": _SECONDS,
+        },
+    ),
+    "latest": Route("listing", {"glob": _TEXT}),
+    "here": Route("conflict", {"name": _TEXT}),
+    "ls": Route("listing", {"glob": _GLOB}),
+    "browse": Route("listing", {"glob": _GLOB, "after": _WORD, "limit": Argument(int, 100, 1_000)}),
+    "contents": Route("get", {"name": _TEXT}),
+    "where": Route("listing", {"name": _TEXT}),
+    "versions": Route("listing", {"name": _TEXT}),
+    "find": Route("find", {"key": _TEXT, **_DATABASES}, takes_user=True),
+    "counts": Route("find", _DATABASES, takes_user=True),
+    "rm": Route("removal", {"name": _TEXT, "version": _WORD}, owners_only=True),
+    "matching": Route("removal", {"pattern": _TEXT, "older_seconds": Argument(float, None, SECONDS_MAX)}),
+    "rm_listed": Route("removal", {"artifacts": Argument(list)}, owners_only=True),
+    "trash": Route("trash", {"pattern": _WORD}),
+    "undelete": Route("trash", {"pattern": _TEXT, "version": _WORD, "replace": _FLAG}, owners_only=True),
+    "status": Route("status", {"cluster": _FLAG}),
+    "peers": Route("status", {}),
+    "risk": Route("risk", {"cluster": _FLAG}),
+    "unprotected": Route("unprotected", {}),
+    "missing": Route("put", {"records": Argument(list), "left_ms": Argument(int, 0, SIZE_MAX)}),
+    "events": Route("status", {"follow": _FLAG}),
+    "wait": Route(
+        "safety",
+        {"name": _TEXT, "copies": Argument(int, ..., COPIES_MAX), "domains": _COPIES, "timeout_seconds": _SECONDS},
+    ),
+    "flush": Route("safety", {"deadline_seconds": _DURATION}),
+    "safe": Route(
+        "safety",
+        {
+            "deadline_seconds": _DURATION,
+            "outside": _FLAG,
+            "ignore": Argument(list, None),
+            "ending": Argument(list, None),
+            "local": _FLAG,
+        },
+    ),
+    "outside": Route("safety", {"name": _TEXT, "timeout_seconds": _SECONDS}),
+    "verify": Route("status", {"rebuild": _FLAG}),
+    "token": Route(
+        "node", {"ttl_seconds": _DURATION, "uses": Argument(int, 1, 1_000_000), "ephemeral": _FLAG}, owners_only=True
+    ),
+    "revoke": Route("node", {"node": _TEXT}, owners_only=True),
+    "renew": Route("node", {}),
+    "remove": Route("node", {"node": _TEXT}, owners_only=True),
+    "drain": Route(
+        "safety",
+        {"copies": _COPIES, "deadline_seconds": Argument(float, 3600.0, SECONDS_MAX), "undo": _FLAG},
+        owners_only=True,
+    ),
+    "progress": Route("progress", {"name": _TEXT}),
+    "plan": Route("policy", {"name": _TEXT}),
+    "age": Route("policy", {"glob": _GLOB}),
+    "recommend": Route("policy", {}),
+    "expire": Route("removal", {"glob": _TEXT, "older_seconds": _DURATION}, owners_only=True),
+    "broadcast": Route("broadcast", {"name": _TEXT}),
+    "delivery": Route("broadcast", {"name": _TEXT}),
+    "pin": Route("policy", {"name": _TEXT, "node": _WORD, "pinned": Argument(bool, True)}),
+    "sync": Route("sync", {"glob": _GLOB, "to": _WORD, "priority": _WORD, "timeout_seconds": _SECONDS}),
+    "lend": Route("transport", {"digest": _TEXT, "to": _TEXT, "priority": Argument(str, "normal")}),
+    "tunnel": Route("transport", {"node": _TEXT}, takes_user=True),
+    "transfer": Route("transport", {}, takes_user=True),
+    "targets": Route("transport", {}),
+    "page": Route("dashboard", {"close": _FLAG}, takes_user=True),
+    "limit": Route("transport", {"node": _WORD, "rate": _WORD}),
 }
-# These, and `verify` with `rebuild`, destroy, or let machines in.
-OWNERS_ONLY = frozenset({"rm", "rm_listed", "expire", "undelete", "revoke", "remove", "drain", "token"})
+COMMANDS = {command: route.arguments for command, route in ROUTES.items()}
+OWNERS_ONLY = frozenset(command for command, route in ROUTES.items() if route.owners_only)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,17 +2,24 @@
 
 import asyncio
 import fnmatch
-from collections.abc import AsyncIterator
-from typing import Any
+from collections.abc import AsyncIterator, Callable
+from typing import Any, NamedTuple
 
 from node.ipc.errors import EXIT_USAGE, ApiError
-from node.ipc.interface import JsonObject, PutRequest, WaitRequest
+from node.ipc.interface import JsonObject, PutRequest
 from protocol.chunks import digest_of
 from protocol.errors import Code
 from storage.archive.layout import read_listing
 
 NODE = "node-a"
 BLOCK_BYTES = 100_000  # of a `get`; not the size of any buffer on the way
+
+
+class WaitRequest(NamedTuple):
+    name: str
+    copies: int
+    domains: int
+    timeout_seconds: float
 
 
 class FakeApi:
@@ -42,6 +49,9 @@ class FakeApi:
             {"done": 1, "total": 2, "bytes": 10, "bytes_total": 20},
             {"result": True, "checked": 2, "bytes": 20, "damaged": []},
         ]
+
+    def route(self, command: str) -> Callable[..., Any]:
+        return getattr(self, command)
 
     def record_name(self, name: str) -> str:
         return name.rstrip("/") if name.rstrip("/") in self.folders else name
@@ -307,14 +317,14 @@ class FakeApi:
         files = sum(group["files"] for group in self.unprotected_groups)
         return {"files": files, "bytes": size, "complete": self.looked_at_all, "groups": self.unprotected_groups}
 
-    async def wait(self, request: WaitRequest) -> JsonObject:
-        self._enter("wait", request)
-        content = self._named(request.name)
-        await self._wait_at_gate(request.name)
-        if self.copies[request.name] < request.copies:
-            raise ApiError(f"{request.name} has {self.copies[request.name]} of {request.copies} copies in time")
+    async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float) -> JsonObject:
+        self._enter("wait", WaitRequest(name, copies, domains, timeout_seconds))
+        content = self._named(name)
+        await self._wait_at_gate(name)
+        if self.copies[name] < copies:
+            raise ApiError(f"{name} has {self.copies[name]} of {copies} copies in time")
         digest = digest_of(content)[0].hex()
-        return {"name": request.name, "digest": digest, "copies": self.copies[request.name], "durable": True}
+        return {"name": name, "digest": digest, "copies": self.copies[name], "durable": True}
 
     async def flush(self, deadline_seconds: float) -> JsonObject:
         self._enter("flush", deadline_seconds)

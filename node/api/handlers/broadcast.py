@@ -2,46 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, replace
 
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.handlers.policy import PolicyHandler
+from node.api.lookup import (
+    ask_core,
+    newest_version,
+)
+from node.api.responses import version_of
 from node.ipc.errors import ApiError
-from node.ipc.interface import JsonObject
-from protocol import effects as f
 from protocol import events as e
 from protocol.clock import stamp_ms
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import Kind
-from protocol.placement.explanation import Plan
 from protocol.replication.broadcast_time import bound
 from protocol.replication.control_records import broadcast_name, version_meta
 from protocol.values import Holding, NodeId, Record
 
-if TYPE_CHECKING:
-    from node.agent.agent import Agent
 
-
-class BroadcastAnswers:
-    """The part of `node.ipc.interface.AgentApi` that speaks of one to many, for one running agent."""
+@dataclass(frozen=True)
+class BroadcastHandler:
+    """Handles `broadcast` and `delivery`."""
 
     agent: Agent
-    asked: Callable[[Callable[[int], e.Event]], Awaitable[f.Answer]]  # see `PolicyAnswers`
-    newest: Callable[[str], Record]
-    plan_of: Callable[[Record, Kind], Plan]
+    policy: PolicyHandler
 
-    async def broadcast(self, name: str) -> JsonObject:
+    async def broadcast(self, name: str) -> r.Delivery:
         """Every eligible node is to hold the newest version of this name, from now on."""
-        record = self.newest(name)
-        await self.asked(lambda number: e.Declare(number, broadcast_name(name), version_meta(record)))
+        record = newest_version(self.agent, name)
+        await ask_core(self.agent, lambda number: e.Declare(number, broadcast_name(name), version_meta(record)))
         return await self.delivery(name)
 
-    async def delivery(self, name: str) -> JsonObject:
+    async def delivery(self, name: str) -> r.Delivery:
         """Where the newest version of a name has arrived, is on its way, or does not go, and why not."""
-        record = self.newest(name)
+        record = newest_version(self.agent, name)
         kind = self.agent.fleet.kind_of(name)
         if kind is None:
-            raise ApiError(f"the hosts file of this node has no kind {record.kind}, so {name} goes nowhere")
-        plan = self.plan_of(record, replace(kind, strategy="broadcast"))
+            raise ApiError(
+                f"the hosts file of this node has no kind {record.kind}, so {name} goes nowhere", code=Code.UNKNOWN_KIND
+            )
+        plan = self.policy.plan_of(record, replace(kind, strategy="broadcast"))
         began_ms = self._began_ms(record, kind)
         held = {holding.node: holding for holding in self.agent.manifest.holdings(record.digest) if holding.present}
         stores = {holding.store: holding for holding in held.values()}
@@ -50,7 +52,7 @@ class BroadcastAnswers:
             for holder in plan.holders
             if holder.node != record.origin
         ]
-        skipped = [
+        skipped: list[r.Receiver] = [
             {"node": other.node, "state": "skipped", "bytes_done": 0, "seconds": None, "why": other.why}
             for other in plan.others
             if other.node not in held and other.node != record.origin
@@ -61,11 +63,9 @@ class BroadcastAnswers:
         uplinks = {node: self.agent.core.ctx.fleet.egress_bytes_per_second(node) for node in dialled}
         least = bound(record.size, uplinks, record.origin, len(rows), self._downlinks(rows))
         done = len(delivered) == len(rows)
-        spent = max((row["seconds"] for row in delivered), default=0.0)
+        spent = max((row["seconds"] or 0.0 for row in delivered), default=0.0)
         return {
-            "name": name,
-            "digest": record.digest.hex(),
-            "size": record.size,
+            **version_of(record),
             "receivers": len(rows),
             "delivered": len(delivered),
             "done": done,
@@ -76,20 +76,20 @@ class BroadcastAnswers:
             "nodes": [*rows, *skipped],
         }
 
-    def _downlinks(self, rows: list[JsonObject]) -> dict[NodeId, int]:
+    def _downlinks(self, rows: list[r.Receiver]) -> dict[NodeId, int]:
         """Of the receivers whose entry states one."""
         stated = {row["node"]: self.agent.fleet.host(row["node"]).downlink for row in rows}
         return {node: rate.bytes_per_second for node, rate in stated.items() if rate and rate.bytes_per_second}
 
-    def _row(self, record: Record, node: NodeId, holding: Holding | None, began_ms: int) -> JsonObject:
+    def _row(self, record: Record, node: NodeId, holding: Holding | None, began_ms: int) -> r.Receiver:
         if holding is not None:
             seconds = max(0.0, round((stamp_ms(holding.seq) - began_ms) / 1000, 3))
-            return {"node": node, "state": "delivered", "bytes_done": record.size, "seconds": seconds, "why": ""}
+            return {"node": node, "state": "delivered", "bytes_done": record.size, "seconds": seconds, "why": NO_REASON}
         swarms = self.agent.core.swarms
         done = swarms.bytes_of(record.digest, node, record.size)
         fetching = node in swarms.audiences.get(record.digest, {})
         state = "fetching" if fetching else "waiting"
-        why = "" if fetching else "it has not begun, or tells others"
+        why = NO_REASON if fetching else Reason(Code.QUEUED, "it has not begun, or tells others")
         return {"node": node, "state": state, "bytes_done": done, "seconds": None, "why": why}
 
     def _began_ms(self, record: Record, kind: Kind) -> int:

@@ -5,43 +5,37 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.lookup import (
+    ask_core,
+    newest_version,
+)
+from node.api.responses import version_of
 from node.ingest.stability import has_log, look
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from protocol import effects as f
 from protocol import events as e
+from protocol.errors import Code
 from protocol.names import PEERS_FOLDER, is_folder_path, is_hidden, name_apart
-from protocol.values import CONFLICT_OF, Place, Record
+from protocol.values import CONFLICT_OF, Meta, Place, Record
 from storage.blobstore.leases import OpenState
 from storage.blobstore.safe_paths import same_file, stamp_of
 from storage.errors import StoreError
-
-if TYPE_CHECKING:
-    from node.agent.agent import Agent
 
 LISTED_MAX = 20  # paths that `status` names; of the others it says how many
 LOOKED_AT_MAX = 1_000  # files below `peers/` of each kind: a look-up and a stat each
 
 
-class ConflictAnswers:
-    """The part of `node.ipc.interface.AgentApi` that speaks of names with several writers, for one running agent."""
+@dataclass(frozen=True)
+class ConflictHandler:
+    """Handles `here`."""
 
     agent: Agent
-    asked: Callable[[Callable[[int], e.Event]], Awaitable[f.Answer]]  # see `PolicyAnswers`
-    newest: Callable[[str], Record]
-
-    async def siblings(self, name: str) -> list[JsonObject]:
-        """The versions of a name that stay under names of their own."""
-        found = await self.agent.manifest.queries.beginning(f"{name}~")
-        return [
-            {"name": record.name, "size": record.size, "origin": record.origin}
-            for record in found
-            if record.conflict_of == name
-        ]
 
     async def sibling_facts(self) -> JsonObject:
         """For `status`: how much is kept so in the cluster, and which paths here are behind."""
@@ -77,9 +71,9 @@ class ConflictAnswers:
         newest, shown = next(iter(known.versions(name)), None), known.place(name.partition("/")[2])
         return newest is not None and newest.digest == place.digest != (shown.digest if shown else b"")
 
-    async def here(self, name: str) -> JsonObject:
+    async def here(self, name: str) -> r.Here:
         """Put the newest version under the path of its name; what its user has there is set aside first."""
-        record = self.newest(name)
+        record = newest_version(self.agent, name)
         path = self.agent.core.policy.wished_path(record)
         if path is None or self.agent.core.ctx.excluded:
             raise ApiError(
@@ -87,16 +81,10 @@ class ConflictAnswers:
             )
         aside = await self._set_aside(record, path)
         if not self.agent.core.ctx.holds(record.digest):
-            await self.asked(lambda number: e.Want(number, record))
+            await ask_core(self.agent, lambda number: e.Want(number, record))
         await self.agent.in_thread(self.agent.blobstore.recognition.links.allow, path, record.digest)
-        await self.asked(lambda number: e.Follow(number, name))
-        return {
-            "name": name,
-            "digest": record.digest.hex(),
-            "size": record.size,
-            "path": str(self.agent.store.root / path),
-            "set_aside": aside,
-        }
+        await ask_core(self.agent, lambda number: e.Follow(number, name))
+        return {**version_of(record), "path": str(self.agent.store.root / path), "set_aside": aside}
 
     async def _set_aside(self, record: Record, path: str) -> str:
         """Accept what lies at a path under a name of its own, unless it has one; that name, "" where nothing lies."""
@@ -106,7 +94,10 @@ class ConflictAnswers:
             return ""
         folder = is_folder_path(path)
         if not folder and await asyncio.to_thread(_is_in_use, self.agent.store.root / path):
-            raise ApiError(f"a program has {path} open, or left a log beside it: end it, or close the database, first")
+            raise ApiError(
+                f"a program has {path} open, or left a log beside it: end it, or close the database, first",
+                code=Code.FILE_IN_USE,
+            )
         apart = name_apart(record.name, self.agent.core.ctx.writer(self.agent.node))
         kept = next(iter(self.agent.manifest.versions(apart)), None)  # or its delete
         known = place if place is not None and not folder and same_file(place, stamp_of(status)) else None
@@ -116,12 +107,14 @@ class ConflictAnswers:
             accept = self.agent.blobstore.accept_folder if folder else self.agent.blobstore.accept_file
             accepted = await self.agent.in_thread(accept, path)
         except StoreError as error:
-            raise ApiError(f"your own file stays where it is, since it cannot be set aside: {error}") from error
+            raise ApiError(
+                f"your own file stays where it is, since it cannot be set aside: {error}", code=error.code
+            ) from error
         same = accepted.digest == record.digest
         put = (accepted.digest, accepted.blake3, accepted.size, accepted.mode, accepted.source, accepted.place)
-        meta: tuple[tuple[str, str | int], ...] = () if same else ((CONFLICT_OF, record.name),)
+        meta: Meta = () if same else ((CONFLICT_OF, record.name),)
         try:
-            await self.asked(lambda number: e.Put(number, record.name if same else apart, *put, meta=meta))
+            await ask_core(self.agent, lambda number: e.Put(number, record.name if same else apart, *put, meta=meta))
         finally:
             if isinstance(accepted.source, f.PrivateCopy):
                 self.agent.blobstore.unpin(accepted.source.place)

@@ -8,17 +8,18 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from heapq import nlargest
 
-from node.api.handlers.folder import FolderAnswers
+from node.agent.agent import Agent
+from node.api import responses as r
 from node.api.permissions import require_readable
+from node.api.reader import open_blob, release_blob
 from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Looked, Question
 from node.dbsearch.queries import is_usable
 from node.dbsearch.search import Database, Search
 from node.ipc.errors import EXIT_USAGE, ApiError
-from node.ipc.interface import JsonObject
 from protocol.clock import modified_ns
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called, is_folder, kind_in
 from protocol.values import Record
-from storage.manifest.queries import InvalidQueryError
 
 PAGE = 500  # databases in memory at a time; their holders are looked up in one turn of the event loop
 LISTED_MAX = 1_000  # of those that have the key, and of those that were not searched; the others are counted
@@ -31,7 +32,7 @@ class _Sums:
     found: list[Database] = field(default_factory=list)
     found_count: int = 0
     searched: int = 0
-    unsearched: list[JsonObject] = field(default_factory=list)
+    unsearched: list[r.NameReason] = field(default_factory=list)
     unsearched_count: int = 0
     skipped_count: int = 0
     skipped_why: str = ""  # of one of them
@@ -49,17 +50,20 @@ class _Sums:
             else:
                 self.searched += 1
 
-    def leave_out(self, databases: list[JsonObject]) -> None:
+    def leave_out(self, databases: list[r.NameReason]) -> None:
         self.unsearched_count += len(databases)
         self.unsearched += databases[: LISTED_MAX - len(self.unsearched)]
 
 
-class FindAnswers(FolderAnswers):
-    """The part of `node.ipc.interface.AgentApi` that looks into databases, for one running agent."""
+@dataclass(frozen=True)
+class FindHandler:
+    """Handles `find` and `counts`."""
+
+    agent: Agent
 
     async def find(
         self, key: str, glob: str | None, rows: str, fetch: bool, timeout_seconds: float, user: int
-    ) -> JsonObject:
+    ) -> r.Find:
         if not is_usable(key):
             raise ApiError(f"an id has 1 to {KEY_CHARACTERS_MAX} characters, all of them text", EXIT_USAGE)
         search, sums = self._search(fetch, timeout_seconds), _Sums()
@@ -85,7 +89,7 @@ class FindAnswers(FolderAnswers):
 
     async def counts(
         self, glob: str | None, rows: str, fetch: bool, timeout_seconds: float, user: int
-    ) -> AsyncIterator[JsonObject]:
+    ) -> AsyncIterator[r.DatabaseRow]:
         search = self._search(fetch, timeout_seconds)
         async for page in self._searched(search, self._questions(rows, None), glob, user):
             for database in page:
@@ -112,15 +116,12 @@ class FindAnswers(FolderAnswers):
     ) -> AsyncIterator[list[Database]]:
         """The databases that are meant, by name, a page at a time, after each was looked into."""
         for pattern in [glob] if glob else [f"{kind}/*" for kind in questions]:
-            try:
-                async for listed in self.agent.manifest.queries.all_artifacts(pattern, PAGE):
-                    page = [Database(e.record, questions[e.record.kind]) for e in listed if e.record.kind in questions]
-                    await search.through([database for database in page if await self._may_read(database, user)])
-                    yield page
-            except InvalidQueryError as refused:
-                raise ApiError(str(refused), EXIT_USAGE) from refused
+            async for listed in self.agent.manifest.queries.all_artifacts(pattern, PAGE):
+                page = [Database(e.record, questions[e.record.kind]) for e in listed if e.record.kind in questions]
+                await search.through([database for database in page if await self._may_read(database, user)])
+                yield page
 
-    async def _without_version(self, questions: dict[str, Question], glob: str | None) -> list[JsonObject]:
+    async def _without_version(self, questions: dict[str, Question], glob: str | None) -> list[r.NameReason]:
         """This node's databases that are meant and have never had a snapshot; of those on others nothing is known."""
         return [
             {"name": name, "why": why}
@@ -132,25 +133,27 @@ class FindAnswers(FolderAnswers):
         """Whoever may not get a database is not told what is in it."""
         try:
             if is_folder(database.record.name):
-                database.why = "it is a folder, and only single databases are looked into"
+                database.why = Reason(
+                    Code.UNSUPPORTED_FILE, "it is a folder, and only single databases are looked into"
+                )
             elif user:
                 await require_readable(self.agent, database.record, user)
         except ApiError:
-            database.why = "it is a private file of another user here"
+            database.why = Reason(Code.PERMISSION_DENIED, "it is a private file of another user here")
         return not database.why
 
     async def _fetch(self, record: Record, question: Question, seconds: float) -> Looked:
         try:
             async with asyncio.timeout(seconds):
-                blob, staged = await self.blob_of(record)
+                blob, staged = await open_blob(self.agent, record)
                 try:
                     return await self.agent.copies.look_into(blob, question, seconds)
                 finally:
-                    self.let_go(record, blob, staged)
+                    release_blob(self.agent, record, blob, staged)
         except TimeoutError:
             return Looked("failed", why=TIME_IS_UP)
         except ApiError as error:
-            return Looked("failed", why=f"it cannot be fetched: {error.message}")
+            return Looked("failed", why=Reason(error.code, f"it cannot be fetched: {error.message}"))
 
 
 def _question(rows: str, key: str | None) -> Question:
@@ -160,7 +163,7 @@ def _question(rows: str, key: str | None) -> Question:
     return Question(table, column, key)
 
 
-def _facts(search: Search, database: Database) -> JsonObject:
+def _facts(search: Search, database: Database) -> r.DatabaseRow:
     record, looked = database.record, database.looked
     return {
         "name": called(record.name),
@@ -171,5 +174,5 @@ def _facts(search: Search, database: Database) -> JsonObject:
         "newest": looked is None or not database.why,
         "rows": looked.rows if looked else None,
         "holders": search.holders(record),
-        "why": database.why or (looked.why if looked else ""),
+        "why": database.why or (looked.why if looked else NO_REASON),
     }

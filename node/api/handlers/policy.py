@@ -3,47 +3,51 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import TYPE_CHECKING
 
+from node.api import responses as r
+from node.api.lookup import (
+    ask_core,
+    newest_version,
+)
 from node.backup.uploaders import price_between
 from node.config import few_issuers
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
-from protocol import effects as f
 from protocol import events as e
 from protocol.clock import age_ms
-from protocol.errors import Code
+from protocol.errors import Code, Reason
 from protocol.fleet import Kind
-from protocol.maintenance.recommendations import Advice, Newest, members_summary, recommend
-from protocol.names import InvalidNameError, check_name, check_node, kind_in
+from protocol.maintenance.recommendations import Advice, Newest, recommend
+from protocol.names import check_name, check_node, kind_in
 from protocol.placement.explanation import NodeView, Plan, plan
 from protocol.placement.ranking import eligible
 from protocol.replication.control_records import pin_name
-from protocol.values import Member, NodeId, Record, State, StoreId, stores_of
-from storage.blobstore.disk_space import DiskState
+from protocol.values import Member, NodeId, Record, StoreId, stores_of
 from storage.manifest.queries import check_glob
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
 RECOMMENDED_REPAIRS = 20  # the most endangered; how many wait stands in the status
-RISK_ROWS_MAX = 10_000  # of what waits for repair; the sums tell the rest
 
 
-class PolicyAnswers:
-    """The part of `node.ipc.interface.AgentApi` that speaks of placement, for one running agent."""
+@dataclass(frozen=True)
+class PolicyHandler:
+    """Handles `plan`, `age`, `recommend` and `pin`, and computes placement for other handlers."""
 
     agent: Agent
 
-    async def plan(self, name: str) -> JsonObject:
-        record = self.newest(name)
+    async def plan(self, name: str) -> r.Plan:
+        record = newest_version(self.agent, name)
         kind = self.agent.fleet.kind_of(name)
         if kind is None:
-            raise ApiError(f"the hosts file of this node has no kind {record.kind}, so no plan for {name}")
+            raise ApiError(
+                f"the hosts file of this node has no kind {record.kind}, so no plan for {name}", code=Code.UNKNOWN_KIND
+            )
         pinned = [node for node in self.nodes() if self.agent.core.declarations.is_pinned(node, record.name)]
         return {**plan_facts(name, kind, self.plan_of(record, kind)), "pinned": pinned}
 
@@ -119,45 +123,9 @@ class PolicyAnswers:
             holds=member.store in held,
         )
 
-    async def disk_facts(self, space: DiskState, brief: bool = False) -> JsonObject:
-        """The disk, with our own share told apart: what we hold for others, what else is ours, what is not."""
-        facts = {
-            "used_percent": round(space.used_percent, 1),
-            "cap_percent": space.cap_percent,
-            "accepting": space.accepting,
-            "capacity_bytes": space.capacity_bytes,
-            "held_bytes": space.held_bytes,
-            "max_bytes": space.max_bytes,
-            "excess_bytes": space.excess_bytes,
-            "trouble": space.trouble,
-        }
-        if brief:
-            return facts
-        _, held_bytes = await self.agent.manifest.queries.held()
-        return facts | {
-            "own_bytes": max(0, held_bytes - space.held_bytes),
-            "other_bytes": max(0, space.used_bytes - max(held_bytes, space.held_bytes)),
-        }
-
-    def store_facts(self) -> JsonObject:
-        """Our root, who shares it, and where the hosts file says something else."""
-        root_peers, store = self.agent.core.root_peers, self.agent.blobstore.store
-        return {
-            "uuid": store.uuid.hex(),
-            "shared": store.shared,
-            "mates": sorted(node for node, root_peer in root_peers.root_peers.items() if root_peer.seen),
-            "contradictions": list(root_peers.contradictions().values()),
-        }
-
-    # --- the cluster as a whole ---
-
-    def cluster_totals(self) -> JsonObject:
-        """All members in sums."""
-        return {**members_summary(self.candidates()), "repair_waiting": self.agent.core.repair.waiting()}
-
-    async def age(self, glob: str | None) -> list[JsonObject]:
+    async def age(self, glob: str | None) -> list[r.AgeRow]:
         """For each kind, and each first folder or origin below it, the newest version: how old, where, where not."""
-        rows: dict[str, JsonObject] = {}
+        rows: dict[str, r.AgeRow] = {}
         for newest in await self._newest():
             row = self._age_facts(newest)
             for prefix in (f"{newest.record.kind}/", f"{newest.prefix}/"):
@@ -175,7 +143,7 @@ class PolicyAnswers:
                 await asyncio.sleep(0)  # a plan among many nodes takes a millisecond
         return found
 
-    def _age_facts(self, newest: Newest) -> JsonObject:
+    def _age_facts(self, newest: Newest) -> r.AgeRow:
         record = newest.record
         age_seconds = max(0, age_ms(record.hlc, self.agent.now_ms())) / 1000
         held = self.agent.manifest.holdings(record.digest)
@@ -200,7 +168,7 @@ class PolicyAnswers:
         advice = recommend(self.candidates(), caps, agent.core.members.own.policy_hash, newest, worst, price)
         advice += agent.external.buckets.advice([each.record for each in newest])
         few = few_issuers(agent.fleet)
-        missing = [Advice("issuer", "", "", "", ". ".join(few))] if few else []
+        missing = [Advice("issuer", "", "", "", Reason(Code.ISSUER_UNAVAILABLE, ". ".join(few)))] if few else []
         return [
             {
                 "action": each.action,
@@ -215,61 +183,28 @@ class PolicyAnswers:
             for each in (*missing, *advice)
         ]
 
-    def waiting_for_repair(self) -> list[JsonObject]:
-        """What was accepted here, was durable, and lost copies since: at risk until its turn comes."""
-        core = self.agent.core
-        rows = []
-        for danger, record in core.repair.worst(RISK_ROWS_MAX):
-            if record.origin == self.agent.node:
-                rows.append(
-                    {
-                        "name": record.name,
-                        "digest": record.digest.hex(),
-                        "size": record.size,
-                        "copies": len(core.backlog.receipts(record)),
-                        "needed": core.ctx.min_copies(record),
-                        "why": f"copies were lost, {danger.copies} are left; it waits for its turn behind fresh data",
-                    }
-                )
-        return rows
-
     async def pin(self, name: str, node: str, pinned: bool) -> JsonObject:
         node = node or self.agent.node
-        try:
-            check_node(node)
-            check_name(name)
-            pin = check_name(pin_name(node, name))
-        except InvalidNameError as refused:
-            raise ApiError(str(refused), EXIT_USAGE) from refused
-        known = node in self.nodes()
-        if not known and pinned:
-            raise ApiError(f"there is no node {node}; `spore peers` shows who there is", EXIT_USAGE)
+        check_node(node)
+        check_name(name)
+        pin = check_name(pin_name(node, name))
+        if pinned and node not in self.nodes():
+            raise ApiError(
+                f"there is no node {node}; `spore peers` shows who there is", EXIT_USAGE, code=Code.UNKNOWN_NODE
+            )
         if pinned and not self.agent.fleet.receives(node, kind_in(name)):
-            raise ApiError(f"{node} is excluded from sync, or from this kind; a pin does not change that", EXIT_USAGE)
+            raise ApiError(
+                f"{node} is excluded from sync, or from this kind; a pin does not change that",
+                EXIT_USAGE,
+                code=Code.EXCLUDED,
+            )
         if pinned:
-            self.newest(name)
-        await self.asked(lambda number: e.Declare(number, pin, (("pinned", int(pinned)),)))
+            newest_version(self.agent, name)
+        await ask_core(self.agent, lambda number: e.Declare(number, pin, (("pinned", int(pinned)),)))
         return {"name": name, "node": node, "pinned": pinned}
 
-    def newest(self, name: str) -> Record:
-        """The newest version of a name. Raises ApiError when there is no live one."""
-        record = next(iter(self.agent.manifest.versions(name)), None)
-        if record is None or record.state is not State.LIVE or self.agent.fleet.kind_of(name) is None:
-            raise ApiError(f"there is no artifact {name}; `spore ls` shows what there is", code=Code.NOT_FOUND)
-        return record
 
-    def deadline_ms(self, seconds: float) -> int:
-        return self.agent.now_ms() + int(seconds * 1000) if seconds > 0 else 0
-
-    async def asked(self, event: Callable[[int], e.Event]) -> f.Answer:
-        """The core's answer to an event, which gets the number of the request. Raises ApiError when it was refused."""
-        answer = await self.agent.ask(event)
-        if answer.error:
-            raise ApiError(answer.error)
-        return answer
-
-
-def plan_facts(name: str, kind: Kind, made: Plan) -> JsonObject:
+def plan_facts(name: str, kind: Kind, made: Plan) -> r.Plan:
     """A plan as `spore plan --json` prints it."""
     return {
         "name": name,

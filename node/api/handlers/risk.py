@@ -3,98 +3,94 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import time
-from collections.abc import Callable
-from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
 
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.responses import version_of
 from node.ipc.address import CLUSTER_RISKS_MAX
-from node.ipc.errors import EXIT_USAGE, ApiError
-from node.ipc.interface import JsonObject, PutRequest
 from protocol.catalog import HOLDERS_MAX
-from protocol.clock import HLC_MAX, age_ms
-from protocol.effects import PrivateCopy
-from protocol.events import Adopt
+from protocol.clock import age_ms
+from protocol.errors import Code, Reason
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS
-from protocol.replication.exposure import is_too_much
-from protocol.values import NO_DIGEST, Place, Record
-from protocol.wire.fields import WireError, as_int, as_meta, as_name, as_node
-from storage.blobstore.ingest import Accepted
-
-if TYPE_CHECKING:
-    from node.agent.agent import Agent
+from protocol.names import folder_name, is_held
+from protocol.replication.pending import PendingReplication
+from protocol.values import Record
 
 ROWS_BETWEEN_TURNS = 100  # records looked at before the loop does something else
 ROWS_SPARE = 2_000  # found before the least endangered are left out
-PRESSURE_SECONDS_MAX = 60.0  # a put that waits for copies waits so long, at most, before it is accepted
-PRESSURE_LOOK_SECONDS = 0.05
+RISK_ROWS_MAX = 10_000  # of what waits for repair; the sums tell the rest
 
 
-class SpotAnswers:
-    """The part of `node.ipc.interface.AgentApi` that speaks of loss, for one running agent."""
+@dataclass(frozen=True)
+class RiskHandler:
+    """Handles `risk`."""
 
     agent: Agent
-    notices: Callable[[], JsonObject]
 
-    def survival(self) -> JsonObject:
-        """What would be lost if this node died now, and what the notice could save of it."""
+    async def risk(self, cluster: bool, limit: int | None = None) -> list[r.RiskRow]:
+        """List the artifacts at risk. `limit` bounds the rows of this node's own artifacts."""
+        if cluster:
+            return self._with_backups(await self.cluster_risk(), cluster)
+        backlog = self.agent.core.backlog
+        rows: list[r.RiskRow] = []
+        for pending in backlog.own_open()[:limit]:
+            pool = backlog.pool_of(pending.record)
+            row = _row(pending.record, len(pending.receipts), pool.copies, backlog.why(pending, pool))
+            rows.append({**row, "kept": self._kept(pending)})
+        others = [*await self._uncopied_databases(), *self._waiting_for_repair()]
+        rows += [{**row, "kept": "file"} for row in others[:limit]]
+        return self._with_backups(rows)
+
+    def _waiting_for_repair(self) -> list[r.RiskRow]:
+        """List this node's artifacts that were durable, have lost copies, and are queued for repair."""
+        core, rows = self.agent.core, []
+        for danger, record in core.repair.worst(RISK_ROWS_MAX):
+            if record.origin == self.agent.node:
+                why = Reason(
+                    Code.QUEUED, f"copies were lost, {danger.copies} are left; repair is queued behind new data"
+                )
+                rows.append(_row(record, len(core.backlog.receipts(record)), core.ctx.min_copies(record), why))
+        return rows
+
+    async def _uncopied_databases(self) -> list[r.RiskRow]:
+        """Live databases whose latest changes nobody has accepted yet, and why."""
+        needed = self.agent.fleet.routing_for(self.agent.node).min_copies
+        databases = self.agent.ingestor.databases
+        why = sorted((await self.agent.store_monitor.unless_hanging(databases.unsaved, databases.troubles())).items())
+        return [{"name": n, "digest": "", "size": 0, "copies": 0, "needed": needed, "why": w} for n, w in why]
+
+    def _kept(self, pending: PendingReplication) -> str:
+        """What protects bytes that are nowhere else: a copy in the log or beside it, a second name, or nothing but that
+        nobody touches their file."""
+        if pending.kept:
+            return "copy"
+        places = self.agent.core.ctx.places(pending.record.digest)
+        return "link" if any(is_held(place.path) for place in places) else "file"
+
+    def _with_backups(self, rows: list[r.RiskRow], cluster: bool = False) -> list[r.RiskRow]:
+        """Rows of `risk`; where a bucket is known to have one, it says so."""
         buckets = self.agent.external.buckets
-        meter = self.agent.core.outbound.survival(lambda record: bool(buckets.having(record)))
-        return {**asdict(meter), "lost_kinds": list(meter.lost_kinds)}
+        for row in rows if buckets.each else ():
+            names = (row["name"], folder_name(row["name"]))
+            versions = [v for name in names for v in self.agent.manifest.versions(name)]
+            meant = next((version for version in versions if version.digest.hex() == row["digest"]), None)
+            row["outside"] = buckets.having(meant) if meant else []
+            urls, why = row["outside"], row["why"]
+            if urls and not cluster:
+                row["why"] = Reason(Code.BACKED_UP, f"it is verified in {', '.join(urls)}; in the fleet, {why}")
+            elif urls and row["lost"]:
+                row["why"] = Reason(why.code, f"{why}; `spore adopt {urls[0]}` brings it back")
+        return rows
 
-    async def ease(self, timeout_seconds: float) -> None:
-        """Back-pressure on an ephemeral host: wait while more is at risk than its notice could carry away.
-
-        Not for ever, and not where nobody can be reached: accepted here is better than not accepted at all.
-        """
-        limit = min(timeout_seconds or PRESSURE_SECONDS_MAX, PRESSURE_SECONDS_MAX)
-        until = time.monotonic() + limit
-        core = self.agent.core
-        while core.members.own.ephemeral and core.members.sessions and time.monotonic() < until:
-            if not is_too_much(core.backlog.own_bytes(), core.ctx.notice_seconds, core.outbound.uplink_rate()):
-                return
-            await asyncio.sleep(PRESSURE_LOOK_SECONDS)
-
-    async def adopt(self, request: PutRequest, accepted: Accepted) -> JsonObject:
-        """Take over an artifact from a disk; its bytes are safe here already."""
-        try:
-            record = _adopted(request, accepted)
-            answer = await self.agent.ask(lambda number: Adopt(number, record, accepted.source))
-        except (WireError, ValueError, TypeError) as error:
-            raise ApiError(f"this is no record to adopt: {error}", EXIT_USAGE) from error
-        finally:
-            if isinstance(accepted.source, PrivateCopy):
-                await self._end_intake(accepted.source.place)
-        if answer.error:
-            raise ApiError(answer.error)
-        facts = {"name": record.name, "digest": record.digest.hex(), "size": record.size, "kind": record.kind}
-        return {**facts, "copies": answer.copies or int(not self.agent.core.ctx.excluded)}
-
-    async def _end_intake(self, place: Place) -> None:
-        """Bytes that nothing here came to need go again."""
-        self.agent.blobstore.unpin(place)
-        if self.agent.core.ctx.place(place.path) is None:
-            await asyncio.to_thread(self.agent.blobstore.unlink, (place,))
-
-    async def missing(self, records: list[Any], left_ms: int) -> list[JsonObject]:
-        try:
-            known = [_described(row) for row in records]
-        except (WireError, ValueError, TypeError) as error:
-            raise ApiError(f"this is no record to adopt: {error}", EXIT_USAGE) from error
-        core = self.agent.core
-        core.ctx.catalog.expect([record.name for record in known], [record.digest for record in known])
-        verdicts = [core.adoption.judge(record, left_ms) for record in known]
-        return [{"standing": str(verdict.standing), "why": verdict.why} for verdict in verdicts]
-
-    async def cluster_risk(self) -> list[JsonObject]:
+    async def cluster_risk(self) -> list[r.RiskRow]:
         """Live versions of the whole cluster that nobody who is there holds, then those with too few copies.
 
         All are looked at, and where there are very many the most endangered are kept: once these are enough, the
         manifest is asked for worse ones only.
         """
-        rows: list[JsonObject] = []
+        rows: list[r.RiskRow] = []
         few, asked = self._most_needed(), HOLDERS_MAX
         there = {*self.agent.core.members.alive, self.agent.node}
         after: int | None = 0
@@ -115,12 +111,12 @@ class SpotAnswers:
         nodes = (*fleet.hosts, self.agent.node)
         return max(fleet.min_copies(kind, node) for kind in fleet.kinds for node in nodes)
 
-    def _endangered_among(self, records: list[Record]) -> list[JsonObject]:
+    def _endangered_among(self, records: list[Record]) -> list[r.RiskRow]:
         digests = [record.digest for record in records]
         self.agent.core.ctx.catalog.expect([record.name for record in records], digests, placed=digests)
         return [row for record in records if (row := self._endangered(record)) is not None]
 
-    def _endangered(self, record: Record) -> JsonObject | None:
+    def _endangered(self, record: Record) -> r.RiskRow | None:
         core = self.agent.core
         if record.kind == RESERVED_KIND or core.retention.beyond(record):
             return None
@@ -135,16 +131,8 @@ class SpotAnswers:
         away = {h.node for h in holdings if not core.members.is_alive(h.node)}
         if not there and not core.members.is_alive(record.origin):
             away.add(record.origin)
-        return {
-            "name": record.name,
-            "digest": record.digest.hex(),
-            "size": record.size,
-            "origin": record.origin,
-            "copies": len(there),
-            "needed": needed,
-            "lost": not there and not at_origin,
-            "why": _why(record, sorted(away), there=bool(there), at_origin=at_origin),
-        }
+        row = _row(record, len(there), needed, _why(record, sorted(away), there=bool(there), at_origin=at_origin))
+        return {**row, "origin": record.origin, "lost": not there and not at_origin}
 
     def _lies_here(self, record: Record) -> bool:
         """Whether this node has the bytes, said or not: what was just accepted stands in its log alone."""
@@ -159,41 +147,21 @@ class SpotAnswers:
         return said.at_risk_count > 0 or age_ms(record.hlc, self.agent.now_ms()) < REPAIR_GRACE_MS
 
 
-def _by_danger(row: JsonObject) -> tuple[bool, int, str]:
+def _row(record: Record, copies: int, needed: int, why: Reason) -> r.RiskRow:
+    return {**version_of(record), "copies": copies, "needed": needed, "why": why}
+
+
+def _by_danger(row: r.RiskRow) -> tuple[bool, int, str]:
     return not row["lost"], row["copies"], row["name"]
 
 
-def _adopted(request: PutRequest, accepted: Accepted) -> Record:
-    """The record as its origin made it. Raises WireError, ValueError or TypeError with a sentence."""
-    if accepted.digest.hex() != request.digest:
-        raise ValueError(f"the bytes of {request.name} are damaged, or changed since {request.origin} accepted them")
-    name, origin = as_name(request.name), as_node(request.origin)
-    meta = as_meta(json.loads(request.meta or "[]"))
-    mode = request.mode & 0o777
-    return Record(name, request.hlc, origin, accepted.digest, accepted.blake3, accepted.size, mode, meta=meta)
-
-
-def _described(row: list[Any]) -> Record:
-    """What is said of an artifact before its bytes come. Raises WireError, ValueError or TypeError with a sentence."""
-    name, hlc, origin, digest, meta = row
-    return Record(
-        as_name(name),
-        as_int(hlc, HLC_MAX, "hlc"),
-        as_node(origin),
-        bytes.fromhex(digest),
-        NO_DIGEST,
-        0,
-        meta=as_meta(meta),
-    )
-
-
-def _why(record: Record, away: list[str], *, there: bool, at_origin: bool) -> str:
+def _why(record: Record, away: list[str], *, there: bool, at_origin: bool) -> Reason:
     """One sentence. What nobody holds may still be at its origin, in a log that survives it."""
     if there:
         had = f"; {', '.join(away)} had it and are away" if away else ""
-        return f"it has fewer copies than it needs and is being repaired{had}"
+        return Reason(Code.UNDER_REPLICATED, f"it has fewer copies than it needs and is being repaired{had}")
     if at_origin:
-        return f"only {record.origin} can have it, where it was accepted and is not durable yet"
+        return Reason(Code.IN_PROGRESS, f"only {record.origin} can have it: it was accepted there and is not durable")
     if away:
-        return f"lost unless {', '.join(away)} returns, or its disk does (`spore adopt`)"
-    return f"lost: {record.origin} is there and has it no more"
+        return Reason(Code.LOST, f"lost unless {', '.join(away)} returns, or its disk does (`spore adopt`)")
+    return Reason(Code.LOST, f"lost: {record.origin} is alive but no longer has it")

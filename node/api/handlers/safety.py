@@ -7,19 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
+from node.agent.agent import Agent
 from node.agent.safety.group import ask_members
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection, within
-from node.api.handlers.backup import OutsideAnswers
-from node.api.handlers.policy import PolicyAnswers
-from node.api.handlers.unprotected import ROWS_MAX, UnprotectedAnswers
+from node.api import responses as r
+from node.api.handlers.backup import back_up_all, back_up_version, require_bucket
+from node.api.handlers.policy import PolicyHandler
+from node.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
+from node.api.lookup import (
+    ask_core,
+    deadline_ms,
+    newest_version,
+)
+from node.api.responses import totals
 from node.ingest.barrier import look
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
-from node.ipc.interface import JsonObject, WaitRequest
 from protocol import events as e
-from protocol.effects import Answer
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import matches_any
 from protocol.names import called
 from protocol.values import Record
@@ -33,54 +42,62 @@ CONFIRM_SECONDS_MIN = 2.0  # for the confirmations of a drain that has used up i
 PATTERNS_MAX = 1_000  # each is matched against every node or group of files
 
 
-class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
-    """The part of `node.ipc.interface.AgentApi` that says what is safe, for one running agent."""
+@dataclass(frozen=True)
+class SafetyHandler:
+    """Handles `wait`, `outside`, `flush`, `drain` and `safe`."""
 
-    async def wait(self, request: WaitRequest) -> JsonObject:
-        record, late = await self._just_written(request.name, request.timeout_seconds)
-        name = record.name
-        asked = max(request.copies, request.domains)
-        if asked > (expected := self.expected_copies(record)) and asked > self.agent.core.ctx.min_copies(record):
+    agent: Agent
+    policy: PolicyHandler
+    unprotected: UnprotectedHandler
+
+    async def wait(self, name: str, copies: int, domains: int, timeout_seconds: float) -> r.Wait:
+        record, late = await self._just_written(name, timeout_seconds)
+        asked = max(copies, domains)
+        if asked > (expected := self.policy.expected_copies(record)) and asked > self.agent.core.ctx.min_copies(record):
             raise ApiError(
                 f"{record.name} is to lie in {expected} stores beside its origin's, so {asked} copies will never come: "
-                f"`spore put --wait {asked}` it again, `spore pin` it to more nodes, or raise min_copies"
+                f"`spore put --wait {asked}` it again, `spore pin` it to more nodes, or raise min_copies",
+                code=Code.UNDER_REPLICATED,
             )
-        deadline_ms = self.deadline_ms(request.timeout_seconds)
-        answer = await self.asked(lambda number: e.Await(number, name, request.copies, request.domains, deadline_ms))
+        until_ms = deadline_ms(self.agent, timeout_seconds)
+        answer = await ask_core(self.agent, lambda number: e.Await(number, record.name, copies, domains, until_ms))
         record = answer.record or record
-        if late:
-            raise ApiError(f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet")
-        return {
-            "name": record.name,
-            "digest": record.digest.hex(),
-            "copies": answer.copies,
-            "durable": answer.durable,
-        }
+        _require_ingested(record, late)
+        return {"name": record.name, "digest": record.digest.hex(), "copies": answer.copies, "durable": answer.durable}
 
-    async def outside(self, name: str, timeout_seconds: float) -> JsonObject:
+    async def outside(self, name: str, timeout_seconds: float) -> r.BackedUp:
         began = time.monotonic()
         record, late = await self._just_written(name, timeout_seconds)
-        if late:
-            raise ApiError(f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet")
+        _require_ingested(record, late)
         own = self.agent.core.acceptance.own_pending(record.name)
         left_seconds = timeout_seconds and max(SURVEY_SECONDS_MIN, began + timeout_seconds - time.monotonic())
-        return await self.verified_outside(own or record, left_seconds)
+        return await back_up_version(self.agent, own or record, left_seconds)
 
-    async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, str]]:
+    async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, Reason]]:
         """The newest version, and why a newer one is not taken in yet. Raises ApiError."""
         late = await self._look_at(name, seconds)
         try:
-            return self.newest(record_name(self.agent.manifest, called(name))), late  # it may be taken in just now
+            return newest_version(
+                self.agent, record_name(self.agent.manifest, called(name))
+            ), late  # it may be taken in just now
         except ApiError:
             if late:
-                raise ApiError("; ".join(f"{what} {why}" for what, why in late.items())) from None
+                raise ApiError(
+                    "; ".join(f"{what} {why}" for what, why in late.items()), code=late_reason(late).code
+                ) from None
             raise
 
-    async def flush(self, deadline_seconds: float) -> JsonObject:
-        late, answer = await self._flush(deadline_seconds)
-        return {"durable": answer.durable and not late, **self._at_risk(late, answer, counted=not answer.durable)}
+    async def flush(self, deadline_seconds: float) -> r.Flush:
+        until_ms = self.agent.now_ms() + int(deadline_seconds * 1000)
+        late = await self._look(deadline_seconds)
+        answer = await self.agent.ask(lambda number: e.Flush(number, until_ms, leave=False))
+        at_risk = totals(()) if answer.durable else self._at_risk()
+        return {"durable": answer.durable and not late, "at_risk": at_risk, "why": answer.error or late_reason(late)}
 
-    async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> JsonObject:
+    def _at_risk(self) -> r.Totals:
+        return totals([pending.record for pending in self.agent.core.backlog.own_open()])
+
+    async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> r.Drain:
         """The disk survives a drain, so files that no kind matches do not prevent it. Nor do refused files prevent a
         short stop, for which `copies` is given."""
         agent, inspection = self.agent, Inspection(self.agent, ignore=[EVERYTHING] if copies else [])
@@ -88,8 +105,8 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         if not undo:
             ingested = time.monotonic() + deadline_seconds * LOOK_SHARE
             await within(agent, until + OVERTIME_SECONDS, lambda: inspection.ingest(ingested, unfinished=False))
-        deadline_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
-        answer = await agent.ask(lambda number: e.Drain(number, copies, deadline_ms, undo))
+        until_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
+        answer = await agent.ask(lambda number: e.Drain(number, copies, until_ms, undo))
         if answer.durable:
             await inspection.ask_fleet(max(until, time.monotonic() + CONFIRM_SECONDS_MIN), drain=True, copies=copies)
             await within(
@@ -99,7 +116,7 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         return {
             "safe": answer.durable and verdict.safe,
             "draining": agent.core.drain.active,
-            "at_risk": self._at_risk({}, answer)["at_risk"],
+            "at_risk": self._at_risk(),
             "why": verdict.why if answer.durable else answer.error,
         }
 
@@ -111,7 +128,7 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         ending: list[Any] | None = None,
         local: bool = False,
         brief: bool = False,
-    ) -> JsonObject:
+    ) -> r.Safe:
         """Whether this machine may end now, together with the nodes that match `ending`. `brief`: see `Audit`.
 
         Released clients derive their answer from `lost`, `unprotected`, `complete` and `outside`, so every reason for a
@@ -120,20 +137,20 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         agent, began = self.agent, time.monotonic()
         until, patterns, group = began + deadline_seconds, _patterns("ignore", ignore), self._group_patterns(ending)
         if outside:
-            self.require_bucket()
+            require_bucket(self.agent)
         inspection = Inspection(agent, patterns, group, brief)
         asked = ask_members(agent, () if local else group, patterns, until)
         _, members = await asyncio.gather(inspection.run(until), asked)
-        there = {"outside": await self._outside_until(until)} if outside else {}
-        required = {row["name"]: row["why"] for row in there["outside"]["missing"]} if outside else {}
+        backups = await self._outside_until(until) if outside else None
+        required = {row["name"]: row["why"] for row in backups["missing"]} if backups else {}
         verdict = inspection.verdict(group=members, required_backups=required)
         left = set(verdict.unprotected)
         groups = [g for g in inspection.files.groups if (g.folder, g.example, g.files) in left]
         ctx = agent.core.ctx
-        return {
+        response: r.Safe = {
             "safe": verdict.safe,
             "lost": [self._lost_row(obstacle, inspection.files.sizes) for obstacle in verdict.obstacles],
-            "unprotected": self.with_groups({}, groups[:ROWS_MAX])["groups"],
+            "unprotected": self.unprotected.rows(groups[:ROWS_MAX]),
             "complete": inspection.files.complete,
             "seconds": round(time.monotonic() - began, 1),
             "why": verdict.why,
@@ -142,52 +159,44 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
             "ephemeral_only": verdict.ephemeral_only,
             "two_nodes": ctx.is_pair(agent.node) and not agent.fleet.states_min_copies(None, agent.node),
             "group": list(members),
-            **({"buckets": True} if agent.external.buckets.each else {}),
-            **there,
         }
+        if agent.external.buckets.each:
+            response["buckets"] = True
+        return {**response, "outside": backups} if backups else response
 
     def _group_patterns(self, ending: list[Any] | None) -> list[str]:
         """A pattern that matches no node is probably a typing error, and would make a yes too weak."""
         patterns, nodes = _patterns("ending", ending), (self.agent.node, *self.agent.core.members.peers)
         for pattern in patterns:
             if not any(matches_any((pattern,), node) for node in nodes):
-                raise ApiError(f"no node matches {pattern!r}; `spore peers` lists the nodes", EXIT_USAGE)
+                raise ApiError(
+                    f"no node matches {pattern!r}; `spore peers` lists the nodes", EXIT_USAGE, code=Code.UNKNOWN_NODE
+                )
         return patterns
 
-    async def _outside_until(self, until: float) -> JsonObject:
+    async def _outside_until(self, until: float) -> r.Backups:
         """Like `all_outside`, but it also returns while the root hangs."""
-        found = await self.agent.store_monitor.unless_hanging(lambda: self.all_outside(until), None)
+        found = await self.agent.store_monitor.unless_hanging(lambda: back_up_all(self.agent, until), None)
         urls = [storage.url for storage in self.agent.external.buckets.each]
-        row = {"name": str(self.agent.store.root), "size": 0, "bucket": "", "why": "the root does not respond"}
-        unchecked = {"artifacts": 0, "missing": [row], "missing_count": 1, "unconfirmed": 0, "replaced": []}
-        return found or {"buckets": urls, **unchecked}
+        why = Reason(Code.STORE_UNAVAILABLE, "the root does not respond")
+        row: r.Obstacle = {"name": str(self.agent.store.root), "size": 0, "bucket": "", "why": why}
+        return found or r.Backups(buckets=urls, artifacts=0, missing=[row], missing_count=1, unconfirmed=0, replaced=[])
 
-    def _lost_row(self, obstacle: Obstacle, sizes: dict[str, int]) -> JsonObject:
+    def _lost_row(self, obstacle: Obstacle, sizes: dict[str, int]) -> r.Obstacle:
         size = obstacle.size or sizes.get(obstacle.name, 0)
-        row = {"name": obstacle.name or str(self.agent.store.root), "size": size, "why": obstacle.why}
-        return row | {"general": True} if obstacle.general else row
+        row: r.Obstacle = {"name": obstacle.name or str(self.agent.store.root), "size": size, "why": obstacle.why}
+        return {**row, "general": True} if obstacle.general else row
 
-    async def _flush(self, seconds: float) -> tuple[dict[str, str], Answer]:
-        """Why something was not taken in, by path or name; and what became of the rest."""
-        deadline_ms = self.agent.now_ms() + int(seconds * 1000)
-        late = await self._look(seconds)
-        return late, await self.agent.ask(lambda number: e.Flush(number, deadline_ms, leave=False))
-
-    def _at_risk(self, late: dict[str, str], answer: Answer, counted: bool = True) -> JsonObject:
-        own = self.agent.core.backlog.own_open() if counted else []
-        return {
-            "at_risk": {"artifacts": len(own), "bytes": sum(pending.record.size for pending in own)},
-            "why": answer.error or "; ".join(f"{what}: {why}" for what, why in late.items()),
-        }
-
-    async def _look(self, seconds: float, path: str = "") -> dict[str, str]:
+    async def _look(self, seconds: float, path: str = "") -> dict[str, Reason]:
         """Why something is not taken in, by path or by the name of a database."""
         late = await look(self.agent.ingestor, self.agent.loop.time() + seconds * LOOK_SHARE, path)
         if not await self.agent.external.buckets.recorded(max(SURVEY_SECONDS_MIN, seconds * RECORD_SHARE)):
-            late[path or str(self.agent.ingestor.root)] = "the disk has not recorded what was written last"
+            late[path or str(self.agent.ingestor.root)] = Reason(
+                Code.IO_ERROR, "the disk has not recorded what was written last"
+            )
         return late
 
-    async def _look_at(self, name: str, seconds: float) -> dict[str, str]:
+    async def _look_at(self, name: str, seconds: float) -> dict[str, Reason]:
         """The newest version may just have been written: its file is looked at, and no other. Returns as `_look`."""
         fleet, watcher = self.agent.fleet, self.agent.ingestor.watcher
         kind, path = fleet.kind_of(name), called(name).partition("/")[2]
@@ -196,6 +205,17 @@ class SafetyAnswers(PolicyAnswers, UnprotectedAnswers, OutsideAnswers):
         if kind is not None and watcher is not None and watcher.watches(path, kind.name):
             return await self._look(seconds or LOOK_SECONDS_MAX, path)
         return {}
+
+
+def late_reason(late: Mapping[str, Reason]) -> Reason:
+    """Join the reasons why files are not ingested yet. The result has the code of the first one."""
+    return Reason(next(iter(late.values()), NO_REASON).code, "; ".join(f"{path}: {why}" for path, why in late.items()))
+
+
+def _require_ingested(record: Record, late: Mapping[str, Reason]) -> None:
+    if late:
+        message = f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet"
+        raise ApiError(message, code=late_reason(late).code)
 
 
 def _patterns(argument: str, given: list[Any] | None) -> list[str]:

@@ -5,32 +5,32 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
+from node.agent.agent import Agent
+from node.api import responses as r
 from node.ipc.errors import EXIT_USAGE, ApiError
-from node.ipc.interface import JsonObject
 from protocol import events as e
-from protocol.errors import Code
+from protocol.errors import NO_REASON, Code, Reason
 from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import WEIGHTS
-from protocol.names import InvalidNameError, check_node
+from protocol.names import check_node
 from protocol.transfers.sync_requests import ITEMS_MAX, Item, SyncRequest
 from protocol.values import Record
-from storage.manifest.queries import InvalidQueryError
-
-if TYPE_CHECKING:
-    from node.agent.agent import Agent
 
 TOLD_SECONDS = 0.5  # between rows of progress
 LEFT_MAX = 1_000  # artifacts named that were not done; the count has all
 
 
-class SyncAnswers:
-    """The part of `node.ipc.interface.AgentApi` that moves what a user wants moved, for one running agent."""
+@dataclass(frozen=True)
+class SyncHandler:
+    """Handles `sync`."""
 
     agent: Agent
 
-    async def sync(self, glob: str | None, to: str, priority: str, timeout_seconds: float) -> AsyncIterator[JsonObject]:
+    async def sync(
+        self, glob: str | None, to: str, priority: str, timeout_seconds: float
+    ) -> AsyncIterator[r.Step | r.SyncResult]:
         """Progress (`done`, `total`, `bytes`, `bytes_total`, `why`), then one result."""
         self._check(to, priority)
         total, total_bytes = await self._count(glob)
@@ -45,12 +45,8 @@ class SyncAnswers:
         yield account.result()
 
     def _check(self, to: str, priority: str) -> None:
-        try:
-            known = not to or check_node(to) in (self.agent.node, *self.agent.core.members.peers)
-        except InvalidNameError as refused:
-            raise ApiError(str(refused), EXIT_USAGE) from refused
-        if not known:
-            raise ApiError(f"no node {to} is known here; `spore peers` lists them", EXIT_USAGE)
+        if to and check_node(to) not in (self.agent.node, *self.agent.core.members.peers):
+            raise ApiError(f"no node {to} is known here; `spore peers` lists them", EXIT_USAGE, code=Code.UNKNOWN_NODE)
         if priority and priority not in WEIGHTS:
             raise ApiError(f"there is no priority {priority!r}; use one of {', '.join(WEIGHTS)}", EXIT_USAGE)
 
@@ -63,14 +59,11 @@ class SyncAnswers:
 
     async def _pages(self, glob: str | None) -> AsyncIterator[list[Record]]:
         """The newest versions of the names that match, as they stand when each page is read."""
-        try:
-            async for page in self.agent.manifest.queries.all_artifacts(glob, ITEMS_MAX):
-                if records := [listed.record for listed in page if listed.record.kind != RESERVED_KIND]:
-                    yield records
-        except InvalidQueryError as refused:
-            raise ApiError(str(refused), EXIT_USAGE) from refused
+        async for page in self.agent.manifest.queries.all_artifacts(glob, ITEMS_MAX):
+            if records := [listed.record for listed in page if listed.record.kind != RESERVED_KIND]:
+                yield records
 
-    async def _page(self, records: list[Record], to: str, account: _Account, until: float) -> AsyncIterator[JsonObject]:
+    async def _page(self, records: list[Record], to: str, account: _Account, until: float) -> AsyncIterator[r.Step]:
         number, future = self.agent.request()
         future.cancel()  # nothing is answered: how far it is stands in the core
         self.agent.post(e.Sync(number, tuple(records), to))
@@ -92,10 +85,10 @@ class _Account:
     def __init__(self, total: int, total_bytes: int) -> None:
         self.total, self.total_bytes = total, total_bytes
         self.done = self.done_bytes = self.there = self.there_bytes = 0
-        self.left: list[JsonObject] = []
+        self.left: list[r.Obstacle] = []
         self.left_count = 0
 
-    def row(self, sync: SyncRequest | None) -> JsonObject:
+    def row(self, sync: SyncRequest | None) -> r.Step:
         """Progress; with what has ended of a page under way."""
         items = list(sync.items.values()) if sync else []
         ended = [item for item in items if item.ended]
@@ -105,7 +98,7 @@ class _Account:
             "total": self.total,
             "bytes": self.done_bytes + self.there_bytes + sum(item.record.size for item in ended),
             "bytes_total": self.total_bytes,
-            "why": f"{waiting.record.name}: {waiting.why}" if waiting else "",
+            "why": Reason(waiting.why.code, f"{waiting.record.name}: {waiting.why}") if waiting else NO_REASON,
         }
 
     def take(self, sync: SyncRequest) -> None:
@@ -120,10 +113,10 @@ class _Account:
             self.done, self.done_bytes = self.done + 1, self.done_bytes + size
         else:
             self.left_count += 1
-            why = item.why if item.ended else f"not done in time: {item.why}"
+            why = item.why if item.ended else Reason(Code.TIMEOUT, f"not done in time: {item.why}")
             self.left += [{"name": item.record.name, "size": size, "why": why}] if len(self.left) < LEFT_MAX else []
 
-    def result(self) -> JsonObject:
+    def result(self) -> r.SyncResult:
         return {
             "result": True,
             "moved": self.done,

@@ -12,9 +12,11 @@ from collections.abc import AsyncIterator, Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
+from node.agent.agent import Agent
 from node.api.permissions import require_readable
+from node.api.reader import Copy, open_copy
 from node.ipc.address import peer_user, user_name
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.mirror.endpoint.channel import Broken, Channel, Head, Refused
@@ -24,14 +26,12 @@ from node.transfer import job_records
 from node.transfer.job_status import ANSWER_SECONDS, Standing
 from node.transfer.jobs import Order, Refusal, State
 from node.transfer.state_records import states_of, tell
+from protocol.errors import Code, code_of
 from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import UNLIMITED, Flow, budgets_of
 from protocol.names import called, is_folder
 from protocol.placement.prices import price, price_from, site_of
 from storage.manifest.queries import InvalidQueryError, Listed
-
-if TYPE_CHECKING:
-    from node.api.handlers.folder import Copy, FolderAnswers
 
 LINES_MAX = 192  # a thread each; a transfer of artifacts has one for each that it reads
 READ_BYTES_MAX = 1 << 20
@@ -42,18 +42,18 @@ _lines = threading.Semaphore(LINES_MAX)
 _ordering = asyncio.Lock()  # a place looks free until its order is committed
 
 
-def serve(answers: FolderAnswers, user: int, sock: socket.socket) -> None:
+def serve(agent: Agent, user: int, sock: socket.socket) -> None:
     """From now on a duplicate of `sock` is a line. Raises ApiError."""
     if not _lines.acquire(blocking=False):
-        raise ApiError(f"this node has {LINES_MAX} connections of transfers already")
-    threading.Thread(target=Desk(answers, user, sock.dup()).serve, name="transfer", daemon=True).start()
+        raise ApiError(f"this node has {LINES_MAX} connections of transfers already", code=Code.AGENT_BUSY)
+    threading.Thread(target=Desk(agent, user, sock.dup()).serve, name="transfer", daemon=True).start()
 
 
 class Desk:
     """Of one line. `user` is 0 for root and the agent's."""
 
-    def __init__(self, answers: FolderAnswers, user: int, sock: socket.socket) -> None:
-        self._answers, self._context, self._user, self._sock = answers, answers.agent, user, sock
+    def __init__(self, agent: Agent, user: int, sock: socket.socket) -> None:
+        self._context, self._user, self._sock = agent, user, sock
         self._pages: AsyncIterator[tuple[Listed, ...]] | None = None
         self._copy: Copy | None = None
         self._flow: Flow | None = None
@@ -80,11 +80,15 @@ class Desk:
                 try:
                     channel.send(*self._answer(asked.pop("do", ""), asked))
                 except (ApiError, InvalidQueryError, Refusal, ValueError, TypeError, KeyError) as error:
-                    channel.send({"error": str(error)})
+                    channel.send({"error": str(error), "code": code_of(error)})
 
     def _answer(self, what: str, asked: Head) -> tuple[Head, bytes]:
         if self._user and what in OWNERS_ONLY:
-            raise ApiError("only the agent's user and root may set nodes to work; use sudo", EXIT_USAGE)
+            raise ApiError(
+                "only the agent's user and root may set nodes to work; use sudo",
+                EXIT_USAGE,
+                code=Code.PERMISSION_DENIED,
+            )
         if what == "allow":
             return self._allow(**asked), b""
         if what == "read":
@@ -150,10 +154,10 @@ class Desk:
         if self._copy is None:
             found = [each for each in self._context.manifest.versions(record) if each.digest.hex() == digest]
             if not found:
-                raise ApiError(f"{called(record)} was replaced or deleted meanwhile")
+                raise ApiError(f"{called(record)} was replaced or deleted meanwhile", code=Code.SUPERSEDED)
             if self._user:
                 await require_readable(self._context, found[0], self._user)
-            self._copy = await self._answers.copy_of(found[0])
+            self._copy = await open_copy(self._context, found[0])
         buffer = bytearray(min(size, READ_BYTES_MAX))
         return bytes(buffer[: await self._copy.read_into(memoryview(buffer), offset)])
 
@@ -176,7 +180,10 @@ class Desk:
                 return {"place": place, "new": False}
         free = [place for number in range(job_records.PLACES) if (place := f"{context.node}/{number}") not in running]
         if not free:
-            raise ApiError(f"{job_records.PLACES} transfers that were ordered here still run; wait for one of them")
+            raise ApiError(
+                f"{job_records.PLACES} transfers that were ordered here still run; wait for one of them",
+                code=Code.LIMIT_EXCEEDED,
+            )
         place = min(free, key=lambda place: each.order.at if (each := standings.get(place)) else 0)
         who = f"{user_name(peer_user(self._sock))}@{context.node}"
         wanted = replace(wanted, run=os.urandom(8).hex(), who=who, at=int(time.time()))
@@ -196,7 +203,7 @@ class Desk:
         if standing is not None and earlier is not None and standing.order.run == earlier.order.run:
             standing = replace(standing, states={**earlier.states, **standing.states})
         if (standing := standing or earlier) is None:
-            raise ApiError("this transfer is no longer known")
+            raise ApiError("this transfer is no longer known", code=Code.NOT_FOUND)
         self._seen = {place: standing}
         states = {node: state.plain() for node, state in standing.states.items()}
         return {"order": standing.order.plain(), "states": states, "alive": sorted(standing.alive)}

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
+from node.agent.agent import Agent
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.transports.rsync_export import SHARES, NothingToExportError
 from node.transports.selection import P2P_HTTP
 from protocol.effects import Report
+from protocol.errors import Code, Reason, reason_of
 from protocol.values import Digest
 
-if TYPE_CHECKING:
-    from node.agent.agent import Agent
 
-
-class TransportAnswers:
-    """The part of `node.ipc.interface.AgentApi` that speaks of transfers and budgets, for one running agent."""
+@dataclass(frozen=True)
+class TransportHandler:
+    """Handles `limit`, `lend`, `tunnel`, `transfer` and `targets`."""
 
     agent: Agent
 
@@ -35,10 +36,23 @@ class TransportAnswers:
         try:
             rows = await asyncio.to_thread(lambda: list(lender.lend(bytes.fromhex(digest), priority)))
         except NothingToExportError as error:
-            raise ApiError(str(error)) from error
+            raise ApiError(reason_of(error)) from error
         self.agent.report(Report("info", "lent", f"{digest[:12]} ({rows[0]['size']} bytes) is lent to {to} over SSH"))
         for row in rows:
             yield row
+
+    async def tunnel(self, node: str, user: int, sock: socket.socket) -> JsonObject:
+        await self.agent.tunnels.open(node, bool(user), sock)
+        return {"node": node}
+
+    async def transfer(self, user: int, sock: socket.socket) -> JsonObject:
+        from node.api.handlers.transfer import serve
+
+        serve(self.agent, user, sock)
+        return {"node": self.agent.node}
+
+    async def targets(self) -> list[JsonObject]:
+        return [facts for _, facts in sorted(self.agent.deliveries.standing.items())]
 
     def transports(self) -> JsonObject:
         """Each transport, and why it cannot be used on this machine ("" when it can)."""
@@ -64,7 +78,7 @@ class TransportAnswers:
                 "transport": P2P_HTTP,
                 "direction": "out",
                 "peers": [peer],
-                "why": "it is offered and taken: pushed over the peer's port",
+                "why": Reason(Code.SELECTED, "the peer accepted the offer, so it is uploaded to the peer's port"),
                 "at": None,
                 "outcome": "under way",
             }

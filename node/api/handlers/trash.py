@@ -5,29 +5,31 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
 from node.agent import trash
+from node.agent.agent import Agent
 from node.agent.trash import Found
+from node.api import responses as r
+from node.api.handlers.put import PutHandler
+from node.api.responses import version_of
 from node.dbsearch.queries import QueryFailedError
 from node.ipc.address import INLINE_BYTES_MAX
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_names
-from node.ipc.interface import JsonObject, PutRequest
+from node.ipc.interface import PutRequest
 from protocol.chunks import Hasher
 from protocol.clock import modified_ns
+from protocol.errors import Code, Reason
 from protocol.names import called, is_folder
 from protocol.replication.removals import standing
 from protocol.replication.undeletion import is_restored, restored_record
 from protocol.values import NodeId, Record
-from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Reason, Trashed
+from storage.blobstore.trash import KEPT_SECONDS, SECOND_NS, Trashed
+from storage.blobstore.trash import Reason as TrashReason
 from storage.errors import StoreError
-from storage.manifest.queries import InvalidQueryError, check_glob
-
-if TYPE_CHECKING:
-    from node.agent.agent import Agent
 
 LARGE_AT_ONCE = 3  # restores that are streamed; each occupies one of the four threads for large puts
 SMALL_AT_ONCE = 64  # restores that go through the WAL and share a commit
@@ -35,42 +37,34 @@ RETRY_SECONDS = 1.5  # a version is in neither the manifest nor the trash for a 
 NODES_NAMED_MAX = 3  # in an error message
 
 
-class TrashAnswers:
-    """The part of `node.ipc.interface.AgentApi` that uses the trash, for one running agent."""
+@dataclass(frozen=True)
+class TrashHandler:
+    """Handles `trash` and `undelete`."""
 
     agent: Agent
-    put: Callable[[PutRequest, bytes | AsyncIterator[bytes]], Awaitable[JsonObject]]  # see `Service`
+    puts: PutHandler
 
-    async def trash(self, pattern: str) -> AsyncIterator[JsonObject]:
-        found, not_asked = await self._search_trash(pattern)
+    async def trash(self, pattern: str) -> AsyncIterator[r.TrashRow | r.TrashResult]:
+        found, not_asked = await trash.search(self.agent, pattern)
         for each in sorted(found, key=lambda each: (called(each.trashed.record.name), each.trashed.record.order)):
             if not is_restored(self.agent.core.ctx, each.trashed.record):
                 yield _row(each)
         yield _result(not_asked)
 
-    async def undelete(self, pattern: str, version: str, replace: bool) -> AsyncIterator[JsonObject]:
+    async def undelete(self, pattern: str, version: str, replace: bool) -> AsyncIterator[r.UndeleteRow | r.TrashResult]:
         if not pattern:
             raise ApiError("undelete needs a name or a pattern; '*' selects every deleted name", EXIT_USAGE)
-        found, not_asked = await self._search_trash(pattern)
+        found, not_asked = await trash.search(self.agent, pattern)
         if not (chosen := self._choose(found, pattern, version.lower(), replace)):
             await asyncio.sleep(RETRY_SECONDS)
-            found, not_asked = await self._search_trash(pattern)
+            found, not_asked = await trash.search(self.agent, pattern)
             chosen = self._choose(found, pattern, version.lower(), replace)
         if not chosen:
-            raise ApiError(_nothing_found(pattern, version, not_asked))
+            raise ApiError(_nothing_found(pattern, version, not_asked), code=Code.NOT_FOUND)
         for batch in _batches(chosen):
             for row in await asyncio.gather(*(self._restore(each, replace) for each in batch)):
                 yield row
         yield _result(not_asked)
-
-    async def _search_trash(self, pattern: str) -> tuple[list[Found], dict[NodeId, str]]:
-        try:
-            check_glob(pattern)
-        except InvalidQueryError as refused:
-            raise ApiError(str(refused), EXIT_USAGE) from refused
-        return await trash.search(self.agent, pattern)
-
-    # --- choosing ---
 
     def _choose(self, found: list[Found], pattern: str, version: str, replace: bool) -> list[Found]:
         """The version to restore for each selected name, the oldest first, which is the order of eviction."""
@@ -97,30 +91,22 @@ class TrashAnswers:
         names = record_names(manifest, name) if version else []
         return [
             Found(
-                Trashed(record, Reason.SUPERSEDED, now_ns),
+                Trashed(record, TrashReason.SUPERSEDED, now_ns),
                 sorted({record.origin, *(holding.node for holding in manifest.holdings(record.digest))}),
             )
             for each in names
             for record in standing(manifest.versions(each))
         ]
 
-    # --- restoring ---
-
-    async def _restore(self, found: Found, replace: bool) -> JsonObject:
+    async def _restore(self, found: Found, replace: bool) -> r.UndeleteRow:
         """Restore one version from the first node whose copy is intact. A failure is reported in `error`."""
         ctx, version = self.agent.core.ctx, found.trashed.record
         live = standing(ctx.versions(version.name))[:1]
         is_newest = any(each.digest == version.digest for each in live)
         record = live[0] if is_newest else restored_record(ctx, version, replace)
         tombstones = [each for each in ctx.versions(version.name)[:1] if not live]
-        row = {
-            "name": version.name,
-            "restored_as": record.name,
-            "digest": version.digest.hex(),
-            "size": version.size,
-            "older": any(not tombstone.deletes(version.digest) for tombstone in tombstones),
-            "error": "",
-        }
+        older = any(not tombstone.deletes(version.digest) for tombstone in tombstones)
+        row: r.UndeleteRow = {**version_of(version), "restored_as": record.name, "older": older, "error": ""}
         if is_newest or (not replace and live and is_restored(ctx, version)):
             return row
         failures = []
@@ -148,7 +134,7 @@ class TrashAnswers:
         with own.protected(record.digest):
             async with aclosing(_verified(record, trash.content(self.agent, node, record.digest))) as blocks:
                 small = record.size <= INLINE_BYTES_MAX
-                await self.put(request, b"".join([block async for block in blocks]) if small else blocks)
+                await self.puts.put(request, b"".join([block async for block in blocks]) if small else blocks)
         await asyncio.to_thread(own.evict_first, [record.digest])
 
 
@@ -174,15 +160,13 @@ async def _verified(record: Record, blocks: AsyncGenerator[bytes]) -> AsyncGener
                 break
             yield block
     if hasher.finish()[0] != record.digest:
-        raise ApiError("the copy in the trash is damaged or incomplete")
+        raise ApiError("the copy in the trash is damaged or incomplete", code=Code.DATA_DAMAGED)
 
 
-def _row(found: Found) -> JsonObject:
+def _row(found: Found) -> r.TrashRow:
     record, reason, at_ns = found.trashed
     return {
-        "name": record.name,
-        "digest": record.digest.hex(),
-        "size": record.size,
+        **version_of(record),
         "origin": record.origin,
         "folder": is_folder(record.name),
         "modified_at": modified_ns(record) / SECOND_NS,
@@ -193,11 +177,11 @@ def _row(found: Found) -> JsonObject:
     }
 
 
-def _result(not_asked: dict[NodeId, str]) -> JsonObject:
+def _result(not_asked: dict[NodeId, Reason]) -> r.TrashResult:
     return {"result": True, "not_asked": [{"node": node, "why": why} for node, why in sorted(not_asked.items())]}
 
 
-def _nothing_found(pattern: str, version: str, not_asked: dict[NodeId, str]) -> str:
+def _nothing_found(pattern: str, version: str, not_asked: dict[NodeId, Reason]) -> str:
     what = f"version {version} of {pattern}" if version else f"deleted artifact that matches {pattern}"
     missed = "".join(f"; {node} was not asked ({not_asked[node]})" for node in sorted(not_asked)[:NODES_NAMED_MAX])
     return f"the trash has no {what}{missed}; `spore undelete` lists the trash"

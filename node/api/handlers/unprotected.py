@@ -5,58 +5,57 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
 
+from node.agent.agent import Agent
+from node.api import responses as r
 from node.ingest.unprotected import WAITING, Group
-from node.ipc.interface import JsonObject
+from protocol.errors import Code, Reason
 from protocol.fleet import RESERVED_KIND
-
-if TYPE_CHECKING:
-    from node.agent.agent import Agent
 
 ROWS_MAX = 1_000  # the largest; the sums are of all
 KIND_CHARACTERS_MAX = 28  # of a kind's name, which has 32 and may need a number
+WAL_FULL = Reason(Code.WAL_FULL, "waits for room in the log")
 
 
-class UnprotectedAnswers:
-    """The part of `node.ipc.interface.AgentApi` that speaks of it, for one running agent."""
+@dataclass(frozen=True)
+class UnprotectedHandler:
+    """Handles `unprotected`."""
 
     agent: Agent
 
-    async def unprotected(self) -> JsonObject:
-        return self.with_groups(*await self._looked(scan=True))
+    async def unprotected(self) -> r.Unprotected:
+        sums, groups = await self._survey(scan=True)
+        return {**sums, "groups": self.rows(groups)}
 
-    def with_groups(self, sums: JsonObject, groups: list[Group]) -> JsonObject:
+    def rows(self, groups: list[Group]) -> list[r.UnprotectedGroup]:
         lines = kind_lines(groups, [kind.name for kind in self.agent.fleet.kinds])
-        return {**sums, "groups": [self._group(*each) for each in zip(groups, lines, strict=True)]}
+        return [self._group(*each) for each in zip(groups, lines, strict=True)]
 
-    async def unprotected_sum(self) -> JsonObject:
+    async def unprotected_sum(self) -> r.Unprotected:
         """For `status`."""
-        return (await self._looked(scan=False))[0]
+        return (await self._survey(scan=False))[0]
 
-    async def _looked(self, *, scan: bool) -> tuple[JsonObject, list[Group]]:
+    async def _survey(self, *, scan: bool) -> tuple[r.Unprotected, list[Group]]:
         watcher = self.agent.ingestor.watcher
         if watcher is None:  # the agent is starting
             return {"files": 0, "bytes": 0, "complete": False}, []
         found = await watcher.unprotected.now(watcher.rescan if scan else None)
-        sums = {"files": found.files, "bytes": found.size_bytes, "complete": found.complete}
+        sums: r.Unprotected = {"files": found.files, "bytes": found.size_bytes, "complete": found.complete}
         return sums, found.groups[:ROWS_MAX]
 
-    def _group(self, group: Group, line: str) -> JsonObject:
+    def _group(self, group: Group, line: str) -> r.UnprotectedGroup:
         return {
             "folder": group.folder,
             "whole": group.whole,
             "files": group.files,
             "bytes": group.size_bytes,
             "reason": group.reason,
-            "why": self._holds_up() if group.why == WAITING else group.why,
+            "why": WAL_FULL if group.why is WAITING and self.agent.committer.waits_seconds() else group.why,
             "since": group.since,
             "example": group.example,
             "add": line,
         }
-
-    def _holds_up(self) -> str:
-        return "waits for room in the log" if self.agent.committer.waits_seconds() else WAITING
 
 
 def kind_lines(groups: Sequence[Group], known: Sequence[str]) -> list[str]:

@@ -10,7 +10,7 @@ import pytest
 
 import node.api.handlers.risk as answers
 import storage.manifest.queries
-from node.api.handlers.risk import SpotAnswers
+from node.api.handlers.risk import RiskHandler
 from protocol.clock import COUNTER_BITS
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.values import COPIES_ASKED, Batch, Digest, Holding, Member, Record
@@ -26,8 +26,7 @@ def risks(folder: Path, alpha: Bench, *rows: Record | Holding | Member, logged: 
         manifest = await Manifest.open(folder / "manifest.db", cluster="test", node="alpha")
         try:
             await manifest.apply([Batch(rows_of(*rows))])
-            asked = SpotAnswers()
-            asked.agent = SimpleNamespace(  # type: ignore[assignment]
+            agent: Any = SimpleNamespace(
                 node="alpha",
                 fleet=alpha.fleet,
                 core=alpha.core,
@@ -35,7 +34,7 @@ def risks(folder: Path, alpha: Bench, *rows: Record | Holding | Member, logged: 
                 pending=SimpleNamespace(protects=lambda held: held in logged),
                 now_ms=lambda: alpha.now_ms,
             )
-            return await asked.cluster_risk()
+            return await RiskHandler(agent).cluster_risk()
         finally:
             await manifest.close()
 
@@ -65,10 +64,10 @@ def test_what_its_origin_has_just_accepted_is_on_its_way_and_later_lost(tmp_path
     alpha = Bench().boot().connect("beta", "gamma")
     made = record("npz/x", 1, origin="beta")
     (row,) = risks(tmp_path, alpha, made)
-    assert (row["copies"], row["lost"], row["why"][:22]) == (0, False, "only beta can have it,")
+    assert (row["copies"], row["lost"], row["why"][:22]) == (0, False, "only beta can have it:")
     alpha.now_ms += REPAIR_GRACE_MS
     (row,) = risks(tmp_path, alpha, made)
-    assert (row["lost"], row["why"]) == (True, "lost: beta is there and has it no more")
+    assert (row["lost"], row["why"]) == (True, "lost: beta is alive but no longer has it")
     alpha.told("beta", replace(member("beta", at_risk_count=1), seq=alpha.now_ms << COUNTER_BITS))
     assert not risks(tmp_path, alpha, made)[0]["lost"]
 

@@ -1,40 +1,39 @@
-"""What the Python client asks, which cannot read the hosts file: what a path is called, whether it lies where it is
-watched, and which artifact is the newest."""
+"""Names a path for the Python client, which cannot read the hosts file. A watched path is ingested in place."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from node.api.handlers.folder import FolderAnswers
-from node.api.handlers.safety import LOOK_SECONDS_MAX
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.handlers.safety import LOOK_SECONDS_MAX, late_reason
+from node.api.responses import version_of
 from node.ingest.barrier import POLL_SECONDS, look
 from node.ingest.patterns import reserved
 from node.ipc.errors import EXIT_USAGE, ApiError
-from node.ipc.interface import JsonObject
-from protocol.clock import modified_ns
 from protocol.fleet import Kind
 from protocol.names import InvalidNameError, folder_name, is_folder, name_of
-from protocol.values import OPEN_MARK, Record, State, stores_of
+from protocol.values import OPEN_MARK, Record, State
 from storage.archive.tree import read_tree
 
 INSIDE_MAX = 100  # files of a folder that are tried against the globs
 COMMIT_LOOKS = 500  # until what was taken in is on the disk; a slower one is sent the bytes, and answers then
 
 
-class ProgramAnswers(FolderAnswers):
-    """The part of `node.ipc.interface.AgentApi` for programs, for one running agent."""
+@dataclass(frozen=True)
+class TakeHandler:
+    """Handles `take`."""
 
-    async def latest(self, glob: str) -> JsonObject:
-        record = self.newest(await self.newest_of(glob))
-        return row_of(record, len(stores_of(self.agent.manifest.holdings(record.digest))))
+    agent: Agent
 
     async def take(
         self, path: str, inode: int, inside: list[Any] | None, kind: str, name: str, timeout_seconds: float
-    ) -> JsonObject:
+    ) -> r.Take:
         """What a put of this path is called. Where it is watched under this very name it is taken in now, in place:
         a checkpoint needs neither the disk twice nor the way through the socket."""
         inside = inside or []
@@ -81,14 +80,14 @@ class ProgramAnswers(FolderAnswers):
         of_files = {found.name: found for each in inside if (found := fleet.kind_of_end(f"{path}/{each}"))}
         return kind or (of_files.popitem()[1] if len(of_files) == 1 else None)
 
-    async def _in_place(self, kind: Kind, below: str, is_dir: bool, seconds: float) -> JsonObject | None:
+    async def _in_place(self, kind: Kind, below: str, is_dir: bool, seconds: float) -> r.Taken | None:
         agent = self.agent
         name = name_of(kind.name, below, agent.node, kind.namespace == "node")
         name = folder_name(name) if is_dir else name
         late = await look(agent.ingestor, agent.loop.time() + seconds, below)
         database = below in agent.ingestor.databases
         if late and database:  # a put would pass by the watcher, which alone sees that one was begun anew
-            raise ApiError("; ".join(f"{what}: {why}" for what, why in late.items()))
+            raise ApiError(late_reason(late))
         record = next(iter(agent.core.ctx.versions(name)), None)
         if late or record is None or record.state is not State.LIVE or OPEN_MARK in record.meta:
             return None
@@ -97,9 +96,9 @@ class ProgramAnswers(FolderAnswers):
         for _ in range(COMMIT_LOOKS):
             if any(known.key == record.key for known in agent.manifest.versions(name)):
                 held = int(not agent.core.ctx.excluded)
-                facts = {"name": name, "digest": record.digest.hex(), "size": record.size, "kind": record.kind}
                 copies, needed = len(agent.core.backlog.receipts(record)) + held, agent.core.ctx.min_copies(record)
-                return {**facts, "copies": copies, "held": held, "needed": needed, "database": database}
+                put: r.Put = {**version_of(record), "kind": record.kind, "copies": copies}
+                return {**put, "held": held, "needed": needed, "database": database}
             await asyncio.sleep(POLL_SECONDS)
         return None
 
@@ -115,19 +114,3 @@ class ProgramAnswers(FolderAnswers):
             status = await asyncio.to_thread(path.stat)
             return (status.st_ino, status.st_size, status.st_mtime_ns) == (place.inode, place.size, place.mtime_ns)
         return False
-
-
-def row_of(record: Record, copies: int) -> JsonObject:
-    """A row of `ls`."""
-    return {
-        "name": record.name,
-        "kind": record.kind,
-        "digest": record.digest.hex(),
-        "size": record.size,
-        "origin": record.origin,
-        "state": record.state.name.lower(),
-        "copies": copies,
-        "set_apart_from": record.conflict_of,
-        "folder": is_folder(record.name),
-        "modified_at": modified_ns(record) / 1e9,
-    }

@@ -1,0 +1,204 @@
+"""Streams an artifact, lists a directory artifact, and extracts one file from a directory artifact."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from glob import escape
+from typing import BinaryIO
+
+from blake3 import blake3
+
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.lookup import (
+    newest_matching,
+    newest_version,
+    version_by_digest,
+)
+from node.api.permissions import require_readable
+from node.api.reader import Copy, open_copy, other_holders
+from node.api.responses import version_of
+from node.bulk.range_reader import SourceFailed
+from node.bulk.remote_ranges import Elsewhere
+from node.ipc.errors import ApiError
+from node.ipc.interface import JsonObject
+from protocol.chunks import CHUNK_BYTES
+from protocol.errors import Code, code_of, reason_of
+from protocol.names import called, folder_name, is_folder
+from protocol.values import Record, State
+from storage.archive.headers import Entry
+from storage.archive.layout import Layout, read_listing
+from storage.blobstore.blobs import Blob
+from storage.errors import StoreError
+
+
+@dataclass(frozen=True)
+class GetHandler:
+    """Handles `get` and `contents`."""
+
+    agent: Agent
+
+    async def get(self, name: str, version: str, newest: bool, user: int) -> tuple[r.Get, AsyncIterator[bytes]]:
+        if newest or (name.endswith("/latest") and not self.agent.manifest.versions(name)):
+            name = await newest_matching(self.agent, name if newest else f"{escape(name.rpartition('/')[0])}/*")
+        try:
+            record = await version_by_digest(self.agent, name, version) if version else newest_version(self.agent, name)
+        except ApiError:
+            if version or (around := self._folder_around(name)) is None:
+                raise
+            if user:
+                await require_readable(self.agent, around[0], user, around[1])
+            return await self._get_from_folder(*around)
+        if user:
+            await require_readable(self.agent, record, user)
+        copy = await open_copy(self.agent, record)
+        facts: r.Get = {
+            **version_of(record),
+            "blake3": record.blake3.hex(),
+            "mode": record.mode,
+            "folder": is_folder(record.name),
+        }
+        return facts, _pieces(copy, record.size, 0)
+
+    async def contents(self, name: str) -> AsyncIterator[JsonObject]:
+        """Each entry of a folder, by path."""
+        record = newest_version(self.agent, name)
+        if not is_folder(record.name):
+            raise ApiError(f"{name} is a file; `spore where` tells of it", code=Code.INVALID_REQUEST)
+        away = await self._away(record)
+        if away is not None:
+            layout, _ = away
+        else:
+            copy = await open_copy(self.agent, record)
+            try:
+                layout = await asyncio.to_thread(_layout, copy.blob)
+            finally:
+                copy.close()
+        for entry in layout.listing.entries:
+            yield {field: getattr(entry, field) for field in ("path", "size", "mode", "type", "target")}
+
+    def _folder_around(self, name: str) -> tuple[Record, str] | None:
+        """The folder that has a file of this name in it, and the file's path there."""
+        parts = name.split("/")
+        for count in range(len(parts) - 1, 1, -1):
+            known = self.agent.manifest.versions(folder_name("/".join(parts[:count])))
+            if known and known[0].state is State.LIVE:
+                return known[0], "/".join(parts[count:])
+        return None
+
+    async def _get_from_folder(self, record: Record, path: str) -> tuple[r.Get, AsyncIterator[bytes]]:
+        """One file of a folder: its facts, and its bytes."""
+        if (away := await self._away(record)) is not None:
+            entry, offset = _file_in(away[0], record, path)
+            brought = await asyncio.to_thread(self._bring, away[1], entry.size, offset)
+            return await self._file_facts(record, entry, brought, 0)
+        copy = await open_copy(self.agent, record)
+        try:
+            entry, offset = _file_in(await asyncio.to_thread(_layout, copy.blob), record, path)
+        except BaseException:
+            copy.close()
+            raise
+        return await self._file_facts(record, entry, copy, offset)
+
+    async def _away(self, record: Record) -> tuple[Layout, Elsewhere] | None:
+        """Of a folder that lies on other nodes only: its listing, and what reads parts of it there. None where it is
+        small, or those nodes cannot be dialled: then all of it is fetched."""
+        if record.size <= CHUNK_BYTES or self.agent.core.ctx.holds(record.digest):
+            return None
+        elsewhere = other_holders(self.agent, record)
+        try:
+            return await asyncio.to_thread(lambda: Layout(read_listing(record.size, elsewhere.read))), elsewhere
+        except (SourceFailed, StoreError):
+            return None
+
+    def _bring(self, elsewhere: Elsewhere, size: int, offset: int) -> Brought:
+        """In a thread: one file of a folder, into one that has no name here. Raises ApiError."""
+        try:
+            temp_file = self.agent.blobstore.temp_file(size)
+            brought = Brought(temp_file.open("x+b"))
+            try:
+                temp_file.unlink()
+                for block in elsewhere.blocks(size, offset):
+                    brought.file.write(block)
+                brought.file.flush()
+            except BaseException:
+                brought.close()
+                raise
+        except (SourceFailed, StoreError, OSError) as error:
+            raise ApiError(f"the file cannot be fetched: {error}", code=code_of(error)) from error
+        return brought
+
+    async def _file_facts(
+        self, record: Record, entry: Entry, source: Copy | Brought, offset: int
+    ) -> tuple[r.Get, AsyncIterator[bytes]]:
+        hasher = blake3()
+        try:
+            async for piece in _blocks(source, entry.size, offset):
+                await asyncio.to_thread(hasher.update, piece)
+        except BaseException:
+            source.close()
+            raise
+        facts: r.Get = {
+            "name": f"{called(record.name)}/{entry.path}",
+            "digest": record.digest.hex(),
+            "blake3": hasher.hexdigest(),
+            "size": entry.size,
+            "mode": entry.mode,
+            "folder": False,
+        }
+        return facts, _pieces(source, entry.size, offset)
+
+
+@dataclass(frozen=True, slots=True)
+class Brought:
+    """What one `get` fetched of a folder. It goes when it is closed."""
+
+    file: BinaryIO
+
+    async def read_into(self, view: memoryview, offset: int) -> int:
+        return await asyncio.to_thread(os.preadv, self.file.fileno(), [view], offset)
+
+    def close(self) -> None:
+        self.file.close()
+
+
+def _file_in(layout: Layout, record: Record, path: str) -> tuple[Entry, int]:
+    """A file of a folder, and where it begins in the archive. Raises ApiError."""
+    for index, entry in enumerate(layout.listing.entries):
+        if entry.path == path and entry.type == "file":
+            return entry, layout.contents[index]
+    raise ApiError(
+        f"{called(record.name)} has no file {path}; `spore ls {called(record.name)}/` lists it", code=Code.NOT_FOUND
+    )
+
+
+def _layout(blob: Blob) -> Layout:
+    def read(size: int, offset: int) -> bytes:
+        content = bytearray(size)
+        return bytes(content[: blob.read_into(memoryview(content), offset)])
+
+    try:
+        return Layout(read_listing(blob.size, read))
+    except StoreError as error:
+        raise ApiError(reason_of(error)) from error
+
+
+async def _blocks(source: Copy | Brought, size: int, offset: int) -> AsyncIterator[memoryview]:
+    """So many bytes in pieces, each of which stands until the next is asked for."""
+    buffer, done = memoryview(bytearray(min(CHUNK_BYTES, size))), 0
+    while done < size:
+        count = await source.read_into(buffer[: size - done], offset + done)
+        yield buffer[:count]
+        done += count
+
+
+async def _pieces(source: Copy | Brought, size: int, offset: int) -> AsyncIterator[bytes]:
+    """What an answer streams, to the end of its source."""
+    try:
+        async for piece in _blocks(source, size, offset):
+            yield bytes(piece)
+    finally:
+        source.close()

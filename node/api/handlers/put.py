@@ -1,0 +1,263 @@
+"""Accepts new artifacts from the socket, and adopts artifacts that another node accepted."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sqlite3
+import time
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.handlers.policy import PolicyHandler
+from node.api.lookup import (
+    ask_core,
+    deadline_ms,
+    trash_logged,
+)
+from node.api.put_source import (
+    came_from_watched_file,
+    notice,
+    put_meta,
+    replaces_other_source,
+    source_meta,
+    stated_meta,
+    stated_source,
+)
+from node.api.responses import version_of
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject, PutRequest
+from protocol import effects as f
+from protocol import events as e
+from protocol.chunks import digest_of
+from protocol.clock import HLC_MAX
+from protocol.errors import Code, reason_of
+from protocol.fleet import Kind
+from protocol.names import folder_name, name_of
+from protocol.replication.exposure import is_too_much
+from protocol.values import COPIES_ASKED, NO_DIGEST, SNAPSHOT_MARK, Digest, Meta, Place, Record
+from protocol.wire.fields import WireError, as_int, as_meta, as_name, as_node
+from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
+from storage.blobstore.trash import Reason as TrashReason
+from storage.errors import StoreError
+
+LARGE_PUTS = 4  # streams taken in at once; each holds a thread and a block
+WAL_WAIT_SECONDS = 0.05  # between looks for room in the WAL: receipts release it batch by batch
+PRESSURE_SECONDS_MAX = 60.0  # a put that waits for copies waits so long, at most, before it is accepted
+PRESSURE_LOOK_SECONDS = 0.05
+
+
+class PutHandler:
+    """Handles `put` and `missing`."""
+
+    def __init__(self, agent: Agent, policy: PolicyHandler) -> None:
+        self.agent, self.policy = agent, policy
+        self._puts = ThreadPoolExecutor(LARGE_PUTS, thread_name_prefix="put")
+        self._sources = ThreadPoolExecutor(1, thread_name_prefix="source")  # one thread keeps puts in their order
+        self._coming: dict[str, Digest] = {}  # small puts that were read in this turn of the loop
+
+    def close(self) -> None:
+        self._puts.shutdown(wait=False, cancel_futures=True)
+        self._sources.shutdown(wait=False, cancel_futures=True)
+
+    async def put(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> r.Put:
+        kind, name = self._name(request)
+        if request.size > INLINE_BYTES_MAX and request.size > self.agent.core.members.own.capacity_bytes > 0:
+            too_large = f"{name} has {request.size} bytes, more than the whole disk of this node"
+            raise ApiError(f"{too_large}; put it on a node with a larger disk", code=Code.DISK_FULL)
+        located = await self._location_meta(request, name, kind.namespace == "node")
+        if request.wait_copies:
+            await apply_back_pressure(self.agent, request.timeout_seconds)
+        small = None
+        if isinstance(content, bytes) and len(content) <= INLINE_BYTES_MAX and not request.folder:
+            digest, plain = digest_of(content)
+            small = Accepted(digest, plain, len(content), request.mode & 0o777, f.Inline(content), None, ())
+            await self._look_up_together(name, digest)  # before the look for room: others take that meanwhile
+        while not self.agent.committer.space():  # noqa: ASYNC110 - the WAL's room is no event
+            await asyncio.sleep(WAL_WAIT_SECONDS)  # before the bytes are taken in: kept ones wait for no room later
+        accepted = small or await self._take_in(request, content)
+        if request.origin:
+            return await self._adopt(request, accepted)
+        meta: Meta = (SNAPSHOT_MARK,) if kind.snapshot or request.snapshot else ()
+        asked, in_vain = self.policy.copies_beyond_policy(kind, request)
+        meta += ((COPIES_ASKED, asked),) if asked else ()
+        meta += stated_meta(request) + accepted.meta
+        source = stated_source(request)
+        meta += source_meta(source) + located
+        replaced = await self._replaced(request, name, accepted.digest, source)
+        event = partial(
+            e.Put,
+            name=name,
+            digest=accepted.digest,
+            blake3=accepted.blake3,
+            size=accepted.size,
+            mode=accepted.mode,
+            source=accepted.source,
+            meta=meta,
+            wait_copies=0 if in_vain else request.wait_copies,
+            wait_domains=request.domains,
+            deadline_ms=deadline_ms(self.agent, request.timeout_seconds),
+        )
+        try:
+            answer = await ask_core(self.agent, event)
+        except ApiError as error:
+            raise self._with_notice(error, name, accepted.digest, replaced) from None
+        finally:
+            if isinstance(accepted.source, f.PrivateCopy):
+                self.agent.blobstore.unpin(accepted.source.place)
+        record = answer.record
+        assert record is not None, "the core answers an accepted put with its record"
+        if in_vain:
+            too_few = ApiError(f"{record.name} is accepted here; {in_vain}", code=Code.NOT_ENOUGH_NODES)
+            raise self._with_notice(too_few, name, accepted.digest, replaced)
+        copies = answer.copies + (not self.agent.core.ctx.excluded)
+        response: r.Put = {**version_of(record), "kind": record.kind, "copies": copies}
+        return {**response, "replaced": replaced} if replaced else response
+
+    async def _location_meta(self, request: PutRequest, name: str, per_node: bool) -> Meta:
+        """Return the meta fields that depend on where the source of a put is."""
+        if request.origin or not request.meta:
+            return ()
+        stated_meta(request)  # refuses a malformed field
+        source = stated_source(request)
+        if source is None or not source.is_absolute():
+            return ()
+        arguments = (self.agent.store.root, source, name, per_node)
+        return await asyncio.get_running_loop().run_in_executor(self._sources, put_meta, *arguments)
+
+    async def _replaced(self, request: PutRequest, name: str, digest: Digest, source: Path | None) -> r.Replaced | None:
+        """The notice for a put that is about to replace a version from another source."""
+        previous = self.agent.core.ctx.current(name)
+        if previous is None or not replaces_other_source(previous, digest, source):
+            return None
+        root = await asyncio.to_thread(os.path.realpath, self.agent.store.root)
+        if came_from_watched_file(previous, source, Path(root, request.name)):
+            return None
+        await trash_logged(self.agent, [previous], TrashReason.SUPERSEDED)
+        return notice(previous)
+
+    def _with_notice(self, problem: ApiError, name: str, digest: Digest, replaced: r.Replaced | None) -> ApiError:
+        """Add the notice to the error of a put that was accepted but did not get its copies."""
+        current = self.agent.core.ctx.current(name)
+        if not replaced or current is None or current.digest != digest:
+            return problem
+        # The notice goes first: released clients recognize a timeout by the end of the message.
+        return ApiError(f"{replaced['message']}; {problem.message}", problem.exit_code, code=problem.code)
+
+    async def _look_up_together(self, name: str, digest: Digest) -> None:
+        """The core asks the manifest twice about each put. Of those that were read together, it is asked at once."""
+        self._coming[name] = digest
+        await asyncio.sleep(0)
+        if self._coming:
+            coming, self._coming = self._coming, {}
+            with suppress(sqlite3.Error):  # the core asks again, and says so
+                self.agent.core.ctx.catalog.expect(coming, coming.values())
+
+    def _name(self, request: PutRequest) -> tuple[Kind, str]:
+        kind = self.agent.fleet.kind(request.kind)
+        if kind is None:
+            kinds = ", ".join(known.name for known in self.agent.fleet.kinds)
+            raise ApiError(f"there is no kind {request.kind!r}; use one of {kinds}", EXIT_USAGE, code=Code.UNKNOWN_KIND)
+        if request.origin:
+            return kind, request.name
+        name = name_of(kind.name, request.name, self.agent.node, kind.namespace == "node")
+        return kind, folder_name(name) if request.folder else name
+
+    async def _take_in(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> Accepted:
+        """Bytes above 64 KiB go through a private file, hashed on the way, in a thread."""
+        loop = asyncio.get_running_loop()
+        blocks = iter([content]) if isinstance(content, bytes) else _blocks(content, loop)
+        blobstore = self.agent.blobstore
+        try:
+            if request.folder:
+                return await loop.run_in_executor(self._puts, blobstore.accept_archive, blocks)
+            return await loop.run_in_executor(self._puts, blobstore.accept_stream, blocks, request.mode)
+        except StoreError as error:
+            raise ApiError(reason_of(error)) from error
+
+    async def _adopt(self, request: PutRequest, accepted: Accepted) -> r.Put:
+        """Take over an artifact from a disk; its bytes are safe here already."""
+        try:
+            record = _adopted(request, accepted)
+            answer = await ask_core(self.agent, lambda number: e.Adopt(number, record, accepted.source))
+        except (WireError, ValueError, TypeError) as error:
+            raise ApiError(f"this is no record to adopt: {error}", EXIT_USAGE) from error
+        finally:
+            if isinstance(accepted.source, f.PrivateCopy):
+                await self._end_intake(accepted.source.place)
+        copies = answer.copies or int(not self.agent.core.ctx.excluded)
+        return {**version_of(record), "kind": record.kind, "copies": copies}
+
+    async def _end_intake(self, place: Place) -> None:
+        """Bytes that nothing here came to need go again."""
+        self.agent.blobstore.unpin(place)
+        if self.agent.core.ctx.place(place.path) is None:
+            await asyncio.to_thread(self.agent.blobstore.unlink, (place,))
+
+    async def missing(self, records: list[Any], left_ms: int) -> list[JsonObject]:
+        try:
+            known = [_described(row) for row in records]
+        except (WireError, ValueError, TypeError) as error:
+            raise ApiError(f"this is no record to adopt: {error}", EXIT_USAGE) from error
+        core = self.agent.core
+        core.ctx.catalog.expect([record.name for record in known], [record.digest for record in known])
+        verdicts = [core.adoption.judge(record, left_ms) for record in known]
+        return [{"standing": str(verdict.standing), "why": verdict.why} for verdict in verdicts]
+
+
+async def apply_back_pressure(agent: Agent, timeout_seconds: float) -> None:
+    """Back-pressure on an ephemeral host: wait while more is at risk than its notice could carry away.
+
+    Not for ever, and not where nobody can be reached: accepted here is better than not accepted at all.
+    """
+    limit = min(timeout_seconds or PRESSURE_SECONDS_MAX, PRESSURE_SECONDS_MAX)
+    until = time.monotonic() + limit
+    core = agent.core
+    while core.members.own.ephemeral and core.members.sessions and time.monotonic() < until:
+        if not is_too_much(core.backlog.own_bytes(), core.ctx.notice_seconds, core.outbound.uplink_rate()):
+            return
+        await asyncio.sleep(PRESSURE_LOOK_SECONDS)
+
+
+def _adopted(request: PutRequest, accepted: Accepted) -> Record:
+    """The record as its origin made it. Raises WireError, ValueError or TypeError with a sentence."""
+    if accepted.digest.hex() != request.digest:
+        raise ValueError(f"the bytes of {request.name} are damaged, or changed since {request.origin} accepted them")
+    name, origin = as_name(request.name), as_node(request.origin)
+    meta = as_meta(json.loads(request.meta or "[]"))
+    mode = request.mode & 0o777
+    return Record(name, request.hlc, origin, accepted.digest, accepted.blake3, accepted.size, mode, meta=meta)
+
+
+def _described(row: list[Any]) -> Record:
+    """What is said of an artifact before its bytes come. Raises WireError, ValueError or TypeError with a sentence."""
+    name, hlc, origin, digest, meta = row
+    return Record(
+        as_name(name),
+        as_int(hlc, HLC_MAX, "hlc"),
+        as_node(origin),
+        bytes.fromhex(digest),
+        NO_DIGEST,
+        0,
+        meta=as_meta(meta),
+    )
+
+
+def _blocks(content: AsyncIterator[bytes], loop: asyncio.AbstractEventLoop) -> Iterator[bytes]:
+    """An asynchronous iterator, for a thread: the socket's back-pressure reaches the client."""
+
+    async def following() -> bytes | None:
+        return await anext(content, None)
+
+    while True:
+        block = asyncio.run_coroutine_threadsafe(following(), loop).result()
+        if block is None:
+            return
+        yield block

@@ -1,0 +1,239 @@
+"""Reports the state of this node and of its peers, and verifies this node's copies."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import AsyncIterator, Callable
+from dataclasses import asdict, dataclass
+from importlib.metadata import version
+from pathlib import Path
+
+from node.agent.admission_status import shut_out
+from node.agent.agent import Agent
+from node.api import responses as r
+from node.api.handlers.conflict import ConflictHandler
+from node.api.handlers.policy import PolicyHandler
+from node.api.handlers.progress import transfer_row
+from node.api.handlers.transport import TransportHandler
+from node.api.handlers.unprotected import UnprotectedHandler
+from node.config import few_issuers
+from node.ipc.errors import EXIT_USAGE, ApiError
+from node.ipc.interface import JsonObject
+from node.pki.rotation import renewed_name
+from protocol.fleet import RESERVED_KIND
+from protocol.gossip.members import Membership
+from protocol.maintenance.recommendations import members_summary
+from protocol.swim.claims import Standing
+from storage.blobstore.disk_space import DiskState
+
+VERIFY_PAGE = 200
+
+
+@dataclass(frozen=True)
+class StatusHandler:
+    """Handles `status`, `peers`, `events` and `verify`."""
+
+    agent: Agent
+    policy: PolicyHandler
+    conflict: ConflictHandler
+    unprotected: UnprotectedHandler
+    transport: TransportHandler
+    notices: Callable[[], JsonObject]
+
+    async def status(self, cluster: bool, brief: bool = False) -> JsonObject:
+        agent = self.agent
+        totals = await agent.manifest.queries.totals()
+        space, bounded = await agent.space_state(), agent.store_monitor.unless_hanging
+        own = [*(pending.record for pending in agent.core.backlog.own_open()), *agent.core.repair.own_waiting()]
+        members, host, waiting = agent.core.members, agent.fleet.host(agent.node), agent.core.repair.waiting()
+        databases = await bounded(agent.ingestor.databases.unsaved, {})
+        kinds = {
+            k.kind: {"artifacts": k.artifacts, "bytes": k.size_bytes} for k in totals.kinds if k.kind != RESERVED_KIND
+        }
+        facts: JsonObject = {
+            "node": agent.node,
+            "cluster": agent.fleet.cluster,
+            "role": host.role,
+            "provider": host.provider or "",
+            "domain": agent.fleet.domain(agent.node),
+            "ephemeral": host.ephemeral,
+            "ephemeral_by": host.ephemeral_by,
+            "notices": self.notices(),
+            "survival": self._survival(),
+            "excluded": host.excluded,
+            "release": release_name(),
+            "uptime_seconds": round(time.monotonic() - agent.started, 1),
+            "artifacts": sum(kind["artifacts"] for kind in kinds.values()),
+            "bytes": sum(kind["bytes"] for kind in kinds.values()),
+            "kinds": kinds,
+            "at_risk": r.totals(own),
+            "disk": await self._disk_facts(space, brief),
+            "repair": {"waiting": waiting},
+            "external": agent.external.facts(),
+            "store": self._store_facts(),
+            "databases": databases,
+            "database_codes": {name: why.code for name, why in databases.items()},
+            "unprotected": await bounded(self.unprotected.unprotected_sum, {"files": 0, "bytes": 0, "complete": False}),
+            "members": {
+                "alive": 1 + len(members.alive),
+                "suspect": sum(members.standing(node) is Standing.SUSPECT for node in members.alive),
+                "down": members.down(),
+            },
+            "catching_up": agent.core.anti_entropy.is_catching_up(),
+            "healthy": agent.core.acceptance.healthy,
+            "not_running": agent.not_running(),
+            "not_applied": agent.not_applied(),
+            "draining": agent.core.drain.active,
+            "drain_why": agent.core.drain.why(),
+            "wal": {
+                "bytes": agent.wal.usage().bytes,
+                "entries": agent.wal.usage().live_entries,
+                "waits_seconds": round(agent.committer.waits_seconds(), 1),
+            },
+            "transfers": [transfer_row(p) for p in (*agent.transfers.snapshot(), *agent.bulk.inbox.snapshot())],
+            "sent_bytes": agent.throttle.sent_bytes,
+            "breakers": agent.guards.facts(),
+            "relays": agent.transport_setup.relay_server.facts(),
+            "transports": self.transport.transports(),
+            "scrub": agent.scrubber.facts(),
+            "port": agent.listener.port,
+            "issuers": self._issuers(),
+            "shut_out": shut_out(agent),
+            **({} if brief else await bounded(self.conflict.sibling_facts, {})),
+        }
+        if (watcher := agent.ingestor.watcher) is not None:
+            watched = watcher.facts
+            facts["watcher"] = {"notified": watched.notified, "waiting": watched.candidates, "scans": watched.scans}
+            facts["watcher"]["open"] = len(watcher.being_written)
+            facts["watcher"]["taking_in"] = len(agent.ingestor.queue) + len(agent.ingestor.running)
+        if cluster:
+            facts["cluster_members"] = await self.peers()
+            facts["cluster_totals"] = {**members_summary(self.policy.candidates()), "repair_waiting": waiting}
+        return facts
+
+    def _survival(self) -> JsonObject:
+        """What would be lost if this node died now, and what the notice could save of it."""
+        buckets = self.agent.external.buckets
+        meter = self.agent.core.outbound.survival(lambda record: bool(buckets.having(record)))
+        return {**asdict(meter), "lost_kinds": list(meter.lost_kinds)}
+
+    async def _disk_facts(self, space: DiskState, brief: bool = False) -> JsonObject:
+        """The disk, with our own share told apart: what we hold for others, what else is ours, what is not."""
+        facts = {
+            "used_percent": round(space.used_percent, 1),
+            "cap_percent": space.cap_percent,
+            "accepting": space.accepting,
+            "capacity_bytes": space.capacity_bytes,
+            "held_bytes": space.held_bytes,
+            "max_bytes": space.max_bytes,
+            "excess_bytes": space.excess_bytes,
+            "trouble": space.trouble,
+        }
+        if brief:
+            return facts
+        _, held_bytes = await self.agent.manifest.queries.held()
+        return facts | {
+            "own_bytes": max(0, held_bytes - space.held_bytes),
+            "other_bytes": max(0, space.used_bytes - max(held_bytes, space.held_bytes)),
+        }
+
+    def _store_facts(self) -> JsonObject:
+        """Our root, who shares it, and where the hosts file says something else."""
+        root_peers, store = self.agent.core.root_peers, self.agent.blobstore.store
+        return {
+            "uuid": store.uuid.hex(),
+            "shared": store.shared,
+            "mates": sorted(node for node, root_peer in root_peers.root_peers.items() if root_peer.seen),
+            "contradictions": list(root_peers.contradictions().values()),
+        }
+
+    def _issuers(self) -> str:
+        """What is wrong with who can issue certificates, and what to do; "" when nothing is."""
+        agent = self.agent
+        marked = sorted(name for name, host in agent.fleet.hosts.items() if host.issuer)
+        others = [name for name in marked if name != agent.node]
+        if agent.node in marked and others and not agent.contexts.identity.issuer:
+            message = f"{agent.node} is marked as an issuer and has no key yet"
+            return f"{message}. Run `spore issuer {agent.node}` on {' or '.join(others)}."
+        return ". ".join(few_issuers(agent.fleet) or ())
+
+    async def peers(self) -> list[JsonObject]:
+        agent = self.agent
+        members = agent.core.members
+        ways = {str(way["peer"]): way["why"] for way in agent.guards.facts()}
+        rows = []
+        for node in sorted({*members.peers, *(m.node for m in agent.manifest.members())} - {agent.node}):
+            member = members.alive.get(node) or agent.manifest.member(node)
+            host = agent.fleet.host(node)
+            rows.append(
+                {
+                    "node": node,
+                    "address": (member.address if member else "") or host.dial_address or "",
+                    "state": _state(members, node),
+                    "role": member.role if member else host.role,
+                    "provider": (member.provider if member else host.provider) or "",
+                    "domain": member.domain if member else agent.fleet.domain(node),
+                    "rtt_ms": _rounded(agent.sessions.rtt_ms(node)),
+                    "ephemeral": member.ephemeral if member else host.ephemeral,
+                    "accepting": bool(member and member.accepting),
+                    "at_risk_artifacts": member.at_risk_count if member else 0,
+                    "at_risk_bytes": member.at_risk_bytes if member else 0,
+                    "used_bytes": member.used_bytes if member else 0,
+                    "capacity_bytes": member.capacity_bytes if member else 0,
+                    "unreachable": agent.sessions.unreached.why.get(node) or ways.get(node, ""),
+                    "authorities": self._authorities_of(node),
+                    "policy": "same" if member and member.policy_hash == members.own.policy_hash else "differs",
+                }
+            )
+        return rows
+
+    def _authorities_of(self, node: str) -> str:
+        """Which authorities of the cluster a node has, by its own word at its last renewal; "" if it gave none."""
+        said = self.agent.core.ctx.current(renewed_name(node))
+        return str(dict(said.meta).get("authorities", "")) if said is not None else ""
+
+    def events(self, follow: bool) -> AsyncIterator[JsonObject]:
+        return self.agent.journal.events(follow)
+
+    async def verify(self, rebuild: bool) -> AsyncIterator[r.Step | r.VerifyResult]:
+        """Hash again what is held here. Damage is set aside, withdrawn, and fetched again where copies are too few."""
+        if rebuild:
+            raise ApiError(
+                "the manifest cannot be rebuilt under a running agent; stop the agent, run `spore verify --rebuild` "
+                "and start it again",
+                EXIT_USAGE,
+            )
+        queries = self.agent.manifest.queries
+        total, total_bytes = await queries.count_places()
+        done = done_bytes = 0
+        damaged: list[dict[str, str]] = []
+        after = ""
+        while page := await queries.places(after, VERIFY_PAGE):
+            for place in page:
+                after = place.path
+                problem = await asyncio.to_thread(self.agent.blobstore.verify, place)
+                done, done_bytes = done + 1, done_bytes + place.size
+                if problem:
+                    damaged.append({"path": place.path, "digest": place.digest.hex(), "problem": problem})
+            yield {"done": done, "total": total, "bytes": done_bytes, "bytes_total": total_bytes}
+        yield {"result": True, "checked": done, "bytes": done_bytes, "damaged": damaged}
+
+
+def release_name() -> str:
+    """Which release runs: the folder it was rolled out to, `<version>-<hash>`, else the version alone."""
+    folder = Path(sys.prefix)
+    return folder.name if folder.parent.name == "releases" else version("spore-agent")
+
+
+def _state(members: Membership, node: str) -> str:
+    if node in members.removed:
+        return "removed"
+    if node in members.alive:
+        return "suspect" if members.standing(node) is Standing.SUSPECT else "alive"
+    return "left" if members.has_left(node) else "down"
+
+
+def _rounded(value: float | None) -> float | None:
+    return None if value is None else round(value, 2)
