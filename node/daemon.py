@@ -59,6 +59,7 @@ END_SHARE, END_SECONDS_MIN, END_SECONDS_MAX = 0.05, 0.25, 1.0  # before the budg
 CLOSE_SECONDS = 3.0  # for a halted agent to close its connections and end its child processes before it restarts
 RECONNECT_SECONDS = 3.0  # between a restart and its final flush, which gives up at once if no peer is connected
 RESTART_SECONDS = 5.0  # with less of the grace period left, a restart would not get to the final flush
+REFUSALS = (SocketBindError, StartupError, ConfigError, IdentityError, ListenError, ManifestRejectedError, StoreError)
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 
@@ -79,15 +80,7 @@ def run(directory: Path, starting: Starting | None = None) -> int:
             if supervised:
                 supervisor.die_with_supervisor(os.environ)
             return asyncio.run(_serve(directory, identity, fleet, logger, starting, restarts))
-    except (
-        SocketBindError,
-        StartupError,
-        ConfigError,
-        IdentityError,
-        ListenError,
-        ManifestRejectedError,
-        StoreError,
-    ) as error:
+    except REFUSALS as error:
         print(f"spore agent: {error}", file=sys.stderr)
         return EXIT_USAGE
     except (OSError, sqlite3.Error) as error:

@@ -43,7 +43,7 @@ from node.network.session import SessionLimits
 from node.network.sessions import Sessions
 from node.network.web import Web
 from node.pki.identity import Identity
-from node.runtime.context import AgentContext, ReportSink
+from node.runtime.context import AgentContext, ReportSink, Stage
 from node.runtime.group_commit import GroupCommitter
 from node.runtime.store_monitor import HANG_SECONDS, StoreMonitor
 from node.runtime.wal_index import PendingEntries
@@ -52,6 +52,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.core import NodeCore
 from protocol.effects import Report
+from protocol.errors import Code, Reason
 from protocol.fleet import Fleet, split_address
 from protocol.names import OWN_FOLDER
 from protocol.values import Digest, Place
@@ -104,6 +105,7 @@ class Agent(AgentContext):
         """Recover, listen, watch. Raises the one-sentence errors of the layers below; call `stop` after those too."""
         await self._open_storage()
         self._make_context()
+        self.stage = Stage.CORE
         state = await self.in_thread(self.space.state)
         self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
         periodic.tell_space(self, state)  # before the first hello: a node that says it accepts nothing is passed over
@@ -144,6 +146,7 @@ class Agent(AgentContext):
         await self.in_thread(lambda: root.mkdir(parents=True, exist_ok=True))
         shared = bool(self.fleet.nfs_members(self.node)) or await self.in_thread(self._seems_shared, root, files)
         self.manifest = await Manifest.open(self.directory / "manifest.db", cluster=self.fleet.cluster, node=self.node)
+        self.stage = Stage.MANIFEST
         self.store = await self.in_thread(open_store, root, self.node, files, shared)
         self.store_monitor = StoreMonitor(root, lambda: self.store.health(files))
         size_max = max(routing.wal_bytes_max, 4 * (1 << 20))
@@ -151,6 +154,7 @@ class Agent(AgentContext):
         self.wal = await self.in_thread(
             lambda: Wal.open(self.directory / "wal", files, segment_bytes=segment, size_bytes_max=size_max)
         )
+        self.stage = Stage.WAL
         self.pending = PendingEntries(self.wal)
         self._recovered = await self.in_thread(self._recover)
         # Nobody waits for seconds at a start where this limits nothing: `upkeep` counts it soon.
@@ -162,19 +166,20 @@ class Agent(AgentContext):
             lambda: self.held_bytes,
             lambda: self.store.trouble(files),
         )
+        catalog = self.manifest.thread_catalog
         self.blobstore = BlobStore(
             self.store,
             self.space,
             BlobStoreLookups(
-                self.manifest.thread_catalog.places,
-                self.manifest.thread_catalog.place,
+                catalog.places,
+                catalog.place,
                 self.pending.content,
-                self.manifest.thread_catalog.load_leaves,
-                self.manifest.thread_catalog.save_leaves,
-                self.manifest.thread_catalog.digests_of,
-                self.manifest.thread_catalog.chunk_lists,
-                lambda digest: bool(self.manifest.thread_catalog.sharers(digest)),
-                self.manifest.thread_catalog.numbered_near,
+                catalog.load_leaves,
+                catalog.save_leaves,
+                catalog.digests_of,
+                catalog.chunk_lists,
+                lambda digest: bool(catalog.sharers(digest)),
+                catalog.numbered_near,
             ),
             files=files,
             copy_max_bytes=routing.copy_max_bytes,
@@ -184,6 +189,7 @@ class Agent(AgentContext):
             on_damaged=self._damaged_from_thread,
             on_recognised=self._recognised_from_thread,
         )
+        self.stage = Stage.BLOBSTORE
         self._recovered = await self.in_thread(self.blobstore.followed, self._recovered)
         await periodic.record_what_made_space(self)
         freed = await self.in_thread(self.blobstore.sweep, True, self._paths_to_keep())
@@ -208,7 +214,8 @@ class Agent(AgentContext):
                 self.report(Report("info", "store_works", "the root responds again"))
             lost = lost + 1 if health.lost else 0
             if lost == LOST_PROBES:
-                self.halt(f"{health.trouble}; the agent is restarting with the store that it finds or creates there")
+                why = f"{health.trouble}; the agent is restarting with the store that it finds or creates there"
+                self.halt(Reason(Code.STORE_UNAVAILABLE, why))
             await asyncio.sleep(PROBE_SECONDS)
 
     def _seems_shared(self, root: Path, files: FileLayer) -> bool:
@@ -280,13 +287,11 @@ class Agent(AgentContext):
             TransferHooks(post, post, self.on_wrong_bytes, self.report_from_thread, post),
             guards=self.guards,
         )
+        self.stage = Stage.TRANSFERS
         self.bulk.tunnel = self.tunnels.serve
         self.transport_setup = TransportSetup(self, self.transfers.connections)
-        self.transfers.carrier, self.bulk.relay_server, self.relay_server = (
-            self.transport_setup.carrier,
-            self.transport_setup.relay_server,
-            self.transport_setup.relay_server,
-        )
+        self.transfers.carrier = self.transport_setup.carrier
+        self.bulk.relay_server = self.relay_server = self.transport_setup.relay_server
         self.sessions = Sessions(
             self.node,
             self.contexts,
@@ -297,6 +302,7 @@ class Agent(AgentContext):
             limits=SessionLimits(connect_seconds=self.fleet.routing_for(self.node).dial_seconds_max),
             behind=self.committer.behind,
         )
+        self.stage = Stage.SESSIONS
         issuer = issuer_of(self)
         self.copies = Copies(self.blobstore, lambda: self.ingestor.stopping)
         self.web = Web(
@@ -323,6 +329,7 @@ class Agent(AgentContext):
             report=self.report,
             refusals=self.refusals,
         )
+        self.stage = Stage.LISTENER
         await self.load_revocations()
         await self.sessions.start()
         own = self.fleet.host(self.node)
@@ -333,22 +340,22 @@ class Agent(AgentContext):
 
     async def _answer_safety(self, body: bytes) -> object:
         if self.inspect_for_peer is None:
-            return MemberVerdict(why="its agent is starting; ask again")._asdict()
+            return MemberVerdict(why=Reason(Code.AGENT_STARTING, "its agent is starting; ask again"))._asdict()
         return await self.inspect_for_peer(body)
 
     async def stop(self) -> None:
         """Close everything in the opposite order of `start`; safe after a start that failed half-way."""
         self.guessing.stop()
-        if hasattr(self, "ingestor"):
+        if self.stage >= Stage.CORE:
             await self.ingestor.stop()
-        if hasattr(self, "sessions"):
+        if self.stage >= Stage.SESSIONS:
             await self.sessions.stop()
-        if hasattr(self, "transfers"):
+        if self.stage >= Stage.TRANSFERS:
             self.throttle.close()
             await asyncio.gather(
                 asyncio.to_thread(self.transfers.stop, STOP_SECONDS), asyncio.to_thread(self.bulk.stop, STOP_SECONDS)
             )
-        if hasattr(self, "listener"):
+        if self.stage >= Stage.LISTENER:
             await self.listener.stop()
             await self.joins.stop()
             await self.web.stop()
@@ -359,11 +366,11 @@ class Agent(AgentContext):
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self.threads.shutdown(wait=True, cancel_futures=True)
         self.writer.shutdown(wait=True)
-        if hasattr(self, "blobstore"):
+        if self.stage >= Stage.BLOBSTORE:
             await asyncio.to_thread(self.blobstore.close)
-        if hasattr(self, "wal"):
+        if self.stage >= Stage.WAL:
             self.wal.close()
-        if hasattr(self, "manifest"):
+        if self.stage >= Stage.MANIFEST:
             await self.manifest.close()
 
     # --- what threads tell ---

@@ -116,14 +116,9 @@ async def watch_log(context: AgentContext) -> None:
         waits_seconds = context.committer.waits_seconds()
         if waits_seconds > LOG_FULL_SECONDS and not told:
             entries = context.wal.usage().live_entries
-            context.report(
-                Report(
-                    "warning",
-                    "log_full",
-                    f"the write-ahead log is full: puts and files wait until other nodes have received some of its "
-                    f"{entries} undelivered entries (`spore risk` says what keeps them)",
-                )
-            )
+            wait = f"puts and files wait until other nodes have received some of its {entries} undelivered entries"
+            message = f"the write-ahead log is full: {wait} (`spore risk` says what keeps them)"
+            context.report(Report("warning", "log_full", message))
         elif told and not waits_seconds:
             context.report(Report("info", "log_has_room", "the write-ahead log has room again"))
         told = waits_seconds > LOG_FULL_SECONDS or (told and waits_seconds > 0)

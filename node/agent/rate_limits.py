@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -11,9 +12,10 @@ from node.config.local_host import replace_host
 from node.config.values import read_rate
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
+from protocol.errors import Code, reason_of
 from protocol.events import FleetChanged
 from protocol.fleet import BANDWIDTH_VARIABLE, Bandwidth, Priority
-from protocol.links.egress import UNLIMITED, Budgets, budgets_of
+from protocol.links.egress import UNLIMITED, Budgets, Flow, budgets_of
 from protocol.names import InvalidNameError, check_node
 from protocol.values import NodeId
 
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 DEFAULT = "default"  # what `spore limit` takes to go back to the hosts file
+DELAY_SECONDS = 2.0  # a limit that made a sender wait this recently is the bottleneck
 
 
 class Limits:
@@ -62,9 +65,11 @@ class Limits:
             except BadValueError as error:
                 raise ApiError(f"{error}; write 50, 400 Mbit/s, none or default", EXIT_USAGE) from error
             except InvalidNameError as error:
-                raise ApiError(f"{error}", EXIT_USAGE) from error
+                raise ApiError(reason_of(error), EXIT_USAGE) from error
             if node and not self._knows(node):
-                raise ApiError(f"no node {node} is known here; `spore peers` lists them", EXIT_USAGE)
+                raise ApiError(
+                    f"no node {node} is known here; `spore peers` lists them", EXIT_USAGE, code=Code.UNKNOWN_NODE
+                )
             self.limit(node or self._context.node, bandwidth)
         return self.facts()
 
@@ -82,6 +87,18 @@ class Limits:
             {"egress": what, "bytes_per_second": None if rate in (None, UNLIMITED) else round(rate or 0), "by": by}
             for what, rate, by in rows
         ]
+
+    def delaying(self, peer: NodeId) -> str:
+        """Describe the rate limit that currently delays uploads to a peer, or return "" if none does."""
+        throttle, (provider, _) = self._context.throttle, self._describe(peer)
+        rates = dict(throttle.budgets.of(Flow(peer, provider)))
+        if not rates or time.monotonic() - getattr(throttle, "delayed_at", {}).get(peer, -UNLIMITED) > DELAY_SECONDS:
+            return ""
+        narrowest = min(rates, key=rates.__getitem__)
+        own = narrowest == "node"
+        source = "hosts file" if narrowest.startswith("provider") else self._source(self._context.node if own else peer)
+        scope = "of this node" if own else f"to {narrowest}"
+        return f"limited to {rates[narrowest] / 1e6:.3g} MB/s by the egress limit {scope} ({source})"
 
     def _source(self, node: NodeId) -> str:
         if node in self.stated:

@@ -30,7 +30,7 @@ LATER_SECONDS = 10.0  # after the manifest could not be asked
 JsonObject = dict[str, int | float | None]
 
 
-class Stopped(SporeError):
+class _StoppedError(SporeError):
     """The agent stops in the middle of a file."""
 
     code = Code.CANCELLED
@@ -113,7 +113,7 @@ class Scrubber:
     def _pace(self, seconds: float) -> None:
         """Called from the thread that reads, after each piece."""
         if self._stopping.wait(seconds):
-            raise Stopped
+            raise _StoppedError
 
     async def _end_round(self) -> None:
         self._through_ms = self._context.now_ms()

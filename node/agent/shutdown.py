@@ -20,6 +20,7 @@ from node.backup.shutdown import LastUploads
 from node.ingest.barrier import last_written
 from protocol import effects as f
 from protocol import events as e
+from protocol.errors import Code, Reason
 from protocol.values import Record
 from protocol.verdict import CopyReport, Shortfall, Verdict
 
@@ -32,7 +33,7 @@ LAST_LOOK_SHARE, LAST_LOOK_SECONDS_MAX = 0.25, 4.0  # and into the last one, wit
 SEND_SHARE = 0.3  # of the latter
 REPORT_SECONDS = 0.1  # an audit that fails ends this early, so that its reasons are logged
 REASONS_MAX = 1_000  # lines in the log
-NOT_DURABLE = "is not durable"
+NOT_DURABLE = Reason(Code.UNDER_REPLICATED, "is not durable")
 LINGER_SECONDS = 0.05  # between looks whether something was written
 
 

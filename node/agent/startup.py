@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from node.ipc.startup import Phase
+from node.runtime.context import Stage
 
 if TYPE_CHECKING:
     from node.agent.agent import Agent
@@ -21,11 +22,11 @@ class Phases:
 
     def __call__(self) -> Phase:
         agent = self._agent
-        if not hasattr(agent, "manifest"):
+        if agent.stage < Stage.MANIFEST:
             return self._reading("reading its manifest", [agent.directory / "manifest.db"], times=1)
-        if not hasattr(agent, "core"):
+        if agent.stage < Stage.CORE:
             return self._reading("reading its log", (agent.directory / "wal").glob("*.wal"), times=2)
-        if not hasattr(agent, "sessions"):
+        if agent.stage < Stage.SESSIONS:
             entries = agent.wal.usage().live_entries
             share = min(1.0, len(agent.core.backlog.open) / entries) if entries else None
             return f"taking up {entries} artifacts that are at risk", share

@@ -14,6 +14,7 @@ from node.transports.failover import Failover
 from node.transports.relay_server import RelayServer
 from node.transports.rsync_export import RsyncExporter
 from node.transports.scratch import sweep
+from protocol.errors import Code
 from protocol.events import Want
 from protocol.values import Digest, NodeId, Record, State
 
@@ -71,7 +72,7 @@ class TransportSetup:
         context = self._context
         record = next((r for r in context.core.ctx.catalog.sharers(digest) if r.state is State.LIVE), None)
         if record is None:
-            raise ApiError(f"{context.node} knows no artifact with these bytes")
+            raise ApiError(f"{context.node} knows no artifact with these bytes", code=Code.NOT_FOUND)
         if context.core.ctx.holds(digest):
             return record
         answer = await context.ask(lambda number: Want(number, record, direct=True))

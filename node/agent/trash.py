@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from node.dbsearch.queries import QueryFailedError, request
 from protocol.chunks import CHUNK_BYTES
-from protocol.errors import Reason, reason_of
+from protocol.errors import Code, Reason, reason_of
 from protocol.names import called, is_folder
 from protocol.values import Digest, NodeId
 from storage.blobstore.trash import Reason as TrashReason
@@ -73,9 +73,8 @@ async def local_page(context: AgentContext, pattern: str, after: str) -> tuple[l
         for record in deleted
         if selects(pattern, record.name) and context.manifest.places(record.digest)
     ]
-    page, following = await context.in_thread(
-        context.blobstore.trash.page, after
-    )  # queued behind the moves into the trash
+    # `in_thread` queues this behind the moves into the trash.
+    page, following = await context.in_thread(context.blobstore.trash.page, after)
     return pending + [each for each in page if selects(pattern, each.record.name)], following
 
 
@@ -129,13 +128,13 @@ async def _page(context: AgentContext, node: NodeId, pattern: str, after: str) -
         async for piece in pieces:
             received += piece
             if len(received) > ANSWER_BYTES_MAX:
-                raise QueryFailedError("its answer is too long")
+                raise _failed(Code.PROTOCOL_ERROR, "its answer is too long")
     try:
         fields = json.loads(received)
         entries = map(Trashed.unpacked, fields["entries"])
         return [each for each in entries if selects(pattern, each.record.name)], str(fields["after"])
     except (ValueError, TypeError, KeyError, RecursionError) as error:
-        raise QueryFailedError(f"its answer is malformed: {error}") from error
+        raise _failed(Code.PROTOCOL_ERROR, f"its answer is malformed: {error}") from error
 
 
 def content(context: AgentContext, node: NodeId, digest: Digest) -> AsyncGenerator[bytes]:
@@ -148,7 +147,7 @@ def content(context: AgentContext, node: NodeId, digest: Digest) -> AsyncGenerat
 async def _local_content(context: AgentContext, digest: Digest) -> AsyncGenerator[bytes]:
     blob = await asyncio.to_thread(context.blobstore.open_trashed, digest)
     if blob is None:
-        raise QueryFailedError("its trash no longer has this version")
+        raise _failed(Code.NOT_FOUND, "its trash no longer has this version")
     with closing(blob):
         for offset in range(0, blob.size, CHUNK_BYTES):
             block = bytearray(min(CHUNK_BYTES, blob.size - offset))
@@ -163,8 +162,15 @@ async def _remote(context: AgentContext, node: NodeId, line: str, body: bytes, s
         raise QueryFailedError("it only dials out; run the command on that node")
     async with request(context.contexts, node, address, line, body, seconds) as response:
         if response.status == b"404":
-            raise QueryFailedError("it runs an older release, which has no trash")
+            raise _failed(Code.PEER_TOO_OLD, "it runs an older release, which has no trash")
         if response.status != b"200":
-            raise QueryFailedError(f"it answered: {(await response.read())[:300].decode(errors='replace').strip()}")
+            text = (await response.read())[:300].decode(errors="replace").strip()
+            raise _failed(Code.PEER_REJECTED, f"it answered: {text}")
         while piece := await response.read():
             yield piece
+
+
+def _failed(code: Code, message: str) -> QueryFailedError:
+    error = QueryFailedError(message)
+    error.code = code
+    return error

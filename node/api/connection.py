@@ -214,7 +214,7 @@ class Connection:
         with self._answering(request.id):
             command, arguments = request.command, self._arguments(request)
             # `rm` resolves the name itself, and the name of a `take` does not include the kind.
-            if "name" in arguments and command not in ("rm", "take"):
+            if arguments.get("name") and command not in ("rm", "take"):
                 arguments["name"] = self._api.record_name(arguments["name"])
             if command == "get":
                 await self._get(request.id, **arguments)

@@ -15,13 +15,14 @@ from pathlib import Path
 from urllib.parse import unquote_to_bytes
 
 from node.api import responses as r
+from node.ingest.open_logs import Meta
 from node.ingest.wall_clock import save_time_meta
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import PutRequest
 from protocol.names import called, is_folder
 from protocol.replication.rotation import LISTED_DIRECTORY, ON_DISK, ON_DISK_MAX
 from protocol.replication.user_files import PUT_FROM_ROOT_MARK
-from protocol.values import MODIFIED, ROTATED_MARK, Meta, Record, State, number_in, text_in
+from protocol.values import MODIFIED, ROTATED_MARK, Record, State, number_in, text_in
 from protocol.wire.fields import as_meta
 from storage.archive.tree import read_tree
 from storage.blobstore.access import CLOSED_META, real_root, umask_meta

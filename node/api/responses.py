@@ -64,7 +64,9 @@ class Put(Version):
     replaced: NotRequired[Replaced]
 
 
-class Taken(Put):
+class Taken(Version):
+    kind: str
+    copies: int
     held: int
     needed: int
     database: bool
@@ -254,7 +256,7 @@ class UnprotectedGroup(TypedDict):
     bytes: int
     reason: str
     why: Reason
-    since: float
+    since: float | None
     example: str
     add: str
 

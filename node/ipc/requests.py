@@ -132,7 +132,7 @@ ROUTES: Mapping[str, Route] = {
         {"copies": _COPIES, "deadline_seconds": Argument(float, 3600.0, SECONDS_MAX), "undo": _FLAG},
         owners_only=True,
     ),
-    "progress": Route("progress", {"name": _TEXT}),
+    "progress": Route("progress", {"name": _WORD, "copies": _COPIES}),
     "plan": Route("policy", {"name": _TEXT}),
     "age": Route("policy", {"glob": _GLOB}),
     "recommend": Route("policy", {}),

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from enum import IntEnum, auto
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -40,6 +41,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.core import NodeCore
 from protocol.effects import Report
+from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.fleet import RESERVED_KIND, Fleet
 from protocol.values import NodeId
 from storage.blobstore.blobstore import BlobStore
@@ -53,10 +55,26 @@ DISK_THREADS = 4  # publishing, reserving and accepting at once; they wait for t
 MAY_PASS = (StoreError, ManifestFailedError, sqlite3.Error, OSError)  # a disk may fail for a moment only
 AGAIN_SECONDS = 10.0  # after such a failure
 TICK_SECONDS_MAX = 60.0  # the core ticks each second; a minute without one is a hang, not a busy machine
-INTERNAL_ERROR = "the agent is restarting after an internal error; its log has the traceback. Try again in a moment"
+INTERNAL_ERROR = Reason(
+    Code.INTERNAL_ERROR,
+    "the agent is restarting after an internal error; its log has the traceback. Try again in a moment",
+)
 
 T = TypeVar("T")
 ReportSink = Callable[[Report], None]
+
+
+class Stage(IntEnum):
+    """The last part that `Agent.start` has built. A start that fails leaves the later parts missing."""
+
+    NOTHING = auto()
+    MANIFEST = auto()
+    WAL = auto()
+    BLOBSTORE = auto()
+    CORE = auto()  # with the group committer and the ingestor
+    TRANSFERS = auto()
+    SESSIONS = auto()
+    LISTENER = auto()
 
 
 class AgentContext:
@@ -85,6 +103,7 @@ class AgentContext:
     def __init__(
         self, directory: Path, identity: Identity, fleet: Fleet, env: Mapping[str, str], report: ReportSink
     ) -> None:
+        self.stage = Stage.NOTHING
         self.directory = directory
         self.node = identity.node
         self.env = env
@@ -104,7 +123,7 @@ class AgentContext:
         self.damaged = 0  # files set aside in this life
         self.exit_report: f.Exit | None = None
         self.exited = asyncio.Event()
-        self.halted = ""  # why the state in memory is no longer trusted; see `halt`
+        self.halted = NO_REASON  # why the state in memory is no longer trusted; see `halt`
         self.on_halt: Callable[[], None] = lambda: None
         self.answers: dict[int, asyncio.Future[f.Answer]] = {}
         self.ticked = self.started
@@ -144,7 +163,7 @@ class AgentContext:
         except sqlite3.Error as error:
             self.unreadable.failed(error, time.monotonic())
             self._fault(f"the core failed at {type(event).__name__}", error)
-            self.halt(f"the disk of this node cannot be read: {error}; check it, then try again")
+            self.halt(Reason(Code.IO_ERROR, f"the disk of this node cannot be read: {error}; check it, then try again"))
             return
         except Exception as error:
             self._fault(f"the core failed at {type(event).__name__}", error)
@@ -161,7 +180,7 @@ class AgentContext:
             if self.halted:
                 return
 
-    def halt(self, why: str) -> None:
+    def halt(self, why: Reason) -> None:
         """Stop the core for good and fail every pending request with `why`. `node.daemon` then restarts the agent.
 
         The core handles no further event, so the effects that a failed event left in it are never performed.
@@ -216,11 +235,11 @@ class AgentContext:
 
     # --- the store ---
 
-    def store_trouble(self) -> str:
+    def store_trouble(self) -> Reason:
         """Why the store cannot be relied on, by the latest probe; "" if it is healthy. Never blocks."""
         return self.halted or self.store_monitor.health().trouble
 
-    async def probe_store(self, seconds: float) -> str:
+    async def probe_store(self, seconds: float) -> Reason:
         """Like `store_trouble`, from a probe that begins now. Returns within `seconds` even if the root hangs."""
         health = await self.store_monitor.probe(seconds)
         return self.halted or health.trouble
@@ -299,7 +318,7 @@ class AgentContext:
         member = self.core.members.alive.get(peer)
         return (member.address if member else "") or self.fleet.host(peer).dial_address
 
-    async def renew(self) -> str:
+    async def renew(self) -> Reason:
         """Renew our certificate from any issuer; "" or why it was not renewed. Connections go on with the old one."""
         issuers = [(name, host.dial_address) for name, host in sorted(self.fleet.hosts.items()) if host.issuer]
         known = [(name, address) for name, address in issuers if address and name != self.node]
@@ -310,10 +329,10 @@ class AgentContext:
             )
         except RenewalFailedError as error:
             self.report(Report("error", "not_renewed", str(error)))
-            return str(error)
+            return reason_of(error)
         self.report(Report("info", "renewed", f"the certificate was renewed: {identity.facts}"))
         self.post(e.Declare(0, renewed_name(self.node), (("authorities", known_authorities(identity)),)))
-        return ""
+        return NO_REASON
 
     async def load_revocations(self) -> None:
         """Revocations are replicated records under our own kind; TLS reads this mapping at every handshake."""
@@ -323,5 +342,5 @@ class AgentContext:
                 since = dict(listed.record.meta).get("since")
                 if isinstance(since, int):
                     self.revocations[listed.record.name.removeprefix(prefix)] = since
-        if hasattr(self, "sessions"):
+        if self.stage >= Stage.SESSIONS:
             self.sessions.recheck()

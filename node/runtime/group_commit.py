@@ -27,9 +27,7 @@ from storage.wal.log import Wal
 PROMISED = WORKERS * TOGETHER_MAX + 6  # entries told that there is room and not queued yet: of the intake, of puts
 PROMISED_BYTES = WORKERS * TOGETHER_BYTES + 6 * INLINE_BYTES_MAX
 RECORD_BYTES = 512  # of an entry beside its content: a name of 100 characters makes 300; PROMISED covers longer ones
-ASKED_AGAIN_SECONDS = (
-    2.0  # whoever waits for room asks five times a second; who has not asked for so long waits no more
-)
+ASKED_AGAIN_SECONDS = 2.0  # a waiting writer polls five times a second; after this long, no writer is waiting
 ROWS_UNDER_WAY_MAX = 5_000  # above, nobody is listened to: a quarter of a second of SQLite
 LOOK_SECONDS = 0.005  # between looks whether a group has ended: about what one takes
 GROUP_MAX = 2_000  # effects in one group: a few ms of SQLite, so that the first one does not wait for all the rest

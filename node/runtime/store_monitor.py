@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from protocol.errors import Code, Reason
 from storage.blobstore.store import Health
 
 HANG_SECONDS = 3.0  # a probe is four system calls; a busy file server answers them well within this time
@@ -67,7 +68,11 @@ class StoreMonitor:
             task.cancel()
 
     def _hang(self) -> Health:
-        return Health(f"the root {self._root} does not respond: check its mount and its file server")
+        return Health(
+            Reason(
+                Code.STORE_UNAVAILABLE, f"the root {self._root} does not respond: check its mount and its file server"
+            )
+        )
 
     def _start(self) -> asyncio.Future[None]:
         threading.Thread(target=self._run, name="store-probe", daemon=True).start()
@@ -75,7 +80,9 @@ class StoreMonitor:
         return self._running
 
     def _run(self) -> None:
-        health = Health(f"the store at {self._root} could not be checked; see the agent's log")
+        health = Health(
+            Reason(Code.STORE_UNAVAILABLE, f"the store at {self._root} could not be checked; see the agent's log")
+        )
         try:
             health = self._check()
         finally:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from protocol.chunks import digest_of
-from protocol.errors import Code
+from protocol.errors import Code, Reason
 from storage.archive.layout import read_listing
 
 NODE = "node-a"
@@ -305,7 +305,7 @@ class FakeApi:
                 "size": len(content),
                 "copies": 0,
                 "needed": 2,
-                "why": "being sent to node-b",
+                "why": Reason(Code.IN_PROGRESS, "being sent to node-b"),
                 "kept": "copy",
             }
             for name, content in sorted(self.held.items())
@@ -374,14 +374,16 @@ class FakeApi:
         why = "" if self.drained else "3 artifacts or more depend on this node"
         return {"safe": self.drained, "draining": not undo, "at_risk": {"artifacts": 0, "bytes": 0}, "why": why}
 
-    async def progress(self, name: str) -> JsonObject:
+    async def progress(self, name: str = "", copies: int = 0) -> JsonObject:
         self._enter("progress", name)
-        self._named(name)
+        if name:
+            self._named(name)
         return {
             "name": name,
+            "artifacts": 1,
             "copies": 0,
             "needed": 2,
-            "why": "being sent to node-b",
+            "why": Reason(Code.IN_PROGRESS, "being sent to node-b"),
             "bytes_done": 5,
             "bytes_total": 10,
             "transfers": [],

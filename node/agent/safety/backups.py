@@ -8,6 +8,7 @@ from heapq import nlargest
 from typing import TYPE_CHECKING
 
 from node.backup.buckets import Buckets, Fate
+from protocol.errors import Code, Reason, code_in
 from protocol.values import Record, RecordKey
 from protocol.verdict import Shortfall
 
@@ -43,7 +44,7 @@ async def verify(
 
 async def back_up(
     buckets: Buckets, shortfalls: Sequence[Shortfall], until: float
-) -> tuple[set[RecordKey], dict[RecordKey, str]]:
+) -> tuple[set[RecordKey], dict[RecordKey, Reason]]:
     """Returns the versions that a bucket has confirmed during this call, and why others were not.
 
     A bucket with a schedule receives only the versions that have no other persistent place.
@@ -62,7 +63,8 @@ async def back_up(
             if why is None and url in buckets.having(record):
                 confirmed.add(record.key)
             else:
-                troubles[record.key] = f"{url} does not confirm it: {why or 'it was replaced meanwhile; ask again'}"
+                why = why or Reason(Code.SUPERSEDED, "it was replaced meanwhile; ask again")
+                troubles[record.key] = Reason(code_in(why), f"{url} does not confirm it: {why}")
     return confirmed, troubles
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from node.ingest.barrier import look
 from node.ingest.unprotected import IN_PROGRESS, Group
+from protocol.errors import Code, Reason
 from protocol.names import InvalidNameError, folder_name, is_folder_path, name_of
 from protocol.values import NO_DIGEST, Digest, Place, Record, State
 
@@ -22,8 +23,10 @@ if TYPE_CHECKING:
     from node.agent.agent import Agent
 
 SHARED_ROOT_SECONDS = 0.2  # between checks for files that another node on our root is ingesting
-NOT_COMMITTED = "the disk has not recorded it; free some space or repair the disk, then ask again"
-UNRECORDED = "has no recorded version; `spore put` it, or delete it"
+NOT_COMMITTED = Reason(
+    Code.IO_ERROR, "the disk has not recorded it; free some space or repair the disk, then ask again"
+)
+UNRECORDED = Reason(Code.NOT_FOUND, "has no recorded version; `spore put` it, or delete it")
 
 
 class FileCheck:
@@ -32,13 +35,13 @@ class FileCheck:
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self._asked_ns = time.time_ns()
-        self.pending: dict[str, str] = {}
+        self.pending: dict[str, Reason] = {}
         self.groups: list[Group] = []
         self.sizes: dict[str, int] = {}  # the sizes of pending files, where known
         self.represented: list[Digest] = []  # contents that stand for files here, and may not be stored here
         self.complete = False
         self.directories: list[str] = []  # that the check covers
-        self._failed: dict[str, str] = {}
+        self._failed: dict[str, Reason] = {}
 
     def recount(self, until: float) -> None:
         """Have scans ignore what they remember of directories, until a monotonic time."""
@@ -112,7 +115,7 @@ class FileCheck:
         """Users' files that the manifest knows although no version refers to them, as after a node has rejoined."""
         agent = self._agent
         places = [place for place in await agent.manifest.queries.unrecorded_places() if self._was_forgotten(place)]
-        missing = await agent.in_thread(agent.blobstore.missing, places) if places else []
+        missing = set(await agent.in_thread(agent.blobstore.missing, places) if places else ())
         return [_alone(place.path, UNRECORDED, place.size) for place in places if place not in missing]
 
     def _was_forgotten(self, place: Place) -> bool:
@@ -132,5 +135,5 @@ class FileCheck:
         return []
 
 
-def _alone(path: str, why: str, size_bytes: int) -> Group:
+def _alone(path: str, why: Reason, size_bytes: int) -> Group:
     return Group(path.removesuffix("/").rpartition("/")[0], "refused", why, path, 1, size_bytes)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from node.agent.safety.inspection import OVERTIME_SECONDS, Inspection
 from node.dbsearch.queries import QueryFailedError, request
+from protocol.errors import Code, Reason
 from protocol.fleet import matches_any
 from protocol.values import NodeId
 from protocol.verdict import MemberVerdict
@@ -47,23 +48,29 @@ async def ask_members(
 
 async def _ask(agent: Agent, node: NodeId, body: bytes, seconds: float) -> MemberVerdict:
     if not agent.core.members.is_alive(node):
-        return MemberVerdict(why=f"it is down; start its agent, or run `spore remove {node}` if it is gone for good")
+        return _no(
+            Code.PEER_UNREACHABLE, f"it is down; start its agent, or run `spore remove {node}` if it is gone for good"
+        )
     address, received = agent.address_of(node), b""
     if not address:
-        return MemberVerdict(why=f"it accepts no connections; {ASK_EACH}")
+        return _no(Code.PEER_UNREACHABLE, f"it accepts no connections; {ASK_EACH}")
     try:
         async with request(agent.contexts, node, address, "POST /v1/safe", body, seconds) as response:
             while len(received) <= RESPONSE_BYTES_MAX and (piece := await response.read()):
                 received += piece
         fields = json.loads(received)
     except QueryFailedError as error:
-        return MemberVerdict(why=f"it could not be asked ({error}); {ASK_EACH}")
+        return _no(Code.PEER_UNREACHABLE, f"it could not be asked ({error}); {ASK_EACH}")
     except (ValueError, RecursionError):
         fields = None
     match fields:
         case {"safe": bool(safe), "why": str(why), "ephemeral_only": int(ephemeral_only)}:
-            return MemberVerdict(safe, why, ephemeral_only)
-    return MemberVerdict(why="its answer was not understood; upgrade its agent")
+            return MemberVerdict(safe, Reason(Code.UNSPECIFIED, why), ephemeral_only)
+    return _no(Code.PEER_TOO_OLD, "its answer was not understood; upgrade its agent")
+
+
+def _no(code: Code, why: str) -> MemberVerdict:
+    return MemberVerdict(why=Reason(code, why))
 
 
 async def answer(agent: Agent, body: bytes) -> dict[str, object]:

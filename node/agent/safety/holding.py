@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 from protocol.effects import CheckHeld
 from protocol.events import HeldChecked
-from protocol.values import Digest
+from protocol.values import Digest, Place
+from storage.blobstore.safe_paths import same_file, stamp_of
 
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
@@ -41,8 +42,9 @@ def _intact(context: AgentContext, digests: Sequence[Digest]) -> tuple[Digest, .
                 status = os.lstat(path, dir_fd=root)
             except OSError:
                 continue
-            same = status.st_ino == inode and status.st_size == size and status.st_mtime_ns == mtime_ns
-            if same and stat.S_ISREG(status.st_mode):
+            if same_file(Place(path, digest, 0, inode, size, mtime_ns), stamp_of(status)) and stat.S_ISREG(
+                status.st_mode
+            ):
                 unchanged.add(digest)
     finally:
         os.close(root)

@@ -12,7 +12,7 @@ from node.backup.buckets import Fate
 from node.backup.uploads import Uploads
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.clock import SCANNED_MAX
-from protocol.errors import Code, Reason
+from protocol.errors import Code, Reason, code_in
 from protocol.names import called
 from protocol.values import OPEN_MARK, Record
 
@@ -50,7 +50,7 @@ async def back_up_all(agent: Agent, until: float) -> r.Backups:
     taken = {each: [record for record in written if _is_due(agent, each, record)] for each in buckets.each.values()}
     missing, unconfirmed = await verify(buckets, taken, until, patient=True)
     missing += [
-        fate._replace(why=Reason(fate.why.code, f"it was verified earlier, but now: {fate.why}"))
+        fate._replace(why=Reason(code_in(fate.why), f"it was verified earlier, but now: {fate.why}"))
         for fate in unconfirmed
     ]
     links = await buckets.astray()

@@ -15,6 +15,7 @@ from node.api.lookup import (
     newest_version,
 )
 from node.api.responses import version_of
+from node.ingest.open_logs import Meta
 from node.ingest.stability import has_log, look
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
@@ -22,7 +23,7 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.errors import Code
 from protocol.names import PEERS_FOLDER, is_folder_path, is_hidden, name_apart
-from protocol.values import CONFLICT_OF, Meta, Place, Record
+from protocol.values import CONFLICT_OF, Place, Record
 from storage.blobstore.leases import OpenState
 from storage.blobstore.safe_paths import same_file, stamp_of
 from storage.errors import StoreError

@@ -32,6 +32,7 @@ from node.api.put_source import (
     stated_source,
 )
 from node.api.responses import version_of
+from node.ingest.open_logs import Meta
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from protocol import effects as f
@@ -42,7 +43,7 @@ from protocol.errors import Code, reason_of
 from protocol.fleet import Kind
 from protocol.names import folder_name, name_of
 from protocol.replication.exposure import is_too_much
-from protocol.values import COPIES_ASKED, NO_DIGEST, SNAPSHOT_MARK, Digest, Meta, Place, Record
+from protocol.values import COPIES_ASKED, NO_DIGEST, SNAPSHOT_MARK, Digest, Place, Record
 from protocol.wire.fields import WireError, as_int, as_meta, as_name, as_node
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
 from storage.blobstore.trash import Reason as TrashReason
@@ -118,7 +119,7 @@ class PutHandler:
             too_few = ApiError(f"{record.name} is accepted here; {in_vain}", code=Code.NOT_ENOUGH_NODES)
             raise self._with_notice(too_few, name, accepted.digest, replaced)
         copies = answer.copies + (not self.agent.core.ctx.excluded)
-        response: r.Put = {**version_of(record), "kind": record.kind, "copies": copies}
+        response = r.Put(**version_of(record), kind=record.kind, copies=copies)
         return {**response, "replaced": replaced} if replaced else response
 
     async def _location_meta(self, request: PutRequest, name: str, per_node: bool) -> Meta:
@@ -193,7 +194,7 @@ class PutHandler:
             if isinstance(accepted.source, f.PrivateCopy):
                 await self._end_intake(accepted.source.place)
         copies = answer.copies or int(not self.agent.core.ctx.excluded)
-        return {**version_of(record), "kind": record.kind, "copies": copies}
+        return r.Put(**version_of(record), kind=record.kind, copies=copies)
 
     async def _end_intake(self, place: Place) -> None:
         """Bytes that nothing here came to need go again."""

@@ -11,7 +11,7 @@ from node.api.responses import version_of
 from node.ipc.address import CLUSTER_RISKS_MAX
 from protocol.catalog import HOLDERS_MAX
 from protocol.clock import age_ms
-from protocol.errors import Code, Reason
+from protocol.errors import Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import REPAIR_GRACE_MS
 from protocol.names import folder_name, is_held
@@ -81,7 +81,7 @@ class RiskHandler:
             if urls and not cluster:
                 row["why"] = Reason(Code.BACKED_UP, f"it is verified in {', '.join(urls)}; in the fleet, {why}")
             elif urls and row["lost"]:
-                row["why"] = Reason(why.code, f"{why}; `spore adopt {urls[0]}` brings it back")
+                row["why"] = Reason(code_in(why), f"{why}; `spore adopt {urls[0]}` brings it back")
         return rows
 
     async def cluster_risk(self) -> list[r.RiskRow]:
@@ -148,7 +148,7 @@ class RiskHandler:
 
 
 def _row(record: Record, copies: int, needed: int, why: Reason) -> r.RiskRow:
-    return {**version_of(record), "copies": copies, "needed": needed, "why": why}
+    return r.RiskRow(**version_of(record), copies=copies, needed=needed, why=why)
 
 
 def _by_danger(row: r.RiskRow) -> tuple[bool, int, str]:

@@ -28,7 +28,7 @@ from node.ingest.barrier import look
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_name
 from protocol import events as e
-from protocol.errors import NO_REASON, Code, Reason
+from protocol.errors import Code, Reason, code_in
 from protocol.fleet import matches_any
 from protocol.names import called
 from protocol.values import Record
@@ -209,7 +209,7 @@ class SafetyHandler:
 
 def late_reason(late: Mapping[str, Reason]) -> Reason:
     """Join the reasons why files are not ingested yet. The result has the code of the first one."""
-    return Reason(next(iter(late.values()), NO_REASON).code, "; ".join(f"{path}: {why}" for path, why in late.items()))
+    return Reason(code_in(next(iter(late.values()), "")), "; ".join(f"{path}: {why}" for path, why in late.items()))
 
 
 def _require_ingested(record: Record, late: Mapping[str, Reason]) -> None:

@@ -22,6 +22,7 @@ from node.config import few_issuers
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.pki.rotation import renewed_name
+from protocol.errors import Reason, code_in
 from protocol.fleet import RESERVED_KIND
 from protocol.gossip.members import Membership
 from protocol.maintenance.recommendations import members_summary
@@ -48,7 +49,7 @@ class StatusHandler:
         space, bounded = await agent.space_state(), agent.store_monitor.unless_hanging
         own = [*(pending.record for pending in agent.core.backlog.own_open()), *agent.core.repair.own_waiting()]
         members, host, waiting = agent.core.members, agent.fleet.host(agent.node), agent.core.repair.waiting()
-        databases = await bounded(agent.ingestor.databases.unsaved, {})
+        databases: dict[str, Reason] = await bounded(agent.ingestor.databases.unsaved, {})
         kinds = {
             k.kind: {"artifacts": k.artifacts, "bytes": k.size_bytes} for k in totals.kinds if k.kind != RESERVED_KIND
         }
@@ -74,7 +75,7 @@ class StatusHandler:
             "external": agent.external.facts(),
             "store": self._store_facts(),
             "databases": databases,
-            "database_codes": {name: why.code for name, why in databases.items()},
+            "database_codes": {name: code_in(why) for name, why in databases.items()},
             "unprotected": await bounded(self.unprotected.unprotected_sum, {"files": 0, "bytes": 0, "complete": False}),
             "members": {
                 "alive": 1 + len(members.alive),

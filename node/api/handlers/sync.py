@@ -11,7 +11,7 @@ from node.agent.agent import Agent
 from node.api import responses as r
 from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol import events as e
-from protocol.errors import NO_REASON, Code, Reason
+from protocol.errors import NO_REASON, Code, Reason, code_in
 from protocol.fleet import RESERVED_KIND
 from protocol.links.egress import WEIGHTS
 from protocol.names import check_node
@@ -98,7 +98,7 @@ class _Account:
             "total": self.total,
             "bytes": self.done_bytes + self.there_bytes + sum(item.record.size for item in ended),
             "bytes_total": self.total_bytes,
-            "why": Reason(waiting.why.code, f"{waiting.record.name}: {waiting.why}") if waiting else NO_REASON,
+            "why": Reason(code_in(waiting.why), f"{waiting.record.name}: {waiting.why}") if waiting else NO_REASON,
         }
 
     def take(self, sync: SyncRequest) -> None:

@@ -97,8 +97,9 @@ class TakeHandler:
             if any(known.key == record.key for known in agent.manifest.versions(name)):
                 held = int(not agent.core.ctx.excluded)
                 copies, needed = len(agent.core.backlog.receipts(record)) + held, agent.core.ctx.min_copies(record)
-                put: r.Put = {**version_of(record), "kind": record.kind, "copies": copies}
-                return {**put, "held": held, "needed": needed, "database": database}
+                return r.Taken(
+                    **version_of(record), kind=record.kind, copies=copies, held=held, needed=needed, database=database
+                )
             await asyncio.sleep(POLL_SECONDS)
         return None
 

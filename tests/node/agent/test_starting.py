@@ -13,6 +13,7 @@ from node.cli.app import spore
 from node.ipc.client import patient
 from node.ipc.errors import AgentStartingError, NoAgent
 from node.ipc.startup import NAME, NOTE_BYTES, Starting, starting_at
+from node.runtime.context import Stage
 
 
 @pytest.fixture
@@ -69,7 +70,7 @@ def test_the_phase_and_its_share_are_told_from_what_the_agent_has_made_so_far(fo
     (folder / "wal").mkdir()
     (folder / "wal" / "1.wal").write_bytes(bytes(10 << 20))
     (folder / "manifest.db").write_bytes(bytes(10 << 20))
-    agent: Any = SimpleNamespace(directory=folder)
+    agent: Any = SimpleNamespace(directory=folder, stage=Stage.NOTHING)
     phases = Phases(agent)
 
     def share(of: str) -> float:
@@ -80,12 +81,13 @@ def test_the_phase_and_its_share_are_told_from_what_the_agent_has_made_so_far(fo
     assert share("reading its manifest") == 0
     (folder / "manifest.db").read_bytes()
     assert share("reading its manifest") == 0.99
-    agent.manifest = None
+    agent.stage = Stage.MANIFEST
     assert share("reading its log") == 0
     (folder / "wal" / "1.wal").read_bytes()
     assert 0.5 <= share("reading its log") < 0.6
+    agent.stage = Stage.CORE
     agent.wal = SimpleNamespace(usage=lambda: SimpleNamespace(live_entries=4))
     agent.core = SimpleNamespace(backlog=SimpleNamespace(open={1: None}))
     assert share("taking up 4 artifacts that are at risk") == 0.25
-    agent.sessions = None
+    agent.stage = Stage.SESSIONS
     assert phases() == ("opening its port", None)
