@@ -8,7 +8,7 @@ from contextlib import suppress
 from protocol.names import OWN_FOLDER
 from protocol.values import Place
 from storage.blobstore.locations import Places
-from storage.blobstore.safe_paths import checked_parts, entry_status, same_file, stamp_of, walk
+from storage.blobstore.safe_paths import checked_parts, entry_status, is_truncated, same_file, stamp_of, walk
 from storage.blobstore.store import Store
 from storage.errors import StoreError, sentences
 from storage.files import FileLayer
@@ -26,7 +26,7 @@ def set_aside(files: FileLayer, store: Store, places: Places, place: Place) -> s
                 files.mkdir(aside)
             folder = walk(files, store.root, folders)
             status = entry_status(files, folder.path / name)
-            if status is None or not same_file(place, stamp_of(status)):
+            if status is None or not (same_file(place, stamp_of(status)) or is_truncated(place, stamp_of(status))):
                 return ""
             places.taking_away(place.path)
             files.rename(folder.path / name, aside / f"{place.digest.hex()}-{time.time_ns()}")

@@ -16,7 +16,15 @@ from storage.blobstore.disk_space import DiskSpace
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.private import PrivateFiles
 from storage.blobstore.revalidation import Likeness, Recognition
-from storage.blobstore.safe_paths import checked_parts, entry_status, looks_like, same_file, stamp_of, walk
+from storage.blobstore.safe_paths import (
+    checked_parts,
+    entry_status,
+    is_truncated,
+    looks_like,
+    same_file,
+    stamp_of,
+    walk,
+)
 from storage.blobstore.store import Store
 from storage.blobstore.trash import Dropped, OtherFileSystemError, Reason, Trash
 from storage.errors import LookalikeFileError, StoreError, failure, sentences
@@ -137,7 +145,8 @@ class Removal:
             if status is None:
                 return True  # its folder is synced all the same: an earlier removal may have failed there
             stamp = stamp_of(status)
-            if not is_held(place.path) and not same_file(place, stamp):  # what is written to has its user's name
+            # A held hard link may be deleted even if it was modified, because the user's path has the same bytes.
+            if not (is_held(place.path) or same_file(place, stamp) or is_truncated(place, stamp)):
                 refusal = LookalikeFileError if looks_like(place, stamp) else StoreError
                 raise refusal(f"{place.path} was changed since, so it is a user's file now and stays")
             self._places.taking_away(place.path)

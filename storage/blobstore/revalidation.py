@@ -24,7 +24,7 @@ from storage.blobstore.folder_blob import FolderBlob
 from storage.blobstore.locations import BlobStoreLookups, Places
 from storage.blobstore.quarantine import set_aside
 from storage.blobstore.replica_links import ReplicaLinks
-from storage.blobstore.safe_paths import Stamp, looks_like, open_below, same_file, stamp_of
+from storage.blobstore.safe_paths import Stamp, is_truncated, looks_like, open_below, same_file, stamp_of
 from storage.blobstore.store import Store
 from storage.blobstore.trees import Trees
 from storage.errors import FileGoneError, InvalidPathError, StorageFailedError, StoreError, WrongBytesError, sentences
@@ -87,7 +87,7 @@ class Recognition:
         place = self.places.at(path)
         if place is None or same_file(place, stamp):
             return place is not None
-        if not looks_like(place, stamp):
+        if not (looks_like(place, stamp) or is_truncated(place, stamp)):
             return False
         if place.digest != NO_DIGEST:  # of a file that is left alone nothing else is known
             with self._lock:
@@ -119,7 +119,9 @@ class Recognition:
         if likeness is not None and likeness >= max(least, Likeness.DOUBTFUL):
             return FileBlob(self.files, fd, place, stamp, self._look_again)
         self.files.close(fd)
-        if likeness is Likeness.OTHER:
+        if is_truncated(place, stamp):
+            self.found_damaged(place)
+        elif likeness is Likeness.OTHER:
             self.withdraw_if_present(place, f"{place.path} was changed after it was accepted")
         return None
 

@@ -55,6 +55,13 @@ def same_file(place: Place, stamp: Stamp) -> bool:
     return place.inode == stamp.inode and place.mtime_ns == stamp.mtime_ns and place.size == stamp.size
 
 
+def is_truncated(place: Place, stamp: Stamp) -> bool:
+    """Return whether a replica has lost its end through damage. A program's write would have changed its mtime."""
+    return (
+        place.published and (place.inode, place.mtime_ns) == (stamp.inode, stamp.mtime_ns) and stamp.size < place.size
+    )
+
+
 def looks_like(place: Place, stamp: Stamp) -> bool:
     """Whether another file may be a copy of the one at a place: a restored backup, or a user's that has its time.
 

@@ -168,6 +168,31 @@ def test_replicas_that_spore_removes_or_replaces_leave_no_link_and_may_return(tm
     assert (bench.root / PATH).read_bytes() == NEW
 
 
+def truncated_replica(bench, *, keep_time):
+    bench.replica()
+    place = bench.manifest.places[PATH]
+    os.truncate(bench.root / PATH, len(OLD) // 2)
+    os.utime(bench.root / PATH, ns=(0, place.mtime_ns + (0 if keep_time else 10**9)))
+    return place
+
+
+@pytest.mark.parametrize("damaged", [True, False], ids=["by the file system", "by a program"])
+def test_a_truncated_replica_is_deleted_with_its_name_unless_a_program_wrote_to_it(tmp_path, damaged):
+    bench = Holder(tmp_path)
+    kept = bench.blobstore.unlink([truncated_replica(bench, keep_time=damaged)])
+    assert (len(kept), (bench.root / PATH).exists()) == ((0, False) if damaged else (1, True))
+
+
+@pytest.mark.parametrize("damaged", [True, False], ids=["by the file system", "by a program"])
+def test_a_truncated_replica_is_quarantined_unless_a_program_wrote_to_it(tmp_path, damaged):
+    bench = Holder(tmp_path)
+    truncated_replica(bench, keep_time=damaged)
+    assert bench.blobstore.recognition.knows(PATH, stamp_of((bench.root / PATH).stat())) == damaged
+    bench.blobstore.recognition.look_at_unseen(1)
+    quarantined = [path.read_bytes() for path in bench.root.glob(".spore/quarantine/*")]
+    assert (quarantined, (bench.root / PATH).exists()) == (([OLD[: len(OLD) // 2]], False) if damaged else ([], True))
+
+
 # --- recognition ---
 
 
