@@ -30,7 +30,7 @@ BELOW = {
 FLOORS = {
     "protocol": """
         errors
-        names multimap config_hash
+        names multimap config_hash backoff
         values fleet
         chunks clock frameworks
         sketch swim placement links
@@ -44,7 +44,7 @@ FLOORS = {
         core
     """,
     "storage": """
-        files mounts errors
+        files mounts errors portable
         archive
         wal manifest blobstore
         offline_disk
@@ -93,8 +93,9 @@ def imports(path: Path) -> list[tuple[str, int]]:
         if isinstance(node, ast.Import):
             found += [(alias.name, node.lineno) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            assert not node.level, f"{place(path)}:{node.lineno} imports relatively"
-            module = node.module or ""
+            # The client includes storage/portable under another name, so only that package imports relatively.
+            assert not node.level or path.parent.name == "portable", f"{place(path)}:{node.lineno} imports relatively"
+            module = ("storage.portable." if node.level else "") + (node.module or "")
             names = [f"{module}.{alias.name}" for alias in node.names] if module in PACKAGES else [module]
             found += [(name, node.lineno) for name in names]
     return found

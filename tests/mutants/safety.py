@@ -246,6 +246,14 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
+        "takes a truncated replica for a user's file",
+        "storage/blobstore/safe_paths.py",
+        "stamp.size < place.size",
+        "False",
+        "-x tests/storage/test_replica_links.py",
+    ),
+    Mutant(
+        DELETION,
         "deletes the only copy of a removed file before a bucket has it",
         "protocol/replication/deletion.py",
         "pending.removed and self.backlog.rests_outside(pending.record) for pending",
@@ -577,7 +585,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "follows a link to a file that its owner cannot read",
-        "storage/archive/link_targets.py",
+        "storage/portable/link_targets.py",
         "users |= {status.st_uid, steps[-1].status.st_uid}",
         "pass",
         "-x tests/node/ingest/test_linked_weights.py -k no_access",
@@ -633,7 +641,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "ignores the links among a link's parent directories",
-        "storage/archive/link_targets.py",
+        "storage/portable/link_targets.py",
         "_walk(link if os.path.isabs(link) else os.path.join(os.getcwd(), link))",
         "_walk(str(directory / os.path.basename(link)))",
         "-x tests/node/ingest/test_linked_weights.py -k parent_dir",
