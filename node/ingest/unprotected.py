@@ -11,9 +11,10 @@ import os
 import stat
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Literal
 
 from node.ingest.open_logs import stays_open
@@ -74,6 +75,7 @@ class Unprotected:
         self._scans, self._closed = 0, False
         self._scanned = asyncio.Event()
         self._thread = ThreadPoolExecutor(1, "spore-unprotected")
+        self.running: set[Future[None]] = set()  # work in that thread, which may hold a directory open
         self.groups: list[Group] = []  # as they were last looked at, the largest first
 
     @property
@@ -114,7 +116,12 @@ class Unprotected:
         """Read the folders that no scan reads, and look at all."""
         await self._scanned.wait()
         self._scanned.clear()
-        await asyncio.wrap_future(self._thread.submit(self._survey))
+        await self._in_thread(self._survey)
+
+    async def _in_thread(self, work: Callable[[], None]) -> None:
+        self.running.add(future := self._thread.submit(work))
+        future.add_done_callback(self.running.discard)
+        await asyncio.wrap_future(future)
 
     def close(self) -> None:
         self._closed = True
@@ -138,7 +145,7 @@ class Unprotected:
         folder = self._aside.begin(path)
         if not folder.counted:
             with os.scandir(os.path.join(self._root, path)) as listing:
-                for entry in listing:
+                for entry in takewhile(lambda _: not self._closed, listing):
                     self._aside.passed_over(folder, entry)
             folder.end()
         return folder
@@ -193,7 +200,7 @@ class Unprotected:
         if rescan is not None:
             await rescan()
         if not self._closed:
-            await asyncio.wrap_future(self._thread.submit(look))
+            await self._in_thread(look)
 
     def _look(self) -> None:
         if self._changed:

@@ -120,6 +120,7 @@ class Watcher:
         self._threads = ThreadPoolExecutor(2, "spore-watcher")  # a slow scan and the looks do not wait for each other
         self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
         self._listings: set[Generator[Entry, None, None]] = set()  # each holds a directory open
+        self._stopping = False
         self._log_marks: dict[str, FileIdentity] = {}
         self._reported_seconds: dict[str, float] = {}  # databases, latest last; older than the settling time fall out
         self._open: dict[str, None] = {}  # files that a program was seen writing, until a look finds otherwise
@@ -136,18 +137,19 @@ class Watcher:
 
     async def stop(self) -> None:
         """End all work; nothing is called back afterwards. A thread held up by a dead network share is left behind."""
+        self._stopping = True
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()
         self._threads.shutdown(wait=False, cancel_futures=True)
-        if self._running:
-            await asyncio.wait([asyncio.wrap_future(work) for work in list(self._running)], timeout=STOP_SECONDS_MAX)
+        self.unprotected.close()
+        if running := [*self._running, *self.unprotected.running]:
+            await asyncio.wait([asyncio.wrap_future(work) for work in running], timeout=STOP_SECONDS_MAX)
         while self._listings:
             with suppress(ValueError):  # a thread is still blocked in this listing
                 self._listings.pop().close()
         self._watches.close()
-        self.unprotected.close()
         for waiter in self._scan_waiters:
             waiter.cancel()
 
@@ -302,8 +304,13 @@ class Watcher:
         while waiting:
             folder = waiting.pop()
             self._watches.watch(folder, modifications=self._databases.may_hold(folder) or folder in self._in_use)
-            entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.units)
-            self._listings.add(entries)
+            await self._read_folder(folder, waiting, live)
+        return top not in self.liveness.unread
+
+    async def _read_folder(self, folder: str, waiting: list[str], live: bool) -> None:
+        entries = read_folder(self._root, folder, self._patterns, self.unprotected.count, self.units)
+        self._listings.add(entries)
+        try:
             while True:
                 batch, unchanged = await self._in_thread(next_batch, entries, self._stats_at)
                 for entry in batch:
@@ -312,8 +319,10 @@ class Watcher:
                 await self._candidates.space()
                 if len(batch) < BATCH_ENTRIES:
                     break
-            self._listings.discard(entries)
-        return top not in self.liveness.unread
+        finally:
+            if not self._stopping:  # otherwise a thread may still be reading it, and `stop` closes it afterwards
+                self._listings.discard(entries)
+                entries.close()
 
     def _skip(self, unchanged: FileSeen) -> bool:
         """Note that a file is still known. Returns False for a database, whose log may have changed."""

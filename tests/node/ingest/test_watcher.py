@@ -12,13 +12,16 @@ import sqlite3
 import threading
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from node.ingest.found import Found
+from node.ingest.scan import BATCH_ENTRIES, read_folder
 from node.ingest.stability import FileIdentity
 from node.ingest.watcher import Watcher
 from tests.support.watched_folders import (  # noqa: F401 - fixtures
+    PATIENCE_SECONDS,
     PATTERNS,
     SETTLE_SECONDS,
     Agent,
@@ -305,15 +308,7 @@ def test_stopping_leaves_no_descriptor_task_or_caller_behind(root: Path, agent: 
         before = watched_descriptors(root)
         tasks = asyncio.all_tasks()
         for _ in range(5):
-            watcher = Watcher(
-                root,
-                PATTERNS,
-                rescan_seconds=3600,
-                settle_seconds=SETTLE_SECONDS,
-                on_found=agent.on_found,
-                on_gone=agent.on_gone,
-                is_known=agent.is_known,
-            )
+            watcher = watcher_of(root, agent)
             await watcher.start()
             await until(lambda: bool(agent.found))  # in the middle of its first scan
             waiting = asyncio.create_task(watcher.rescan())
@@ -334,6 +329,72 @@ def test_stopping_leaves_no_descriptor_task_or_caller_behind(root: Path, agent: 
         asyncio.run(scenario())
     finally:
         gc.enable()
+
+
+@pytest.fixture(name="listings")
+def listings_fixture(root: Path, monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Fill a directory with more than one batch, and keep every listing alive, as a traceback or a worker can."""
+    for number in range(BATCH_ENTRIES + 1):
+        (root / "training" / f"{number}.npz").touch()
+    listings: list[object] = []
+
+    def read_and_keep(*arguments: Any) -> object:
+        listings.append(read_folder(*arguments))
+        return listings[-1]
+
+    monkeypatch.setattr("node.ingest.watcher.read_folder", read_and_keep)
+    return listings
+
+
+def watcher_of(root: Path, agent: Agent, **more: Any) -> Watcher:
+    options: dict[str, Any] = {"on_found": agent.on_found, "on_gone": agent.on_gone, "is_known": agent.is_known}
+    return Watcher(root, PATTERNS, rescan_seconds=3600, settle_seconds=SETTLE_SECONDS, **(options | more))
+
+
+@pytest.mark.usefixtures("listings")
+@pytest.mark.parametrize(("folder", "callback"), [("training", "stats_at"), ("unwatched", "is_known")])
+def test_stop_closes_a_directory_that_a_thread_is_listing(root: Path, agent: Agent, folder: str, callback: str) -> None:
+    """The scan lists `training`. The survey of unprotected files lists `unwatched`, in another thread."""
+    (root / "unwatched").mkdir()
+    (root / "unwatched" / "notes.txt").touch()
+    listing, resume = threading.Event(), threading.Event()
+
+    def pause(paths: object, _status: object = None) -> tuple[()]:
+        if f"{folder}/" in str(paths):
+            listing.set()
+            resume.wait(PATIENCE_SECONDS)
+        return ()
+
+    async def scenario() -> None:
+        before = watched_descriptors(root)
+        watcher = watcher_of(root, agent, **{callback: pause})
+        await watcher.start()
+        await until(listing.is_set)
+        assert str(root / folder) in watched_descriptors(root)
+        asyncio.get_running_loop().call_later(0.1, resume.set)
+        await watcher.stop()
+        after = watched_descriptors(root)
+        resume.set()
+        assert after == before
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.usefixtures("listings")
+def test_a_scan_that_fails_closes_its_listing(root: Path, agent: Agent, caplog: pytest.LogCaptureFixture) -> None:
+    def stats_at(paths: object) -> tuple[()]:
+        raise sqlite3.OperationalError("database is locked")
+
+    async def scenario() -> None:
+        watcher = watcher_of(root, agent, stats_at=stats_at)
+        await watcher.start()
+        await until(lambda: "database is locked" in caplog.text)
+        still_open, tracked = watched_descriptors(root), len(watcher._listings)
+        await watcher.stop()
+        assert str(root / "training") not in still_open
+        assert tracked == 0
+
+    asyncio.run(scenario())
 
 
 def test_a_file_that_is_linked_in_while_open_is_not_open_for_ever(root: Path, agent: Agent) -> None:
