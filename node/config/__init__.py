@@ -19,7 +19,7 @@ import yaml
 from node.config.checks import build_fleet, few_issuers, routing_stated
 from node.config.errors import BadValueError, ConfigError, Findings, Path, Problem, shown
 from node.config.legacy import is_former, translated, written
-from node.config.schema import ENVIRONMENT, HOST_ENVIRONMENT, HostSettings, SharedSettings, read_section, stated
+from node.config.schema import ENVIRONMENT, HOST_ENVIRONMENT, HostSettings, M, SharedSettings, read_section, stated
 from node.config.template import starter_text
 from node.config.values import read_address, read_cluster, read_node
 from protocol.fleet import Fleet, Host, Routing
@@ -151,31 +151,26 @@ def apply_environment(routing: Routing, env: Mapping[str, str]) -> Routing:
 
     An empty variable is an unset one, as in unit files and containers that pass variables through.
     """
-    names = {variable: key for variable, key in ENVIRONMENT.items() if env.get(variable, "").strip()}
-    findings, raw = Findings(), Findings()
-    settings = read_section(SharedSettings, {key: env[name].strip() for name, key in names.items()}, (), raw)
-    for problem in raw.errors:
-        variable = next(name for name, key in names.items() if key == problem.path)
-        findings.error((variable,), problem.message, problem.suggestion, env[variable])
-    if findings.errors:
-        raise ConfigError(findings.errors, "environment")
-    return replace(routing, **routing_stated(settings, (), Findings()))
+    return replace(routing, **routing_stated(_read_environment(SharedSettings, ENVIRONMENT, env), (), Findings()))
 
 
 def apply_host_environment(host: Host, env: Mapping[str, str]) -> Host:
     """A node's own entry with what its environment says of it. Raises ConfigError naming every bad variable."""
-    names = {variable: key for variable, key in HOST_ENVIRONMENT.items() if env.get(variable, "").strip()}
-    findings, raw = Findings(), Findings()
-    settings = read_section(HostSettings, {key: env[name].strip() for name, key in names.items()}, (), raw)
-    for problem in raw.errors:
-        variable = next(name for name, key in names.items() if key == problem.path)
-        findings.error((variable,), problem.message, problem.suggestion, env[variable])
-    if findings.errors:
-        raise ConfigError(findings.errors, "environment")
-    told = stated(settings, Host)
+    told = stated(_read_environment(HostSettings, HOST_ENVIRONMENT, env), Host)
     if "ephemeral" in told:
         told["ephemeral_by"] = "SPORE_EPHEMERAL"
     return replace(host, **told)
+
+
+def _read_environment(model: type[M], variables: Mapping[str, str], env: Mapping[str, str]) -> M:
+    names = {key: variable for variable, key in variables.items() if env.get(variable, "").strip()}
+    findings, raw = Findings(), Findings()
+    settings = read_section(model, {key: env[name].strip() for key, name in names.items()}, (), raw)
+    for problem in raw.errors:
+        findings.error((names[problem.path],), problem.message, problem.suggestion, env[names[problem.path]])
+    if findings.errors:
+        raise ConfigError(findings.errors, "environment")
+    return settings
 
 
 def starter_hosts_file(cluster: str, node: str, address: str, others: Mapping[str, str] | None = None) -> str:

@@ -51,11 +51,10 @@ def _limited(fleet: Fleet, host: Host, env: Mapping[str, str]) -> Host:
 
 def _overrides(fleet: Fleet, host: Host, env: Mapping[str, str], machine: Machine) -> dict[str, object]:
     """Settings of routing: what the environment states, and the budget of the last flush where nobody states one."""
-    routing = replace_host(fleet, host).routing_for(host.name)
+    routing = before = replace_host(fleet, host).routing_for(host.name)
     if routing.flush_seconds is None and machine.flush_seconds is not None:
         routing = replace(routing, flush_seconds=machine.flush_seconds)
     applied = apply_environment(routing, env)
-    before = replace_host(fleet, host).routing_for(host.name)
     names = [name for name in applied.__dataclass_fields__ if name != "bandwidth_limit"]
     return {name: getattr(applied, name) for name in names if getattr(applied, name) != getattr(before, name)}
 

@@ -20,6 +20,7 @@ from node.ingest.sqlite.checks import load_schema
 from node.ingest.sqlite.row_sample import quoted
 from node.ingest.sqlite.snapshot import connect_at_rest
 from node.ingest.stability import DATABASE_MAGIC, has_log
+from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of, reason_of
 from protocol.values import Digest
 from storage.blobstore.blobs import Blob, FileBlob, InlineBlob, whole
 from storage.blobstore.blobstore import BlobStore
@@ -28,7 +29,7 @@ from storage.errors import StoreError
 AT_ONCE = 2  # databases that are read here at a time: the disk is there for artifacts first
 COUNTS_MAX = 20_000  # that are remembered: 5 MiB
 KEY_CHARACTERS_MAX = 256  # of a key, a table and a column each: with a page of digests a question stays below 16 KiB
-TIME_IS_UP = "the time was up before it was looked into"
+TIME_IS_UP = Reason(Code.TIMEOUT, "the time was up before it was looked into")  # sent to peers, which compare the text
 
 _INTEGER = re.compile(r"-?[0-9]{1,19}")
 # A view, or a virtual table, would run code that came with the file.
@@ -52,11 +53,11 @@ class Looked(NamedTuple):
     state: Literal["done", "skipped", "failed"]
     has_key: bool = False
     rows: int | None = None
-    why: str = ""
+    why: Reason = NO_REASON
 
 
-class _NotAtRest(Exception):
-    """This copy must not be read now; the message says why."""
+class _NotAtRest(SporeError):
+    code = Code.FILE_IN_USE
 
 
 class Copies:
@@ -111,9 +112,9 @@ class Copies:
         try:
             blob = self._blobstore.open_blob(digest)
         except StoreError as error:
-            return Looked("failed", why=str(error))
+            return Looked("failed", why=reason_of(error))
         if blob is None:
-            return Looked("failed", why="its copy is gone")
+            return Looked("failed", why=Reason(Code.FILE_MISSING, "its copy is gone"))
         with closing(blob):
             return self._look_into(blob, question, stop)
 
@@ -123,11 +124,12 @@ class Copies:
             blob.read_into(memoryview(beginning), 0)
             if beginning != DATABASE_MAGIC:
                 blob.check()
-                return Looked("skipped", why="it is no SQLite database")
+                return Looked("skipped", why=Reason(Code.UNSUPPORTED_FILE, "it is not a SQLite database"))
             with self._opened(blob, stop) as connection:
                 return _answer(connection, question)
         except (sqlite3.Error, StoreError, OSError, _NotAtRest) as error:
-            return Looked("failed", why=TIME_IS_UP if stop() else f"its copy cannot be read: {error}")
+            code = Code.DATA_DAMAGED if isinstance(error, sqlite3.Error) else code_of(error)
+            return Looked("failed", why=TIME_IS_UP if stop() else Reason(code, f"its copy cannot be read: {error}"))
 
     @contextmanager
     def _opened(self, blob: Blob, stop: Callable[[], bool]) -> Iterator[sqlite3.Connection]:
@@ -153,9 +155,9 @@ def _answer(connection: sqlite3.Connection, question: Question) -> Looked:
     table, column = question.table, question.column
     custom = load_schema(connection)
     if connection.execute(_TABLE, (table,)).fetchone() is None:
-        return Looked("skipped", why=f"it has no table {table}")
+        return Looked("skipped", why=Reason(Code.NOT_FOUND, f"it has no table {table}"))
     if connection.execute(_COLUMN, (table, column)).fetchone() is None:
-        return Looked("skipped", why=f"its table {table} has no column {column}")
+        return Looked("skipped", why=Reason(Code.NOT_FOUND, f"its table {table} has no column {column}"))
     if question.key is not None:
         forms = _forms(question.key)
         marks = ", ".join("?" * len(forms))

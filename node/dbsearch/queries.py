@@ -12,11 +12,11 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 
-from node.dbsearch.copies import KEY_CHARACTERS_MAX, Copies, Looked, Question
+from node.dbsearch.copies import KEY_CHARACTERS_MAX, TIME_IS_UP, Copies, Looked, Question
 from node.network.dialer import explain_dial_error
 from node.pki.admission import PeerRejectedError
 from node.pki.tls import WEB_ALPN, IdentityContexts, shown_certificate
-from protocol.errors import Code, SporeError
+from protocol.errors import Code, Reason, SporeError
 from protocol.fleet import split_address
 from protocol.values import DIGEST_BYTES, Digest, NodeId
 
@@ -32,7 +32,9 @@ WHY_CHARACTERS_MAX = 300
 class QueryFailedError(SporeError):
     """A node gave no answer; the message says why."""
 
-    code = Code.PEER_UNREACHABLE
+    def __init__(self, message: str, code: Code = Code.PEER_UNREACHABLE) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 async def answer(copies: Copies, body: bytes) -> list[Looked]:
@@ -74,7 +76,7 @@ async def ask(
     answered = bytearray()
     async with request(contexts, node, address, "POST /v1/rows", body, seconds + LATE_SECONDS) as response:
         if response.status == b"404":
-            raise QueryFailedError("it runs an older release, which looks into no database")
+            raise QueryFailedError("it runs an older release, which cannot search databases", Code.PEER_TOO_OLD)
         async with asyncio.timeout_at(until):
             while len(answered) <= ANSWER_BYTES_MAX and (piece := await response.read()):
                 answered += piece
@@ -116,9 +118,9 @@ async def request(
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
         raise QueryFailedError("it hung up") from None
     except TimeoutError:
-        raise QueryFailedError("it did not answer in time") from None
+        raise QueryFailedError("it did not answer in time", Code.TIMEOUT) from None
     except PeerRejectedError as refusal:
-        raise QueryFailedError(refusal.message) from refusal
+        raise QueryFailedError(refusal.message, refusal.code) from refusal
     except OSError as error:
         raise QueryFailedError(f"{address}: {explain_dial_error(error).message}") from error
 
@@ -139,5 +141,6 @@ def _looked(row: object) -> Looked:
     """Fields that a later release adds are passed over."""
     match row:
         case ["done" | "skipped" | "failed" as state, bool(has_key), int() | None as rows, str(why), *_]:
-            return Looked(state, has_key, rows, why[:WHY_CHARACTERS_MAX])
-    return Looked("failed", why="its answer is not understood")
+            code = Code.NOT_FOUND if state == "skipped" else Code.TIMEOUT if why == TIME_IS_UP else Code.UNAVAILABLE
+            return Looked(state, has_key, rows, Reason(code, why[:WHY_CHARACTERS_MAX]))
+    return Looked("failed", why=Reason(Code.PROTOCOL_ERROR, "its answer is not understood"))

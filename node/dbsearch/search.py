@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from node.dbsearch.copies import TIME_IS_UP, Copies, Looked, Question
 from node.dbsearch.queries import DIGESTS_MAX, QueryFailedError, ask
+from protocol.errors import NO_REASON, Code, Reason, reason_of
 from protocol.replication.removals import standing
 from protocol.values import NodeId, Record
 
@@ -37,8 +38,8 @@ class Database:
     record: Record
     question: Question
     looked: Looked | None = None
-    why: str = ""
-    tried: dict[NodeId, str] = field(default_factory=dict)  # who failed at this version, and why
+    why: Reason = NO_REASON
+    tried: dict[NodeId, Reason] = field(default_factory=dict)  # who failed at this version, and why
 
 
 class Search:
@@ -51,7 +52,7 @@ class Search:
         self._fetch = fetch
         self._connections = asyncio.Semaphore(NODES_AT_ONCE)
         self._fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
-        self.not_asked: dict[NodeId, str] = {}  # holders whose turn it was, and why they gave no answer
+        self.not_asked: dict[NodeId, Reason] = {}  # holders whose turn it was, and why they gave no answer
 
     @property
     def _seconds(self) -> float:
@@ -106,12 +107,12 @@ class Search:
                 database.tried[node] = self.not_asked[node] = why
         return [node for node in nodes if node not in database.tried]
 
-    def _hindrance(self, node: NodeId) -> str:
+    def _hindrance(self, node: NodeId) -> Reason:
         if node == self._context.node:
-            return ""
+            return NO_REASON
         if not self._context.core.members.is_alive(node):
-            return "it is down"
-        return "" if self._context.address_of(node) else "it only dials out"
+            return Reason(Code.PEER_UNREACHABLE, "it is down")
+        return NO_REASON if self._context.address_of(node) else Reason(Code.PEER_UNREACHABLE, "it only dials out")
 
     async def _ask(self, node: NodeId, question: Question, databases: list[Database]) -> None:
         async with self._connections:
@@ -122,7 +123,7 @@ class Search:
                 try:
                     answers = await self._answers(node, question, page)
                 except QueryFailedError as error:
-                    self.not_asked[node] = str(error)
+                    self.not_asked[node] = reason_of(error)
                     return
                 for database, looked in zip(page, answers, strict=True):
                     self._take(database, node, looked)
@@ -147,15 +148,14 @@ class Search:
             return
         async with self._fetches:
             if self._seconds > 0:
-                self._take(
-                    database, self._context.node, await self._fetch(database.record, database.question, self._seconds)
-                )
+                looked = await self._fetch(database.record, database.question, self._seconds)
+                self._take(database, self._context.node, looked)
 
-    def _why(self, database: Database) -> str:
+    def _why(self, database: Database) -> Reason:
         reasons = [f"{node}: {why}" for node, why in database.tried.items() if why != TIME_IS_UP]
         more = [f"and {len(reasons) - REASONS_MAX} more"] if len(reasons) > REASONS_MAX else []
         late = [TIME_IS_UP] if self._seconds <= 0 or len(reasons) < len(database.tried) else []
-        return "; ".join([*late, *reasons[:REASONS_MAX], *more])
+        return Reason(Code.TIMEOUT if late else Code.UNAVAILABLE, "; ".join([*late, *reasons[:REASONS_MAX], *more]))
 
     def _go_back(self, database: Database) -> bool:
         """Take the version before this one, if there is any: a node that died may have delivered all but its last."""

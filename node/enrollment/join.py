@@ -30,7 +30,7 @@ from node.pki.identity import Identity, IdentityError, begin_join, install_ident
 from node.pki.issuer_client import Answered, IssuerRequestError, ask
 from node.pki.tls import pinned_join_context, unverified_join_context
 from node.pki.tokens import Token, TokenError, parse_token
-from protocol.errors import Code, SporeError
+from protocol.errors import Code, SporeError, code_of
 from storage.manifest.migrations import SchemaTooNewError
 from storage.manifest.rejoining import forget_cluster
 
@@ -38,12 +38,16 @@ HOSTS_FILE, MANIFEST, LOCK = "distributed_hosts.yaml", "manifest.db", "lock"
 HOSTS_FILE_MODE = 0o644  # no secret: people and Ansible read it
 REPLACED_SUFFIX = ".before-join"  # what the folder had, when it differs from what the issuer sent
 SEEDS_MAX = 64  # addresses in an answer; a node needs one that works
+_REFUSAL_CODES = {"alive": Code.CONFLICT, "unlisted": Code.UNKNOWN_NODE, "unusable": Code.INVALID_REQUEST}
+_REFUSAL_CODES |= {"busy": Code.AGENT_BUSY, "issuer": Code.ISSUER_UNAVAILABLE}
 
 
 class JoinError(SporeError):
     """A join that did not succeed; the message says why and what to do."""
 
-    code = Code.ISSUER_UNAVAILABLE
+    def __init__(self, message: str, code: Code = Code.ISSUER_UNAVAILABLE) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +75,7 @@ def join_cluster(token: str, directory: Path, node: str, *, clock: Callable[[], 
     try:
         parsed = parse_token(token)
         if clock() > parsed.expires_at:
-            raise JoinError("the token has expired: make a new one with `spore token` (or set this machine's clock)")
+            raise TokenError("the token has expired: make a new one with `spore token` (or set this machine's clock)")
         csr = begin_join(directory, node, anew=anew)
         with _stopped(directory):
             granted = _ask_issuer(parsed, node, csr, clock)
@@ -87,11 +91,13 @@ def join_cluster(token: str, directory: Path, node: str, *, clock: Callable[[], 
                 anew=anew,
             )
     except sqlite3.Error as error:
-        raise JoinError(f"{directory / MANIFEST} cannot be used ({error}): move it aside and join again") from error
+        why = f"{directory / MANIFEST} cannot be used ({error}): move it aside and join again"
+        raise JoinError(why, Code.MANIFEST_ERROR) from error
     except (TokenError, IdentityError, SchemaTooNewError, ValueError) as error:
-        raise JoinError(str(error)) from error
+        raise JoinError(str(error), code_of(error)) from error
     except OSError as error:
-        raise JoinError(f"{directory} cannot be written ({error.strerror or error}): join as its owner") from error
+        why = f"{directory} cannot be written ({error.strerror or error}): join as its owner"
+        raise JoinError(why, code_of(error)) from error
     return Joined(identity, hosts_file, granted.seeds)
 
 
@@ -102,7 +108,7 @@ def _stopped(directory: Path) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise JoinError(f"an agent runs on {directory}: stop it, join, and start it again") from None
+            raise JoinError(f"an agent runs on {directory}: stop it, join, and start it again", Code.CONFLICT) from None
         yield
 
 
@@ -135,14 +141,14 @@ def _read_grant(address: str, answered: Answered) -> _Granted:
     try:
         fields = json.loads(answered.body)
         if answered.status != 200:
-            raise JoinError(f"the issuer at {address} refused: {str(fields['error'])[:500]}")
+            code = _REFUSAL_CODES.get(fields.get("reason"), Code.TOKEN_INVALID)
+            raise JoinError(f"the issuer at {address} refused: {str(fields['error'])[:500]}", code)
         seeds = tuple(str(seed)[:300] for seed in fields["seeds"][:SEEDS_MAX])
         ca, certificate, hosts_file = (fields[name].encode() for name in ("ca", "certificate", "hosts_file"))
         return _Granted(ca, certificate, hosts_file, seeds)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        raise JoinError(
-            f"the answer of {address} ({answered.status}) cannot be read: use the same version of spore"
-        ) from error
+        why = f"the answer of {address} ({answered.status}) cannot be read: use the same version of spore"
+        raise JoinError(why, Code.PROTOCOL_ERROR) from error
 
 
 def _write_hosts_file(directory: Path, content: bytes) -> Path:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from node.ingest.found import found_at
 from node.ingest.open_logs import SOON_BYTES, stays_open
 from node.ingest.watcher import Watcher
+from protocol.errors import Code, Reason
 
 if TYPE_CHECKING:
     from node.ingest.ingestor import Ingestor
@@ -25,14 +26,14 @@ POLL_SECONDS = 0.02  # what is waited for changes in four places, and a look end
 OLD_SECONDS = 60.0  # a file that is open, and was not written for so long, is a log that nobody is about to close
 
 
-async def look(ingestor: Ingestor, until_seconds: float, path: str = "", unfinished: bool = False) -> dict[str, str]:
+async def look(ingestor: Ingestor, until_seconds: float, path: str = "", unfinished: bool = False) -> dict[str, Reason]:
     """Take in what was written up to now, below the root or at one path, until a loop time. Returns, by path or by the
     name of a database, why what was there is not taken in. `unfinished`: a file that a program is writing is waited
     for, and named."""
     return await _not_taken_in(ingestor, until_seconds, path, unfinished) | ingestor.databases.troubles(path)
 
 
-async def _not_taken_in(ingestor: Ingestor, until_seconds: float, path: str, unfinished: bool) -> dict[str, str]:
+async def _not_taken_in(ingestor: Ingestor, until_seconds: float, path: str, unfinished: bool) -> dict[str, Reason]:
     asked_seconds, watcher = ingestor.databases.ask(path), None
     try:
         async with asyncio.timeout_at(until_seconds):
@@ -46,21 +47,21 @@ async def _not_taken_in(ingestor: Ingestor, until_seconds: float, path: str, unf
     except TimeoutError:
         behind = filter(ingestor.databases.has_changed, ingestor.databases.unanswered(asked_seconds, path))
         found = [*_taking_in(ingestor), *behind]
-        late = {each: "there was no time to take it in" for each in found if path in ("", each)}
+        late = {each: Reason(Code.TIMEOUT, "there was no time to ingest it") for each in found if path in ("", each)}
         if watcher is None:
-            late[path or str(ingestor.root)] = "there was no time to read it completely"
+            late[path or str(ingestor.root)] = Reason(Code.TIMEOUT, "there was no time to read it completely")
         late |= being_written(ingestor) if unfinished else {}
         return late | _incomplete(ingestor, path)
     return _incomplete(ingestor, path)
 
 
-def being_written(ingestor: Ingestor) -> dict[str, str]:
+def being_written(ingestor: Ingestor) -> dict[str, Reason]:
     """By path, the files that cannot be ingested until their programs close them."""
     open_files = _to_be_closed(ingestor.watcher) if ingestor.watcher is not None else ()
-    return dict.fromkeys(open_files, "a program is writing it; end that first")
+    return dict.fromkeys(open_files, Reason(Code.FILE_IN_USE, "a program is writing it; end that first"))
 
 
-def _incomplete(ingestor: Ingestor, asked: str) -> dict[str, str]:
+def _incomplete(ingestor: Ingestor, asked: str) -> dict[str, Reason]:
     """Folders that their writers have not finished: nothing of them is protected."""
     return {path: why for path, why in ingestor.folders.incomplete().items() if asked in ("", path)}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 
@@ -109,11 +110,9 @@ class Candidates:
     async def _wait_for_work(self) -> None:
         first = next(iter(self._later.values()), None)
         wait_seconds = None if first is None else max(0.0, first[0] - self._clock())
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(wait_seconds):
                 await self._added.wait()
-        except TimeoutError:
-            return  # the first of those that wait is due
 
 
 def _merged(earlier: Candidate, later: Candidate) -> Candidate:

@@ -15,6 +15,7 @@ from node.ingest.preexisting import PreexistingFiles
 from node.ingest.sqlite.reset_detection import Judged
 from node.ingest.watcher import Watcher
 from protocol.effects import Report
+from protocol.errors import Reason
 from protocol.events import Event
 from protocol.fleet import Fleet
 from protocol.values import Digest, NodeId
@@ -62,7 +63,7 @@ class IngestContext(Protocol):
 
     def gone(self, path: Path) -> None: ...
 
-    def say_once(self, path: str, trouble: Report) -> None: ...
+    def say_once(self, path: str, level: str, event: str, why: Reason) -> None: ...
 
     def is_new(self, name: str, found: Found, accepted: Accepted) -> bool: ...
 

@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from protocol.errors import Code, Reason
+
 RECORDED_MAX = 1_000  # per check and table: one failure is enough for a no
 
 
@@ -13,8 +15,8 @@ RECORDED_MAX = 1_000  # per check and table: one failure is enough for a no
 class Recorded:
     """Why the latest attempt failed. A later success removes the entry."""
 
-    files: dict[str, str] = field(default_factory=dict)  # by path: could not be read or copied
-    puts: dict[str, str] = field(default_factory=dict)  # by artifact name: the core refused it, or its commit failed
+    files: dict[str, Reason] = field(default_factory=dict)  # by path: could not be read or copied
+    puts: dict[str, Reason] = field(default_factory=dict)  # by artifact name: the core refused it, or its commit failed
 
 
 class Failures:
@@ -35,16 +37,16 @@ class Failures:
         finally:
             self._listeners.remove(recorded)
 
-    def file_read(self, path: str, error: str) -> None:
+    def file_read(self, path: str, error: Reason) -> None:
         for recorded in self._listeners:
             _note(recorded.files, path, error)
 
     def put_answered(self, name: str, error: str) -> None:
         for recorded in self._listeners:
-            _note(recorded.puts, name, error)
+            _note(recorded.puts, name, error if isinstance(error, Reason) else Reason(Code.UNSPECIFIED, error))
 
 
-def _note(table: dict[str, str], key: str, error: str) -> None:
+def _note(table: dict[str, Reason], key: str, error: Reason) -> None:
     if error and len(table) < RECORDED_MAX:
         table[key] = error
     elif not error and len(table) < RECORDED_MAX:  # a full table has missed failures, so it must never empty again

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import os
 import re
+import sqlite3
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Executor
@@ -18,22 +19,23 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from node.ingest import initial_scan, open_logs
+from node.ingest import open_logs
 from node.ingest.checkpoints.ingest import WholeFolders
 from node.ingest.context import Taken
 from node.ingest.failures import Failures
 from node.ingest.found import Found
+from node.ingest.inventory import InventoryTask
 from node.ingest.preexisting import FACT, PreexistingFiles
 from node.ingest.sqlite.scheduler import Databases
 from node.ingest.stability import has_log
-from node.ingest.symlinks import file_of, named_by_link
 from node.ingest.wall_clock import save_time_meta
 from node.ingest.watcher import Watcher
 from protocol.effects import Answer, PrivateCopy, Referenced, Report
-from protocol.events import Event, Put, Withdrawn
+from protocol.errors import NO_REASON, Reason, code_of
+from protocol.events import Event, Put, RootKnown, Withdrawn
 from protocol.fleet import Fleet
 from protocol.names import InvalidNameError, is_folder_path, is_held, name_of
-from protocol.values import Digest, NodeId, Place, Record
+from protocol.values import LINK_MARK, Digest, NodeId, Place, Record
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.claims import UNHEARD_SECONDS, Claims
 from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
@@ -49,6 +51,7 @@ RETRY_SECONDS = 1.0  # a file that changed while it was read is looked at again 
 CLAIM_PATIENCE_SECONDS = 120.0  # a claim without a record after two rescans: its claimer died
 MISSING_SECONDS = 600.0  # between looks for files that vanished unseen: a stat each
 PLACES_PAGE = 500
+ROOT_POLL_SECONDS = 0.5  # between checks whether the pre-existing files are known; each stats one page of them
 NUMBER = re.compile(r"\d+")  # in a sentence that is said once: how much room is missing changes at each try
 TROUBLES_MAX = 10_000  # files whose trouble is said once; beyond, it is said at each try
 WAL_WAIT_SECONDS = 0.2  # the WAL is full: acceptance waits for receipts to release entries
@@ -99,9 +102,7 @@ class Ingestor:
     watching: asyncio.Lock = field(default_factory=asyncio.Lock)
     stopping: bool = False
     began_seconds: float = field(default_factory=time.monotonic)  # a new member hears of what others recorded only now
-    preexisting: PreexistingFiles = field(
-        default_factory=PreexistingFiles
-    )  # here before our first look: below all known versions
+    preexisting: PreexistingFiles = field(default_factory=PreexistingFiles)
     root_scanned: bool = False  # the first scan of this life is complete
     unheard: dict[str, int] = field(default_factory=dict)  # by path, the mtime of what a dead member alone had recorded
     troubles: dict[str, str] = field(default_factory=dict)  # by path, what was said last of a file not taken in
@@ -246,13 +247,43 @@ class Ingestor:
         seen = self.watcher.liveness
         self.preexisting.scanned(seen.old, seen.unread, seen.remembers_all, time.time_ns())
         if self.preexisting.worth_noting() or not self.manifest.scanned():
-            self.spawn(initial_scan.note_preexisting(self))
+            self.spawn(self._save_preexisting())
         if not self.root_scanned:
             self.root_scanned = True
-            self.spawn(initial_scan.until_root_is_known(self))
+            self.spawn(InventoryTask(self).run())
+            self.spawn(self._post_root_known())
         if now >= self.missing_due_seconds:
             self.missing_due_seconds = now + MISSING_SECONDS
             self.spawn(self._withdraw_missing())
+
+    async def _save_preexisting(self) -> None:
+        """Save the paths before the end of the scan, or a crash in between would make these old files look new."""
+        noted, note = self.preexisting.to_note(), self.preexisting.note()
+        await self.manifest.set_fact(FACT, note)
+        if not self.manifest.scanned():
+            await self.manifest.set_scanned()
+        self.preexisting.noted = noted
+
+    async def _post_root_known(self) -> None:
+        """Post `RootKnown` once every file of the first scan is ingested or blocked.
+
+        Until then the core drops no version, because a file whose version is gone would look like a user's new file.
+        This method therefore polls and does not wait for the next scan.
+        """
+        loop = asyncio.get_running_loop()
+        while self.watcher is not None and (waiting := self.watcher.liveness.undecided()[:PLACES_PAGE]):
+            known: list[str] = await loop.run_in_executor(self.threads, list, filter(self._is_known_or_gone, waiting))
+            for path in known:
+                self.watcher.liveness.known(path)
+            if not known:
+                await asyncio.sleep(ROOT_POLL_SECONDS)
+        self.post(RootKnown())
+
+    def _is_known_or_gone(self, path: str) -> bool:
+        try:
+            return self.is_known(path, os.stat(self.root / path))
+        except (OSError, sqlite3.Error) as error:
+            return isinstance(error, FileNotFoundError)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -303,7 +334,7 @@ class Ingestor:
         for (found, _), (name, taken) in zip(asked, answers, strict=True):
             if isinstance(taken, Taken):
                 self.troubles.pop(found.path, None)
-                self.failures.file_read(found.path, "")
+                self.failures.file_read(found.path, NO_REASON)
                 unheard = self.unheard.pop(found.path, None) == found.mtime_ns  # it may have been replaced since
                 known = not unheard and (found.live or self.is_new(name, found, taken.accepted))
                 self.put(name, taken, known)
@@ -345,13 +376,17 @@ class Ingestor:
     def _take_in_one(self, asked: FileRequest) -> Taken:
         if asked.is_open:
             return Taken(open_logs.copied_so_far(self.blobstore, asked.path, asked.final), meta=open_logs.META)
-        file = file_of(self.root, asked.path)
-        if file == asked.path:
+        if not os.path.islink(self.root / asked.path):
             return self._take_in_file(asked)
+        # A symlink such as `latest.pt` becomes a second name for its target's content, and stays a symlink on disk.
+        target = os.path.relpath(os.path.realpath(self.root / asked.path), os.path.realpath(self.root))
         try:
-            return named_by_link(self._take_in_file(replace(asked, path=file)), asked.path)
-        except ClaimedElsewhereError as claimed:  # its claimer sees the link, too
-            raise FileGoneError(f"{asked.path} is a link to what {claimed.claimer} accepts") from claimed
+            taken = self._take_in_file(replace(asked, path=target))
+        except ClaimedElsewhereError as claimed:  # the claimer ingests the symlink too
+            raise FileGoneError(f"{asked.path} is a link to a file that {claimed.claimer} ingests") from claimed
+        assert taken.accepted.place is not None, "a file below the root has a location"
+        place = replace(taken.accepted.place, path=asked.path).left_alone()
+        return replace(taken, accepted=replace(taken.accepted, place=place), meta=(LINK_MARK,))
 
     def _take_in_file(self, asked: FileRequest) -> Taken:
         if asked.unheard:
@@ -388,24 +423,23 @@ class Ingestor:
                 if waited_seconds > UNHEARD_SECONDS and self._is_unheard_of(found, problem.claimer):
                     self.unheard[found.path] = found.mtime_ns
                 self._again(found, max(RETRY_SECONDS, CLAIM_PATIENCE_SECONDS - problem.age_seconds))
-            case InvalidNameError() | StoreError():
-                self.say_once(found.path, Report("error", "not_accepted", f"{found.path} was not accepted: {problem}"))
-                self._again(found, 30 * RETRY_SECONDS)
             case _:
-                why = f"{type(problem).__name__}: {problem}"
-                self.say_once(found.path, Report("error", "fault", f"{found.path} was not accepted: {why}"))
+                expected = isinstance(problem, InvalidNameError | StoreError)
+                cause = problem if expected else f"{type(problem).__name__}: {problem}"
+                why = Reason(code_of(problem), f"{found.path} was not accepted: {cause}")
+                self.say_once(found.path, "error", "not_accepted" if expected else "fault", why)
                 self._again(found, 30 * RETRY_SECONDS)
 
-    def say_once(self, path: str, trouble: Report) -> None:
+    def say_once(self, path: str, level: str, event: str, why: Reason) -> None:
         if self.watcher is not None:
-            self.watcher.unprotected.held_up(path, trouble.message)
-        self.failures.file_read(path, trouble.message)
-        what = NUMBER.sub("", trouble.message)
+            self.watcher.unprotected.held_up(path, why)
+        self.failures.file_read(path, why)
+        what = NUMBER.sub("", why)
         if self.troubles.get(path) == what:
             return
         if path in self.troubles or len(self.troubles) < TROUBLES_MAX:
             self.troubles[path] = what
-        self.report(trouble)
+        self.report(Report(level, event, why))
 
     def is_new(self, name: str, found: Found, accepted: Accepted) -> bool:
         """Of a file that nobody saw being written: whether it is a user's new one.

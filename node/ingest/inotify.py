@@ -127,9 +127,7 @@ class Watches:
                 await self._readable()
                 await asyncio.sleep(self._pause())
             events = list(self._drain())
-            self._unfinished = (
-                len(events) == EVENTS_PER_BATCH_MAX
-            )  # the library may hold more than the descriptor shows
+            self._unfinished = len(events) == EVENTS_PER_BATCH_MAX  # the library may have buffered more
             batch = [notice for event in events if (notice := self._translated(event)) is not None]
             busy = bool(batch) and all(notice.change is Change.MODIFIED for notice in batch)
             self._pause_seconds = BUSY_PAUSE_SECONDS if busy else EVENT_PAUSE_SECONDS

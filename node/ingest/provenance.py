@@ -14,9 +14,7 @@ from dataclasses import dataclass
 
 from node.ingest.stability import FileIdentity
 
-OLD_FILES_MAX = (
-    100_000  # about 40 MB while a node without a manifest takes in its files; beyond, nothing scanned is live
-)
+OLD_FILES_MAX = 100_000  # about 40 MB on a node without a manifest; beyond this, no scanned file counts as live
 UNREAD_FOLDERS_MAX = 10_000  # beyond, the scan does not count as complete
 
 

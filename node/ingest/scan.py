@@ -20,6 +20,7 @@ from node.ingest.patterns import KindPatterns, reserved, sidecar_base
 from node.ingest.sqlite.snapshot import untouched
 from node.ingest.stability import FileIdentity, has_log, log_identity, look
 from node.ingest.unmatched import Count
+from protocol.errors import Code, Reason, code_of, reason_of
 from protocol.names import NAME_BYTES_MAX, InvalidNameError, check_path
 from storage.blobstore.leases import OpenState
 
@@ -57,7 +58,7 @@ class FolderUnread:
     """A folder whose files could not be listed now: what lies below it is unknown, not gone."""
 
     path: str
-    message: str
+    why: Reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,7 @@ class Refused:
     """Something that matches and cannot be an artifact, with the sentence that says why."""
 
     path: str
-    message: str
+    why: Reason
 
 
 StatsAt = Callable[[Sequence[str]], Collection[tuple[str, int, int, int]]]  # recorded path, inode, size and mtime
@@ -126,10 +127,11 @@ def read_folder(
         known.end()
     except (FileNotFoundError, NotADirectoryError) as error:
         if not folder:  # a root that is away is not an empty root
-            yield FolderUnread(folder, f"the root {root!r} cannot be listed ({error.strerror}); is it mounted?")
+            why = f"the root {root!r} cannot be listed ({error.strerror}); is it mounted?"
+            yield FolderUnread(folder, Reason(Code.STORE_UNAVAILABLE, why))
     except OSError as error:
-        why = f"folder {folder[:80]!r} cannot be listed ({error.strerror}); nothing below it is kept until it can be"
-        yield FolderUnread(folder, why)
+        why = f"folder {folder[:80]!r} cannot be listed ({error.strerror}); nothing below it is protected"
+        yield FolderUnread(folder, Reason(code_of(error), why))
 
 
 def folder_seen(root: str, path: str, units: Units) -> FolderSeen | UnitSeen:
@@ -160,7 +162,7 @@ def examine(root: str, path: str, unit: str | None = None) -> State | Gone | Ref
     except (FileNotFoundError, NotADirectoryError):
         return Gone()
     except OSError as error:
-        return Refused(path, f"{path[:80]!r} cannot be read ({error.strerror}); {_advice(error)}")
+        return _unreadable(path, error)
 
 
 def next_batch(entries: Iterator[Entry], stats_at: StatsAt) -> tuple[list[Entry], set[str]]:
@@ -188,10 +190,10 @@ def _classified(
         if patterns.may_hold(path) or units.may_hold(path) or units.at(path):
             yield _named(path, folder_seen(root, path, units))
         elif patterns.kind_of(path) is not None:
-            yield Refused(path, f"{path[:80]!r} is a folder and its pattern asks for a file; end the pattern in /**")
+            yield _unsupported(path, "is a folder and its pattern asks for a file; end the pattern in /**")
     elif _links_to_folder(entry) and patterns.may_hold(path):
         if not _is_watched(root, os.path.realpath(entry.path)):  # such as `latest`: its target is checked by itself
-            yield Refused(path, f"{path[:80]!r} is a link to a folder and is not followed; watch the folder itself")
+            yield _unsupported(path, "is a link to a folder and is not followed; watch the folder itself")
     elif (base := sidecar_base(path)) is not None and os.path.isfile(os.path.join(root, base)):
         yield from _logged(root, path, base, patterns)
     elif (kind := patterns.kind_of(path)) is not None:
@@ -215,8 +217,7 @@ def _links_to_folder(entry: os.DirEntry[str]) -> bool:
 
 def _matching(root: str, path: str, kind: str, entry: os.DirEntry[str]) -> Iterator[Entry]:
     if sidecar_base(path) is not None:
-        why = "is named as SQLite names its own files, and those are never kept; rename it if it is an artifact"
-        yield Refused(path, f"{path[:80]!r} {why}")
+        yield _unsupported(path, "is named like a SQLite sidecar file, which is never replicated; rename it")
         return
     try:
         if entry.is_file(follow_symlinks=False):  # the usual case, with one system call
@@ -227,7 +228,7 @@ def _matching(root: str, path: str, kind: str, entry: os.DirEntry[str]) -> Itera
     except FileNotFoundError:
         return
     except OSError as error:
-        yield Refused(path, f"{path[:80]!r} cannot be read ({error.strerror}); {_advice(error)}")
+        yield _unreadable(path, error)
 
 
 def _named(path: str, seen: FileSeen | FolderSeen | UnitSeen) -> Entry:
@@ -236,7 +237,7 @@ def _named(path: str, seen: FileSeen | FolderSeen | UnitSeen) -> Entry:
     try:
         check_path(path)
     except InvalidNameError as refusal:
-        return Refused(path, str(refusal))
+        return Refused(path, reason_of(refusal))
     return seen
 
 
@@ -250,10 +251,10 @@ def _regular_target(root: str, path: str) -> str | Refused:
     if stat.S_ISLNK(status.st_mode):
         full = os.path.realpath(full)
         if not _is_watched(root, full):
-            return Refused(path, f"{path[:80]!r} is a link to a file outside the watched root; copy the file instead")
+            return _unsupported(path, "is a link to a file outside the watched root; copy the file instead")
         status = os.lstat(full)
     if not stat.S_ISREG(status.st_mode):
-        return Refused(path, f"{path[:80]!r} is not a regular file; only regular files are kept")
+        return _unsupported(path, "is not a regular file; only regular files are kept")
     return full
 
 
@@ -263,9 +264,14 @@ def _is_watched(root: str, target: str) -> bool:
     return not (inside == ".." or inside.startswith("../") or reserved(inside))
 
 
-def _advice(error: OSError) -> str:
+def _unsupported(path: str, why: str) -> Refused:
+    return Refused(path, Reason(Code.UNSUPPORTED_FILE, f"{path[:80]!r} {why}"))
+
+
+def _unreadable(path: str, error: OSError) -> Refused:
+    advice = "the next scan retries it"
     if error.errno in (errno.EACCES, errno.EPERM):
-        return "give the agent's user read permission"
-    if error.errno in (errno.EMFILE, errno.ENFILE):
-        return "raise the limit of open files"
-    return "it is looked at again at the next rescan"
+        advice = "give the agent's user read permission"
+    elif error.errno in (errno.EMFILE, errno.ENFILE):
+        advice = "raise the limit of open files"
+    return Refused(path, Reason(code_of(error), f"{path[:80]!r} cannot be read ({error.strerror}); {advice}"))

@@ -20,17 +20,20 @@ from typing import Literal
 from node.ingest.open_logs import stays_open
 from node.ingest.scan import Gone, Refused, State
 from node.ingest.unmatched import Count, Folder, IsKnown, Unmatched, gathered
+from protocol.errors import NO_REASON, Code, Reason, code_of
 from storage.blobstore.leases import OpenState
 
 HELD_UP_MAX = 5_000  # files of kinds remembered, about 2 MB; each is looked at when somebody asks: 0.1 s for all
 LOOK_SECONDS_MAX = 0.2  # for whoever waits for an answer
 TAKING_IN_SECONDS = 5.0  # what was found later than that is on its way
 
-Reason = Literal["no kind", "open", "unreadable", "link", "waiting", "refused", "incomplete"]
+Category = Literal["no kind", "open", "unreadable", "link", "waiting", "refused", "incomplete"]
 
-IN_PROGRESS: tuple[Reason, ...] = ("open", "waiting", "incomplete")  # these can end without any action by the user
+IN_PROGRESS: tuple[Category, ...] = ("open", "waiting", "incomplete")  # these can end without any action by the user
 
-OPEN, WAITING = "is open for writing", "waits to be taken in"
+OPEN, WAITING = Reason(Code.FILE_IN_USE, "is open for writing"), Reason(Code.QUEUED, "waits to be ingested")
+NO_KIND = Reason(Code.NO_MATCHING_KIND, "no kind matches it")
+EXTERNAL_LINK = Reason(Code.UNSUPPORTED_FILE, "is a link out of the watched root and is not followed; copy its target")
 
 
 @dataclass(slots=True)
@@ -38,7 +41,7 @@ class HeldUp:
     """Something of a kind that was looked at, and is not known to be kept."""
 
     since: float  # seconds since 1970
-    why: str = ""
+    why: Reason = NO_REASON
     scans: int = 0  # that had ended when this was last said
     files: int = 1  # more of a folder that is one artifact
     size_bytes: int | None = None  # None: as its stat says now
@@ -49,8 +52,8 @@ class Group:
     """Files of one folder that are not protected for one reason. Made here, shown by `spore risk`."""
 
     folder: str  # below the root; "" is the root itself
-    reason: Reason
-    why: str
+    reason: Category
+    why: Reason
     example: str  # the path of one of them
     files: int = 0
     size_bytes: int = 0
@@ -95,8 +98,8 @@ class Unprotected:
             case _:  # a database has snapshots, which tell of themselves
                 self.known(path)
 
-    def held_up(self, path: str, why: str, files: int = 1, size_bytes: int | None = None) -> None:
-        why = why.replace(f"{path[:80]!r} ", "").replace(f"{path} ", "")  # which is told beside it
+    def held_up(self, path: str, why: Reason, files: int = 1, size_bytes: int | None = None) -> None:
+        why = Reason(why.code, why.replace(f"{path[:80]!r} ", "").replace(f"{path} ", ""))  # which is told beside it
         if path in self._held_up or len(self._held_up) < HELD_UP_MAX:
             held_up = self._held_up.setdefault(path, HeldUp(time.time()))
             held_up.why, held_up.scans = why, self._scans
@@ -137,7 +140,7 @@ class Unprotected:
             except (FileNotFoundError, NotADirectoryError):
                 continue
             except OSError as error:
-                self.held_up(path, f"folder cannot be listed ({error.strerror})")
+                self.held_up(path, Reason(code_of(error), f"folder cannot be listed ({error.strerror})"))
         self._changed |= self._aside.end()
         self._look()
 
@@ -151,7 +154,7 @@ class Unprotected:
         return folder
 
     def _link_found(self, path: str) -> None:
-        self.held_up(path, "is a link out of the watched root and is not followed; copy what it leads to")
+        self.held_up(path, EXTERNAL_LINK)
 
     # Whenever somebody asks.
 
@@ -179,13 +182,13 @@ class Unprotected:
         work = self._look_again(None, self._survey if everywhere else self._look)
         return await _ends_within(work, seconds) and not self._closed
 
-    async def behind(self, asked_ns: int, unfinished: bool) -> dict[str, str]:
+    async def behind(self, asked_ns: int, unfinished: bool) -> dict[str, Reason]:
         """By path, the files of a kind that were last changed before this time and are still not recorded, and why.
         Files that a program has open are included only with `unfinished`; open logs are copied instead."""
         reasons = IN_PROGRESS if unfinished else ("waiting",)
         return await asyncio.to_thread(self._behind, asked_ns, reasons)
 
-    def _behind(self, asked_ns: int, reasons: Collection[str]) -> dict[str, str]:
+    def _behind(self, asked_ns: int, reasons: Collection[str]) -> dict[str, Reason]:
         found = {}
         for path, held_up in self._held_up.copy().items():
             reason, size_bytes = self._now(path, held_up) or ("", 0)
@@ -211,7 +214,7 @@ class Unprotected:
         self.groups = sorted(found, key=lambda group: (-group.size_bytes, group.example))
 
     def _held_up_groups(self) -> Iterable[Group]:
-        groups: dict[tuple[str, bool, Reason], Group] = {}
+        groups: dict[tuple[str, bool, Category], Group] = {}
         for path, held_up in sorted(self._held_up.copy().items()):
             found = self._now(path, held_up)
             if found is None:
@@ -229,7 +232,7 @@ class Unprotected:
             group.since = min(group.since or held_up.since, held_up.since)
         return groups.values()
 
-    def _now(self, path: str, held_up: HeldUp) -> tuple[Reason, int] | None:
+    def _now(self, path: str, held_up: HeldUp) -> tuple[Category, int] | None:
         """What holds it up, and its size; None when it is gone or kept."""
         full = os.path.join(self._root, path)
         try:
@@ -249,7 +252,7 @@ class Unprotected:
             return (_fault(full, os.R_OK | os.X_OK), 0) if found else None
         if held_up.why == WAITING and not status.st_size:
             return None  # a database that is still to be made: its first write is seen
-        reasons: dict[str, Reason] = {OPEN: "open", WAITING: "waiting"}
+        reasons: dict[str, Category] = {OPEN: "open", WAITING: "waiting"}
         return reasons.get(held_up.why) or _fault(full, os.R_OK), status.st_size
 
 
@@ -268,11 +271,11 @@ def _is_text(path: str) -> bool:
     return True
 
 
-def _fault(full: str, rights: int) -> Reason:
+def _fault(full: str, rights: int) -> Category:
     return "refused" if os.access(full, rights) else "unreadable"
 
 
 def _group(found: Unmatched) -> Group:
     whole, paths = found.extent != "files", tuple(found.paths())
     sums = (found.files, found.size_bytes)
-    return Group(found.folder, "no kind", "no kind takes it", found.example, *sums, whole=whole, paths=paths)
+    return Group(found.folder, "no kind", NO_KIND, found.example, *sums, whole=whole, paths=paths)

@@ -50,6 +50,7 @@ from node.ingest.scan import (
 )
 from node.ingest.stability import FileIdentity
 from node.ingest.unprotected import Unprotected
+from protocol.errors import Code, Reason, reason_of
 from protocol.names import InvalidNameError, check_path
 from storage.blobstore.leases import OpenState
 
@@ -120,7 +121,6 @@ class Watcher:
         self._threads = ThreadPoolExecutor(2, "spore-watcher")  # a slow scan and the looks do not wait for each other
         self._running, self._tasks = set[Future[Any]](), list[asyncio.Task[None]]()
         self._listings: set[Generator[Entry, None, None]] = set()  # each holds a directory open
-        self._stopping = False
         self._log_marks: dict[str, FileIdentity] = {}
         self._reported_seconds: dict[str, float] = {}  # databases, latest last; older than the settling time fall out
         self._open: dict[str, None] = {}  # files that a program was seen writing, until a look finds otherwise
@@ -137,7 +137,6 @@ class Watcher:
 
     async def stop(self) -> None:
         """End all work; nothing is called back afterwards. A thread held up by a dead network share is left behind."""
-        self._stopping = True
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -273,7 +272,8 @@ class Watcher:
         try:
             self.liveness.begin_scan(await self._in_thread(os.stat, self._root))
         except OSError as error:
-            self._say_once("", f"the root {self._root!r} cannot be read ({error.strerror}); is it mounted?")
+            why = f"the root {self._root!r} cannot be read ({error.strerror}); is it mounted?"
+            self._say_once("", Reason(Code.STORE_UNAVAILABLE, why))
             return
         if await self._read_tree("", live=False):
             self._refused.discard("")
@@ -319,10 +319,11 @@ class Watcher:
                 await self._candidates.space()
                 if len(batch) < BATCH_ENTRIES:
                     break
-        finally:
-            if not self._stopping:  # otherwise a thread may still be reading it, and `stop` closes it afterwards
-                self._listings.discard(entries)
-                entries.close()
+        except Exception:  # after a cancellation a thread may still be reading it, so `stop` closes it then
+            self._listings.discard(entries)
+            entries.close()
+            raise
+        self._listings.discard(entries)
 
     def _skip(self, unchanged: FileSeen) -> bool:
         """Note that a file is still known. Returns False for a database, whose log may have changed."""
@@ -343,7 +344,8 @@ class Watcher:
                 waiting.append(path)
             case FolderSeen(path):
                 self.liveness.folder_unread(path)
-                self._say_once(path, f"folder {path[:80]!r} waits: too many folders in one tree; divide the tree")
+                why = f"folder {path[:80]!r} was not scanned: too many folders in one tree; divide the tree"
+                self._say_once(path, Reason(Code.LIMIT_EXCEEDED, why))
             case FolderUnread(path, message):
                 self.liveness.folder_unread(path)
                 self._say_once(path, message)
@@ -492,11 +494,11 @@ class Watcher:
         try:
             check_path(path)
         except InvalidNameError as refusal:
-            self._say_once(path, str(refusal))
+            self._say_once(path, reason_of(refusal))
             return False
         return True
 
-    def _say_once(self, path: str, message: str) -> None:
+    def _say_once(self, path: str, message: Reason) -> None:
         self.unprotected.held_up(path, message)
         if path in self._refused or len(self._refused) >= REFUSALS_MAX:
             return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import ssl
+from collections.abc import Callable
 from typing import Any
 
 import aiohttp
@@ -13,7 +14,8 @@ from node.network.session import CODE_REFUSED, SessionLimits, close_socket
 from node.pki.admission import HandshakeFault, PeerRejectedError, explain_handshake_error
 from node.pki.tls import WEB_ALPN, IdentityContexts, shown_certificate
 from node.pki.tokens import TokenError, check_address
-from protocol.errors import Code, SporeError
+from protocol.effects import Report
+from protocol.errors import Code, Reason, SporeError
 from protocol.values import NodeId
 from protocol.wire.codec import MESSAGE_BYTES_MAX
 
@@ -32,6 +34,28 @@ class DialError(SporeError):
     def __init__(self, message: str, reason: str = "") -> None:
         super().__init__(message)
         self.reason = reason
+
+
+class Unreached:
+    """The latest dial failure of each peer. Dials repeat forever, so a failure is logged only when it changes."""
+
+    def __init__(self, report: Callable[[Report], None]) -> None:
+        self._report = report
+        self.why: dict[NodeId, Reason] = {}
+
+    def failed(self, peer: NodeId, address: str, why: str, reason: str) -> None:
+        """Record a failure. `reason` is that of a `HandshakeFault`, or empty."""
+        code = Code.PEER_REJECTED if reason in ("closed", "foreign") else Code.PEER_UNREACHABLE
+        before, self.why[peer] = self.why.get(peer), Reason(code, why if address in why else f"{address}: {why}")
+        if before != self.why[peer]:
+            self._report(Report("warning", "unreachable", f"{peer} cannot be reached: {self.why[peer]}"))
+
+    def reached(self, peer: NodeId) -> None:
+        self.why.pop(peer, None)
+
+    def refusing(self) -> list[NodeId]:
+        """Return the peers that respond but reject our certificate, or have one from an unknown CA."""
+        return sorted(peer for peer, why in self.why.items() if why.code is Code.PEER_REJECTED)
 
 
 def new_client() -> aiohttp.ClientSession:

@@ -82,11 +82,11 @@ class Session:
         socket: WebSocket,
         peer: NodeId,
         hello: Hello,
-        *,
-        dialled: bool,
         address: str,
         certificate: bytes | None,
         limits: SessionLimits,
+        *,
+        dialled: bool,
     ) -> None:
         self.peer = peer
         self.hello = hello

@@ -17,14 +17,22 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
 import aiohttp
 from aiohttp import web
 
-from node.network.dialer import FRAME_BYTES_MAX, REASON_HEADER, ClientSocket, DialError, new_client, open_socket
+from node.network.dialer import (
+    FRAME_BYTES_MAX,
+    REASON_HEADER,
+    ClientSocket,
+    DialError,
+    Unreached,
+    new_client,
+    open_socket,
+)
 from node.network.session import (
     CODE_DUPLICATE,
     CODE_REFUSED,
@@ -37,7 +45,6 @@ from node.network.session import (
     close_socket,
     ending,
 )
-from node.network.unreached import Unreached
 from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateFacts
 from node.pki.rejection_log import RefusalLog
@@ -232,9 +239,10 @@ class Sessions:
             why = str(error) or "the dial was given up"
             await close_socket(connection, code, why, self._limits.close_seconds)
             raise
-        session = self._session(connection, peer, hello, dialled=True, address=address, certificate=certificate)
+        session = Session(connection, peer, hello, address, certificate, self._limits, dialled=True)
         self._install(session)
-        self._spawn(self._live(session))
+        self._tasks.add(task := asyncio.create_task(self._live(session)))
+        task.add_done_callback(self._tasks.discard)
 
     async def _greet(self, connection: ClientSocket, peer: NodeId) -> Hello:
         try:
@@ -265,8 +273,7 @@ class Sessions:
             self._refusals.refused("session", peer, f"no session: {error}")
             await close_socket(connection, error.close_code, str(error), self._limits.close_seconds)
             return connection
-        address = request.remote or ""
-        session = self._session(connection, peer, hello, dialled=False, address=address, certificate=certificate)
+        session = Session(connection, peer, hello, request.remote or "", certificate, self._limits, dialled=False)
         session.send(wire.encode(self._hello()))  # before anything the core sends when it hears of the session
         self._install(session)
         await self._live(session)
@@ -350,26 +357,6 @@ class Sessions:
         ):
             raise _TurnedDown(CODE_DUPLICATE, f"both sides dialled, and {min(self._own, peer)}'s session is kept")
 
-    def _session(
-        self,
-        connection: WebSocket,
-        peer: NodeId,
-        hello: Hello,
-        *,
-        dialled: bool,
-        address: str,
-        certificate: bytes | None,
-    ) -> Session:
-        return Session(
-            connection,
-            peer,
-            hello,
-            dialled=dialled,
-            address=address,
-            certificate=certificate,
-            limits=self._limits,
-        )
-
     def _install(self, session: Session) -> None:
         """From here on this is the session with its peer. The one it replaces goes down first."""
         old = self._sessions.get(session.peer)
@@ -446,12 +433,8 @@ class Sessions:
         if len(strikes) == self._limits.strikes_max and now - strikes[0] <= self._limits.strike_seconds:
             strikes.clear()
             self._banned_until[peer] = now + self._limits.banned_seconds
-            seconds = self._limits.banned_seconds
-            self._report(
-                Report(
-                    "warning", "peer-banned", f"{peer} sent several unreadable messages: no session for {seconds:.0f} s"
-                )
-            )
+            why = f"{peer} sent several unreadable messages: no session for {self._limits.banned_seconds:.0f} s"
+            self._report(Report("warning", "peer-banned", why))
 
     async def _beat(self) -> None:
         """Ping every session, end silent ones and those whose certificates are not good any more."""
@@ -485,8 +468,3 @@ class Sessions:
         if self._encoded is None or self._encoded[0] is not message:
             self._encoded = (message, wire.encode(message))
         return self._encoded[1]
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)

@@ -29,6 +29,7 @@ from typing import Protocol, TypeVar
 
 from aiohttp import web
 
+from node.bulk.http1 import UnsatisfiableRangeError, byte_range
 from node.bulk.store import read_checked
 from node.bulk.throttle import PRIORITY_HEADER
 from node.network.app_server import AppServer
@@ -54,12 +55,14 @@ STALL_SECONDS = 60.0  # for one piece: below 17 KiB/s a client only holds a stre
 IDLE_SECONDS = 75.0  # a connection between requests, or in the middle of a request's head
 STOP_SECONDS = 2.0  # for requests under way when the agent stops
 
+NOT_STORED = "this node does not hold that digest: ask one that does (`spore where`)"
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _RANGE = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})")
 _COUNT = re.compile(r"[0-9]{1,12}")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 SessionHandler = Callable[[web.Request, CertificateFacts], Awaitable[web.StreamResponse]]
+OpenBlob = Callable[[Digest], Blob | None]
 Renew = Callable[[CertificateFacts, bytes], bytes]
 Pace = Callable[[str, int, str], Callable[[int], int]]
 T = TypeVar("T")
@@ -79,10 +82,6 @@ class RenewalRejectedError(SporeError):
     """A certificate that is not renewed here; the message is a sentence for the asker."""
 
     code = Code.CERTIFICATE_INVALID
-
-
-class _Unsatisfiable(Exception):
-    """A range that begins beyond the end."""
 
 
 class Web(AppServer):
@@ -200,7 +199,7 @@ class Web(AppServer):
         count = min(_number(request, "count", LIST_PAGE_CHUNKS), LIST_PAGE_CHUNKS)
         leaves = await self._blocking(self._store.leaves, digest)
         if leaves is None:
-            return _sentence(404, "this node does not hold that digest: ask one that does (`spore where`)")
+            return _sentence(404, NOT_STORED)
         return web.Response(
             body=b"".join(leaves[first : first + count]),
             content_type="application/octet-stream",
@@ -213,19 +212,16 @@ class Web(AppServer):
         digest = _digest(request)
         if request.headers.get("If-None-Match", "") in (_etag(digest), "*"):
             return web.Response(status=304, headers={"ETag": _etag(digest)})
-        blob = await self._blocking(self._store.open_blob, digest)
-        if blob is None:
-            return _sentence(404, "this node does not hold that digest: ask one that does (`spore where`)")
-        try:
-            return await self._answer_blob(request, digest, blob)
-        finally:
-            await self._blocking(blob.close)
+        return await self._serve(request, self._store.open_blob, _sentence(404, NOT_STORED))
 
     async def _trashed(self, request: web.Request) -> web.StreamResponse:
+        missing = _sentence(410, "its trash no longer has this version")
+        return await self._serve(request, self._store.open_trashed, missing)
+
+    async def _serve(self, request: web.Request, open_blob: OpenBlob, missing: web.Response) -> web.StreamResponse:
         digest = _digest(request)
-        blob = await self._blocking(self._store.open_trashed, digest)
-        if blob is None:
-            return _sentence(410, "its trash no longer has this version")
+        if (blob := await self._blocking(open_blob, digest)) is None:
+            return missing
         try:
             return await self._answer_blob(request, digest, blob)
         finally:
@@ -235,9 +231,10 @@ class Web(AppServer):
         headers = {"ETag": _etag(digest), "Accept-Ranges": "bytes", "Content-Type": "application/octet-stream"}
         size = blob.size
         try:
-            first, end, partial = _wanted(request, digest, size)
-        except _Unsatisfiable:
+            partial = byte_range(_range_header(request, digest), size)
+        except UnsatisfiableRangeError:
             return _sentence(416, f"the range begins beyond the {size} bytes", {"Content-Range": f"bytes */{size}"})
+        first, end = partial or (0, size)
         if partial:
             headers["Content-Range"] = f"bytes {first}-{end - 1}/{size}"
         response = web.StreamResponse(status=206 if partial else 200, headers=headers)
@@ -342,25 +339,9 @@ def _number(request: web.Request, name: str, default: int) -> int:
     return int(text)
 
 
-def _wanted(request: web.Request, digest: Digest, size: int) -> tuple[int, int, bool]:
-    """(first, end, whether that is a part) of the bytes asked for. Raises _Unsatisfiable.
-
-    A Range that is malformed, has several parts or is conditional on another ETag is ignored, as RFC 9110 allows.
-    """
+def _range_header(request: web.Request, digest: Digest) -> str | None:
+    """Return the Range header, or None if it is malformed, multipart or conditional on another ETag (RFC 9110)."""
     match = _RANGE.fullmatch(request.headers.get("Range", ""))
-    if match is None or request.headers.get("If-Range", _etag(digest)) != _etag(digest):
-        return 0, size, False
-    first_text, last_text = match.groups()
-    if not first_text:
-        if not last_text:
-            return 0, size, False
-        if int(last_text) == 0 or size == 0:
-            raise _Unsatisfiable
-        return max(0, size - int(last_text)), size, True
-    first = int(first_text)
-    last = int(last_text) if last_text else size - 1
-    if last_text and last < first:
-        return 0, size, False
-    if first >= size:
-        raise _Unsatisfiable
-    return first, min(last + 1, size), True
+    if match is None or not any(match.groups()) or request.headers.get("If-Range", _etag(digest)) != _etag(digest):
+        return None
+    return None if all(match.groups()) and int(match[2]) < int(match[1]) else match[0]

@@ -14,6 +14,8 @@ from typing import NamedTuple
 from node.pki.certificates import CertificateError, CertificateFacts, describe
 from protocol.errors import Code, SporeError
 
+_NO_CERTIFICATE = "refused a peer that showed no certificate: it must join the cluster first"
+
 
 class PeerRejectedError(SporeError, ssl.SSLError):
     """A peer that is not let in. `reason` is one of anonymous, foreign, expired, not_yet_valid, revoked, misnamed.
@@ -21,12 +23,11 @@ class PeerRejectedError(SporeError, ssl.SSLError):
     It is an SSLError because it is raised inside handshakes: asyncio and aiohttp then treat it as a failed handshake.
     """
 
-    code = Code.CERTIFICATE_INVALID
-
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(ssl.SSLErrorNumber.SSL_ERROR_SSL, message)
         self.reason = reason
         self.message = message
+        self.code = Code.REVOKED if reason == "revoked" else Code.CERTIFICATE_INVALID
 
 
 class HandshakeFault(NamedTuple):
@@ -50,9 +51,7 @@ def check_peer(
     renewed since. `expected_node` is whom we meant to dial; a listener passes None and takes the name from the facts.
     """
     if not certificate:
-        raise PeerRejectedError(
-            "anonymous", "refused a peer that showed no certificate: it must join the cluster first"
-        )
+        raise PeerRejectedError("anonymous", _NO_CERTIFICATE)
     try:
         facts = describe(certificate)
     except CertificateError as error:
@@ -85,10 +84,7 @@ _VERIFY_NOT_YET_VALID = 9
 _VERIFY_EXPIRED = 10
 
 _WE_REFUSED = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": (
-        "anonymous",
-        "refused a peer that showed no certificate: it must join the cluster first",
-    ),
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": ("anonymous", _NO_CERTIFICATE),
     "HTTP_REQUEST": ("plaintext", "refused plain HTTP: this port speaks TLS 1.3 with client certificates only"),
     "HTTPS_PROXY_REQUEST": ("plaintext", "refused a proxy request: this port speaks TLS 1.3 only"),
     "WRONG_VERSION_NUMBER": ("plaintext", "the other side does not speak TLS: check address and port"),

@@ -42,16 +42,16 @@ NODE_CERTIFICATE, NODE_KEY = "node.pem", "node.key"
 _NEW_FOLDER = "identity.new"  # `spore init` at work
 _JOINING_FOLDER = "identity.joining"  # `spore join` at work; its key outlives a crash, so that the join can be repeated
 _OLD_FOLDER = "identity.old"  # what a new join replaced, until the new one is in place
+_CODES = {"exists": Code.CONFLICT, "permissions": Code.PERMISSION_DENIED}
 
 
 class IdentityError(SporeError):
     """An identity that cannot be used or made. `reason`: missing, exists, permissions, damaged, mismatch, expired."""
 
-    code = Code.CERTIFICATE_INVALID
-
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
         self.reason = reason
+        self.code = _CODES.get(reason, Code.CERTIFICATE_INVALID)
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,12 +138,7 @@ def init_identity(directory: Path, cluster: str, node: str, *, now: float) -> Id
     make_node_folder(directory)
     staged = directory / _NEW_FOLDER
     make_private_folder(staged)  # perhaps left by an init that was killed: every file in it is written again
-    for name, content in (
-        (CA_CERTIFICATE, ca_pem),
-        (CA_KEY, ca_key),
-        (NODE_KEY, key),
-        (NODE_CERTIFICATE, certificate),
-    ):
+    for name, content in {CA_CERTIFICATE: ca_pem, CA_KEY: ca_key, NODE_KEY: key, NODE_CERTIFICATE: certificate}.items():
         replace_file(staged / name, content)
     _move_into_place(staged, directory)
     return Identity.load(directory, now=now)
@@ -180,7 +175,7 @@ def install_identity(
     """End a join: check what the issuer returned against the token's pin, our key and our name, and put it in place."""
     _refuse_existing(directory, anew=anew)
     staged = directory / _JOINING_FOLDER
-    _check_returned(_authorities(ca_pem), certificate_pem, node, pin, now)
+    _check_returned(_split_returned(ca_pem), certificate_pem, node, pin, now)
     if not key_matches(_read_file(staged / NODE_KEY), certificate_pem):
         raise IdentityError("mismatch", "the issuer returned a certificate for another key: run `spore join` again")
     replace_file(staged / CA_CERTIFICATE, ca_pem)
@@ -223,19 +218,16 @@ def _remove_keys(folder: Path, authorities: tuple[bytes, ...]) -> None:
             fsync_folder(folder)
 
 
-def _authorities(ca_pem: bytes) -> tuple[bytes, ...]:
+def _split_returned(pem: bytes, count_max: int = AUTHORITIES_MAX) -> tuple[bytes, ...]:
     try:
-        return split_pem(ca_pem, AUTHORITIES_MAX)
+        return split_pem(pem, count_max)
     except CertificateError as error:
         raise IdentityError("damaged", f"the issuer returned something unusable: {error}") from error
 
 
 def _split_answer(identity: Identity, answer_pem: bytes) -> tuple[bytes, tuple[bytes, ...]]:
     """A renewal's certificate and the authorities after it; an issuer of an older version sends none."""
-    try:
-        first, *others = split_pem(answer_pem, 1 + AUTHORITIES_MAX)
-    except CertificateError as error:
-        raise IdentityError("damaged", f"the issuer returned something unusable: {error}") from error
+    first, *others = _split_returned(answer_pem, 1 + AUTHORITIES_MAX)
     authorities = tuple(others) or identity.authorities
     known = {ca_pin(trusted) for trusted in identity.authorities}
     if not known & {ca_pin(trusted) for trusted in authorities}:

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from node.pki.admission import PeerRejectedError, explain_handshake_error
+from node.pki.tls import WEB_ALPN, IdentityContexts
 from protocol.errors import Code, SporeError
 
 ANSWER_BYTES_MAX = 4 << 20  # a hosts file of a thousand hosts is 200 kB
@@ -32,6 +33,24 @@ class IssuerRequestError(SporeError):
 class Answered(NamedTuple):
     status: int
     body: bytes
+
+    def checked_body(self) -> bytes:
+        """Return the body of a successful response. Otherwise raise IssuerRequestError with the peer's message."""
+        if self.status != 200:
+            raise IssuerRequestError(self.body[:500].decode(errors="replace").strip() or f"it answered {self.status}")
+        return self.body
+
+
+def post_to_node(contexts: IdentityContexts, node: str, address: str, path: str, body: bytes) -> Answered:
+    """Send a POST over mutual TLS, after checking that the peer is `node`. Raises IssuerRequestError."""
+
+    def check(certificate: bytes | None) -> None:
+        try:
+            contexts.check(certificate, expected_node=node)
+        except PeerRejectedError as refusal:
+            raise IssuerRequestError(refusal.message, distrusted=True) from refusal
+
+    return ask(address, contexts.client(WEB_ALPN), "POST", path, body, check=check)
 
 
 def ask(

@@ -10,9 +10,7 @@ from protocol.effects import Report
 
 REPEAT_SECONDS = 60.0  # one sentence a minute for each reason and peer is enough to be seen and too little to drown in
 REMEMBERED_MAX = 1_024  # (reason, peer) pairs; a scan from more addresses than this is told of more often, that is all
-_QUIET = frozenset(
-    {"closed", "timeout"}
-)  # port scanners and load balancers do this all day: told, but not as a warning
+_QUIET = frozenset({"closed", "timeout"})  # logged as info: port scanners and load balancers cause these all day
 
 
 @dataclass(slots=True)

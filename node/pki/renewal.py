@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateError
 from node.pki.identity import Identity, IdentityError, replace_certificate
-from node.pki.issuer_client import IssuerRequestError, ask
-from node.pki.tls import WEB_ALPN, IdentityContexts
+from node.pki.issuer_client import IssuerRequestError, post_to_node
+from node.pki.tls import IdentityContexts
 from protocol.errors import Code, SporeError
 
 
@@ -32,32 +31,16 @@ def renew_certificate(
     try:
         if identity.issuer and (marked or not issuers):
             own = identity.facts
-            return _take(
-                contexts, identity.issue(csr, own.node, ephemeral=own.ephemeral, now=now, joined_at=own.joined_at), now
-            )
+            renewed = identity.issue(csr, own.node, ephemeral=own.ephemeral, now=now, joined_at=own.joined_at)
+            return _take(contexts, renewed, now)
         for issuer, address in issuers:
             try:
-                return _take(contexts, _ask_issuer(contexts, issuer, address, csr), now)
+                return _take(contexts, post_to_node(contexts, issuer, address, "/v1/renew", csr).checked_body(), now)
             except (IssuerRequestError, IdentityError) as error:
                 problems.append(f"{issuer}: {error}")
     except (CertificateError, IdentityError, OSError) as error:
         problems.append(str(error))
     raise RenewalFailedError("the certificate was not renewed: " + ("; ".join(problems) or "no issuer is known"))
-
-
-def _ask_issuer(contexts: IdentityContexts, issuer: str, address: str, csr: bytes) -> bytes:
-    def check(certificate: bytes | None) -> None:
-        try:
-            contexts.check(certificate, expected_node=issuer)
-        except PeerRejectedError as refusal:
-            raise IssuerRequestError(refusal.message, distrusted=True) from refusal
-
-    answered = ask(address, contexts.client(WEB_ALPN), "POST", "/v1/renew", csr, check=check)
-    if answered.status != 200:
-        raise IssuerRequestError(
-            answered.body[:500].decode(errors="replace").strip() or f"it answered {answered.status}"
-        )
-    return answered.body
 
 
 def _take(contexts: IdentityContexts, certificate_pem: bytes, now: float) -> Identity:

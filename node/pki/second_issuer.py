@@ -10,11 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from node.host.atomic_files import replace_file
-from node.pki.admission import PeerRejectedError
 from node.pki.certificates import CertificateError, key_matches
 from node.pki.identity import CA_KEY, Identity, IdentityError
-from node.pki.issuer_client import IssuerRequestError, ask
-from node.pki.tls import WEB_ALPN, IdentityContexts
+from node.pki.issuer_client import IssuerRequestError, post_to_node
+from node.pki.tls import IdentityContexts
 
 
 def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[], float]) -> None:
@@ -24,21 +23,10 @@ def send_key(identity: Identity, node: str, address: str, *, clock: Callable[[],
     if len(identity.authorities) > 1:
         raise IdentityError("exists", "the authority is being replaced: end that first, see `spore rotate`")
     contexts = IdentityContexts(identity, clock=clock, revocations={})
-
-    def check(certificate: bytes | None) -> None:
-        try:
-            contexts.check(certificate, expected_node=node)
-        except PeerRejectedError as refusal:
-            raise IssuerRequestError(refusal.message, distrusted=True) from refusal
-
-    key = (identity.folder / CA_KEY).read_bytes()
-    answered = ask(address, contexts.client(WEB_ALPN), "POST", "/v1/authority", key, check=check)
+    answered = post_to_node(contexts, node, address, "/v1/authority", (identity.folder / CA_KEY).read_bytes())
     if answered.status == 404:
         raise IssuerRequestError(f"{node} runs an older release, which takes no key: upgrade it first")
-    if answered.status != 200:
-        raise IssuerRequestError(
-            answered.body[:500].decode(errors="replace").strip() or f"it answered {answered.status}"
-        )
+    answered.checked_body()
 
 
 def take_key(contexts: IdentityContexts, key_pem: bytes) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from node.preemption.seen import Coming
+from protocol.errors import Code, Reason
 
 LAST_SHARE = 0.25  # of a notice is kept for the last flush,
 LAST_SECONDS_MIN, LAST_SECONDS_MAX = 4.0, 30.0  # but not less, and not more: some come an hour before
@@ -63,4 +64,5 @@ class Ending:
         return max(0.5, min(flush_seconds, self.end - SPARE_SECONDS - self.clock()))
 
     def facts(self) -> list[dict[str, object]]:
-        return [{"source": name, "at": coming.at, "why": coming.why} for name, coming in sorted(self._coming.items())]
+        notices = sorted(self._coming.items())
+        return [{"source": name, "at": each.at, "why": Reason(Code.PREEMPTED, each.why)} for name, each in notices]

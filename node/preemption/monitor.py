@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from node.config.errors import BadValueError
 from node.preemption.aws import Aws
 from node.preemption.azure import Azure
 from node.preemption.gcp import Gcp
@@ -20,6 +21,7 @@ from node.preemption.hooks import CommandHook, FileHook
 from node.preemption.metadata import LINK_LOCAL_URL, Metadata
 from node.preemption.seen import Coming, Seen, SourceError
 from protocol.effects import Report
+from protocol.errors import NO_REASON, Reason, reason_of
 
 METADATA_URL, NOTICE_FILE, NOTICE_COMMAND = "SPORE_METADATA_URL", "SPORE_NOTICE_FILE", "SPORE_NOTICE_COMMAND"
 NOTICE_SECONDS = "SPORE_NOTICE_SECONDS"
@@ -46,7 +48,7 @@ def notice_seconds(environment: Mapping[str, str]) -> float:
     except ValueError:
         seconds = -1.0
     if not 0 <= seconds <= 30 * 86_400:
-        raise ValueError(f"{NOTICE_SECONDS}={text!r} is no number of seconds; write one such as 60")
+        raise BadValueError(f"{NOTICE_SECONDS}={text!r} is not a number of seconds; write one such as 60", "")
     return seconds
 
 
@@ -76,7 +78,7 @@ class NoticePoller:
     on_coming: Callable[[str, Coming | None], None]
     on_spot: Callable[[str], None]
     on_report: Callable[[Report], None]
-    blind: dict[str, str] = field(default_factory=dict)  # by source: why it cannot be read now
+    blind: dict[str, Reason] = field(default_factory=dict)  # by source: why it cannot be read now
     _stop: threading.Event = field(default_factory=threading.Event)
 
     def start(self) -> None:
@@ -94,9 +96,9 @@ class NoticePoller:
                 latest = source.look()
             except SourceError as error:
                 pause = max(pause, TROUBLE_SECONDS)
-                self._report_change(name, str(error))
+                self._report_change(name, reason_of(error))
             else:
-                self._report_change(name, "")
+                self._report_change(name, NO_REASON)
                 self._hand_over(name, seen, latest)
                 seen = latest
             self._stop.wait(pause)
@@ -107,7 +109,7 @@ class NoticePoller:
         if now.coming != before.coming:
             self.on_coming(name, now.coming)
 
-    def _report_change(self, name: str, now: str) -> None:
+    def _report_change(self, name: str, now: Reason) -> None:
         """Once when it begins, once when it is over: a service that is away is asked thousands of times."""
         before = self.blind.get(name, "")
         if now:

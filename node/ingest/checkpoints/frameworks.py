@@ -101,15 +101,13 @@ class Checkpoint:
         """A small file. Raises Incomplete when it is not there, or not readable."""
         self.size_of(path)
         with named(path):
-            content = read_whole(self.file(path))
-        return content
+            return read_whole(self.file(path))
 
     def json(self, path: str) -> dict[str, Any]:
         """Raises Incomplete for anything but a JSON object."""
         content = self.read(path)
         with named(path):
-            parsed = parse_json(content)
-        return parsed
+            return parse_json(content)
 
     @property
     def is_at_rest(self) -> bool:

@@ -39,6 +39,7 @@ from node.ingest.found import FolderFound, found_at
 from node.ingest.open_logs import BYTES_PER_SECOND, folder_so_far
 from protocol.clock import modified_ns
 from protocol.effects import Report
+from protocol.errors import NO_REASON, Code, Reason, code_of
 from protocol.events import Withdrawn
 from protocol.names import INCOMPLETE, InvalidNameError, folder_name, name_apart, name_of
 from protocol.values import LINK_MARK, NO_DIGEST, OPEN_MARK, ROTATED_MARK, Digest, Record, State
@@ -65,7 +66,7 @@ class Waiting:
     due: float = 0.0
     mark: int = 0  # as the last look saw it
     looked_at: float = 0.0
-    why: str = ""  # what it lacks
+    why: Reason = NO_REASON  # what it lacks
     copied: float = 0.0  # when it was, as far as its program had written it; until somebody asks, the next has time
     taken: tuple[int, float] = (0, 0.0)  # `Look.without_logs` of the last copy, and when its logs are due again
     had_writer: bool = False  # `Look.has_writer` of the last look
@@ -185,9 +186,9 @@ class WholeFolders:
             if kinds.get(path) and not (path in self._waiting and self._waiting[path].copied):
                 yield path, kinds[path]
 
-    def incomplete(self) -> dict[str, str]:
+    def incomplete(self) -> dict[str, Reason]:
         """Folders that are not taken in, and what each lacks."""
-        return {path: f"is incomplete: {waiting.why}" for path, waiting in self._waiting.items() if waiting.why}
+        return {path: waiting.why for path, waiting in self._waiting.items() if waiting.why}
 
     async def run(self) -> None:
         while True:
@@ -200,11 +201,9 @@ class WholeFolders:
                 self._ingestor.spawn(self._look_at(path, self._waiting.pop(path)))
             self._wake.clear()
             pending = [waiting.due for path, waiting in self._waiting.items() if path not in self._busy]
-            try:
+            with suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, min([*pending, now + FLEET_SECONDS]) - time.monotonic())):
                     await self._wake.wait()
-            except TimeoutError:
-                continue
 
     async def _look_at(self, path: str, waiting: Waiting) -> None:
         try:
@@ -233,8 +232,11 @@ class WholeFolders:
             self._gone(path)
         except Exception as error:  # whatever it is: this folder waits, and the others go on
             why = f"{error}" if isinstance(error, StoreError | InvalidNameError | OSError) else repr(error)
-            self._ingestor.say_once(path, Report("error", "not_accepted", f"{path} was not accepted: {why}"))
-            self._again(path, replace(waiting, due=time.monotonic() + RETRY_SECONDS, why=why))
+            failure = Reason(code_of(error), f"{path} was not accepted: {why}")
+            self._ingestor.say_once(path, "error", "not_accepted", failure)
+            self._again(
+                path, replace(waiting, due=time.monotonic() + RETRY_SECONDS, why=_incomplete(why, failure.code))
+            )
         finally:
             self._busy.discard(path)
             self._wake.set()
@@ -394,14 +396,14 @@ class WholeFolders:
         stood_still = waiting.mark == look.tree.mark
         if not stood_still:
             waiting.mark, waiting.looked_at = look.tree.mark, now
-        waiting.why = look.lacks
+        waiting.why = _incomplete(look.lacks)
         pause = max(LOOK_SECONDS_MIN, 4 * (now - began))
         if look.lacks:
             if stood_still and now - waiting.looked_at >= INCOMPLETE_SECONDS:
                 return None
             if watcher is not None:
                 files = sum(entry.type == "file" for entry in look.tree.listing.entries)
-                watcher.unprotected.held_up(path, f"is incomplete: {look.lacks}", files, look.tree.size_bytes)
+                watcher.unprotected.held_up(path, waiting.why, files, look.tree.size_bytes)
                 watcher.liveness.held_up(f"{path}/")
             return now + max(pause, settle)
         if look.marked or (stood_still and now - waiting.looked_at >= settle):
@@ -451,9 +453,8 @@ class WholeFolders:
             accept = partial(folder_so_far, ingestor.blobstore, take_over=take_over)
         accepted = await self._in_thread(accept, path, look.tree)
         if look.tree.left_out:
-            ingestor.say_once(
-                found.path, Report("warning", "left_out", f"{found.path} {left_out_of(look.tree.left_out)}")
-            )
+            why = Reason(Code.UNSUPPORTED_FILE, f"{found.path} {left_out_of(look.tree.left_out)}")
+            ingestor.say_once(found.path, "warning", "left_out", why)
         if look.lacks and not look.goes_on:
             name = name_apart(name, INCOMPLETE)
             why = f"{found.path} is incomplete ({look.lacks}), and is kept as {name}"
@@ -469,6 +470,10 @@ class WholeFolders:
 
     async def _in_thread(self, function: Callable[..., Result], *arguments: object) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._threads, lambda: function(*arguments))
+
+
+def _incomplete(lacks: str, code: Code = Code.CHECKPOINT_INCOMPLETE) -> Reason:
+    return Reason(code, f"is incomplete: {lacks}") if lacks else NO_REASON
 
 
 def _read(folder: Path) -> tuple[Tree, str]:

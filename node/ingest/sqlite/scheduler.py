@@ -29,6 +29,7 @@ from node.ingest.sqlite.snapshot import BUSY_SECONDS, SnapshotError, SnapshotFac
 from node.ingest.stability import log_identity
 from protocol.clock import SCANNED_MAX, stamp_ms
 from protocol.effects import Report
+from protocol.errors import NO_REASON, Code, Reason, code_of
 from protocol.events import Withdrawn
 from protocol.names import InvalidNameError, name_of
 from protocol.values import SNAPSHOT_MARK as MARK
@@ -64,12 +65,16 @@ class Database:
     running: bool = False
     elsewhere: bool = False  # another host's to copy: whether it does is looked at again, though nothing changes here
     locked: bool = False  # by its writers, at the last try
-    trouble: str = ""  # why what changed since the last snapshot is not safe
+    trouble: Reason = NO_REASON  # why what changed since the last snapshot is not safe
 
     @property
     def taken(self) -> str:
         """When it had its last snapshot, for people."""
         return time.strftime("%H:%M:%S", time.localtime(self.taken_at))
+
+    @property
+    def changed(self) -> Reason:
+        return Reason(Code.FILE_CHANGING, f"it has changed since its snapshot of {self.taken}")
 
     @property
     def is_asked(self) -> bool:
@@ -127,14 +132,14 @@ class Databases:
         """Which of them have not been looked at since; one that failed has been."""
         return [database.path for database in self._at(path) if database.looked_seconds < asked_seconds]
 
-    async def unsaved(self) -> dict[str, str]:
+    async def unsaved(self) -> dict[str, Reason]:
         """By the name of the artifact: why the latest changes of a database are not safe. Two stats each tell that it
         has changed since its last snapshot; nothing is opened."""
         known = [database for database in self._known.values() if database.facts is not None]
         changed = await asyncio.to_thread(lambda: [database for database in known if self.has_changed(database.path)])
-        since = {self.name_of(d.kind, d.path): f"it has changed since its snapshot of {d.taken}" for d in changed}
+        since = {self.name_of(d.kind, d.path): d.changed for d in changed}
         new = [d for d in self._known.values() if d.looked_seconds < 0 and not self.versions(d.kind, d.path)]
-        first = {self.name_of(d.kind, d.path): "it has had no snapshot yet" for d in new}
+        first = {self.name_of(d.kind, d.path): Reason(Code.QUEUED, "it has had no snapshot yet") for d in new}
         return since | first | self.troubles()
 
     def has_changed(self, path: str) -> bool:
@@ -146,7 +151,7 @@ class Databases:
         """The digest of each database's latest snapshot."""
         return [database.digest for database in self._known.values() if database.digest]
 
-    def troubles(self, path: str = "") -> dict[str, str]:
+    def troubles(self, path: str = "") -> dict[str, Reason]:
         """Why changes are not safe, by the name of the artifact."""
         return {self.name_of(d.kind, d.path): d.trouble for d in self._at(path) if d.trouble}
 
@@ -186,9 +191,8 @@ class Databases:
         if now + expected <= self.until_seconds:
             return False
         database.looked_seconds = now
-        database.trouble = (
-            f"what was committed since {database.taken} is not saved: a copy takes {expected:.0f} s, and this node ends"
-        )
+        why = f"commits since {database.taken} are not saved: a copy takes {expected:.0f} s, and this node stops sooner"
+        database.trouble = Reason(Code.TIMEOUT, why)
         return True
 
     async def _snapshot(self, database: Database) -> None:
@@ -199,12 +203,10 @@ class Databases:
             versions = self.versions(database.kind, database.path)
             asked = (database, versions, self._stands(database), self._turn(versions))
             taken = await loop.run_in_executor(self._threads, self._take, *asked)
-            database.trouble = ""
+            database.trouble = NO_REASON
             if taken is not None:
-                lay_here = not database.live and await loop.run_in_executor(
-                    self._threads, self._lay_here, database.path
-                )
-                self._put(database, taken, known=not lay_here)
+                old = not database.live and await loop.run_in_executor(self._threads, self._lay_here, database.path)
+                self._put(database, taken, known=not old)
         except Exception as error:  # a database that cannot be copied must not end the snapshots of the others
             locked = isinstance(error, SourceBusyError)
             database.wanted = True
@@ -228,7 +230,7 @@ class Databases:
         why = f"{problem}" if expected else f"{type(problem).__name__}: {problem}"
         if database.trouble != why and not (database.locked and isinstance(problem, SourceBusyError)):
             self._ingestor.report(Report("warning", "snapshot_failed", f"{database.path}: {why}"))
-            database.trouble = why
+            database.trouble = Reason(code_of(problem), why)
 
     def _interval(self) -> float:
         routing = self._ingestor.fleet().routing_for(self._ingestor.node)
@@ -284,9 +286,7 @@ class Databases:
     def _take(self, database: Database, versions: Sequence[Record], stands: bool, turn: NodeId) -> Taken | None:
         """In a thread: a snapshot into a draft, accepted like any artifact; None when nothing changed, or where another
         host copies it."""
-        source = (
-            self._ingestor.root / database.path
-        ).resolve()  # the log lies beside the file, not beside a link to it
+        source = (self._ingestor.root / database.path).resolve()  # the WAL is next to the file, not its symlink
         database.cost_seconds = 0.0
         if stands and database.facts is not None and database.facts.unchanged_since(source):
             return None
@@ -297,10 +297,8 @@ class Databases:
             return None
         begun_at = time.time()
         mode, umask = source.stat().st_mode, umask_meta(self._ingestor.root, source)
-        aside, temp_file = (
-            self._ingestor.blobstore.temp_file(),
-            self._ingestor.blobstore.temp_file(source.stat().st_size),
-        )
+        blobstore = self._ingestor.blobstore
+        aside, temp_file = blobstore.temp_file(), blobstore.temp_file(source.stat().st_size)
         if opened:
             patience = LOCKED_BUSY_SECONDS if database.locked else BUSY_SECONDS
             facts = copy_in_use(source, aside, temp_file, busy_seconds=patience, stop=self._stopping)
@@ -308,7 +306,7 @@ class Databases:
             facts = copy_quiet(source, aside, temp_file, stop=self._stopping)
         copied_seconds = time.monotonic()
         judged = self.judge(database.path, temp_file, versions)
-        accepted = self._ingestor.blobstore.accept_temp_file(temp_file, mode)
+        accepted = blobstore.accept_temp_file(temp_file, mode)
         database.facts, database.digest, database.taken_at = facts, accepted.digest, begun_at
         database.cost_seconds = facts.seconds + time.monotonic() - copied_seconds
         return Taken(accepted, judged, (MARK, *umask))
