@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.ingest import ingestor, initial_scan, provenance, scan, watcher
+from node.ingest import ingestor, provenance, scan, watcher
 from node.ingest.preexisting import PreexistingFiles
 from node.ingest.stability import FileIdentity
 from protocol.fleet import DEFAULT_KINDS, Kind
