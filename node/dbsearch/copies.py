@@ -19,12 +19,13 @@ from typing import Literal, NamedTuple
 from node.ingest.sqlite.checks import load_schema
 from node.ingest.sqlite.row_sample import quoted
 from node.ingest.sqlite.snapshot import connect_at_rest
-from node.ingest.stability import DATABASE_MAGIC, has_log
+from node.ingest.stability import has_log
 from protocol.errors import NO_REASON, Code, Reason, SporeError, code_of, reason_of
 from protocol.values import Digest
 from storage.blobstore.blobs import Blob, FileBlob, InlineBlob, whole
 from storage.blobstore.blobstore import BlobStore
 from storage.errors import StoreError
+from storage.portable.sqlite_files import SQLITE_MAGIC
 
 AT_ONCE = 2  # databases that are read here at a time: the disk is there for artifacts first
 COUNTS_MAX = 20_000  # that are remembered: 5 MiB
@@ -120,9 +121,9 @@ class Copies:
 
     def _look_into(self, blob: Blob, question: Question, stop: Callable[[], bool]) -> Looked:
         try:
-            beginning = bytearray(len(DATABASE_MAGIC))
+            beginning = bytearray(len(SQLITE_MAGIC))
             blob.read_into(memoryview(beginning), 0)
-            if beginning != DATABASE_MAGIC:
+            if beginning != SQLITE_MAGIC:
                 blob.check()
                 return Looked("skipped", why=Reason(Code.UNSUPPORTED_FILE, "it is not a SQLite database"))
             with self._opened(blob, stop) as connection:

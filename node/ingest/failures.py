@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from protocol.errors import Code, Reason
+from protocol.errors import Reason
 
 RECORDED_MAX = 1_000  # per check and table: one failure is enough for a no
 
@@ -41,9 +41,9 @@ class Failures:
         for recorded in self._listeners:
             _note(recorded.files, path, error)
 
-    def put_answered(self, name: str, error: str) -> None:
+    def put_answered(self, name: str, error: Reason) -> None:
         for recorded in self._listeners:
-            _note(recorded.puts, name, error if isinstance(error, Reason) else Reason(Code.UNSPECIFIED, error))
+            _note(recorded.puts, name, error)
 
 
 def _note(table: dict[str, Reason], key: str, error: Reason) -> None:

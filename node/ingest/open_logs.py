@@ -13,9 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from protocol.values import OPEN_MARK, Place
-from storage.archive.headers import ZEROS
 from storage.archive.layout import Layout
-from storage.archive.link_targets import LinkTarget
 from storage.archive.tree import Tree
 from storage.blobstore.access import umask_meta
 from storage.blobstore.blobstore import BlobStore
@@ -24,6 +22,8 @@ from storage.blobstore.ingest import Accepted
 from storage.blobstore.safe_paths import open_below, place_of, stamp_of
 from storage.errors import FileChangingError, FileGoneError, sentences
 from storage.files import FileLayer
+from storage.portable.headers import ZEROS
+from storage.portable.link_targets import LinkTarget
 
 TEXT_ENDINGS = (".log", ".jsonl")
 LOG_ENDINGS = (*TEXT_ENDINGS, ".wandb")  # programs only ever append to these

@@ -8,8 +8,7 @@ import stat
 from dataclasses import dataclass
 
 from storage.blobstore.leases import OpenState, writer_of
-
-DATABASE_MAGIC = b"SQLite format 3\0"  # how every SQLite database begins, whatever its name (file format, 1.2.1)
+from storage.portable.sqlite_files import SQLITE_LOGS, SQLITE_MAGIC
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,12 +46,12 @@ def look(path: str) -> tuple[os.stat_result, OpenState, bool]:
 
 
 def is_database(descriptor: int) -> bool:
-    return os.pread(descriptor, len(DATABASE_MAGIC), 0) == DATABASE_MAGIC
+    return os.pread(descriptor, len(SQLITE_MAGIC), 0) == SQLITE_MAGIC
 
 
 def has_log(database: str) -> bool:
     """Whether SQLite has a log beside a database: then it is in use, or the file alone is not the whole of it."""
-    return any(os.path.lexists(database + suffix) for suffix in ("-wal", "-journal"))
+    return any(os.path.lexists(database + suffix) for suffix in SQLITE_LOGS)
 
 
 def log_identity(database: str) -> FileIdentity | None:

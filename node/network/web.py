@@ -25,11 +25,12 @@ import functools
 import re
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Protocol, TypeVar
 
 from aiohttp import web
 
-from node.bulk.http1 import UnsatisfiableRangeError, byte_range
+from node.bulk.http1 import MalformedRangeError, UnsatisfiableRangeError, byte_range
 from node.bulk.store import read_checked
 from node.bulk.throttle import PRIORITY_HEADER
 from node.network.app_server import AppServer
@@ -57,7 +58,6 @@ STOP_SECONDS = 2.0  # for requests under way when the agent stops
 
 NOT_STORED = "this node does not hold that digest: ask one that does (`spore where`)"
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_RANGE = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})")
 _COUNT = re.compile(r"[0-9]{1,12}")
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -231,7 +231,7 @@ class Web(AppServer):
         headers = {"ETag": _etag(digest), "Accept-Ranges": "bytes", "Content-Type": "application/octet-stream"}
         size = blob.size
         try:
-            partial = byte_range(_range_header(request, digest), size)
+            partial = _wanted(request, digest, size)
         except UnsatisfiableRangeError:
             return _sentence(416, f"the range begins beyond the {size} bytes", {"Content-Range": f"bytes */{size}"})
         first, end = partial or (0, size)
@@ -339,9 +339,9 @@ def _number(request: web.Request, name: str, default: int) -> int:
     return int(text)
 
 
-def _range_header(request: web.Request, digest: Digest) -> str | None:
-    """Return the Range header, or None if it is malformed, multipart or conditional on another ETag (RFC 9110)."""
-    match = _RANGE.fullmatch(request.headers.get("Range", ""))
-    if match is None or not any(match.groups()) or request.headers.get("If-Range", _etag(digest)) != _etag(digest):
-        return None
-    return None if all(match.groups()) and int(match[2]) < int(match[1]) else match[0]
+def _wanted(request: web.Request, digest: Digest, size: int) -> tuple[int, int] | None:
+    """Parse the Range header. Ignore it if it is malformed, multipart or conditional on another ETag (RFC 9110)."""
+    with suppress(MalformedRangeError):
+        if request.headers.get("If-Range", _etag(digest)) == _etag(digest):
+            return byte_range(request.headers.get("Range"), size)
+    return None

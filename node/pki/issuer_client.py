@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from node.host.http_request import http_request
 from node.pki.admission import PeerRejectedError, explain_handshake_error
 from node.pki.tls import WEB_ALPN, IdentityContexts
 from protocol.errors import Code, SporeError
@@ -74,12 +75,10 @@ def ask(
         if check is not None:
             assert isinstance(connection.sock, ssl.SSLSocket)
             check(connection.sock.getpeercert(binary_form=True))
-        connection.request(method, path, body=body)
-        response = connection.getresponse()
-        answer = response.read(ANSWER_BYTES_MAX + 1)
+        status, _, answer = http_request(connection, method, path, ANSWER_BYTES_MAX + 1, body=body)
         if len(answer) > ANSWER_BYTES_MAX:
             raise IssuerRequestError(f"{address} answered more than {ANSWER_BYTES_MAX} bytes: that is no issuer")
-        return Answered(response.status, answer)
+        return Answered(status, answer)
 
 
 @contextmanager

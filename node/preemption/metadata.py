@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
 
+from node.host.http_request import http_request
 from node.preemption.seen import SourceError
 
 LINK_LOCAL_URL = "http://169.254.169.254"  # of AWS, GCP and Azure alike
@@ -31,14 +32,9 @@ class Metadata:
         parts = urlsplit(self.url)
         connection = HTTPConnection(parts.hostname or "", parts.port or 80, timeout=seconds_max)
         try:
-            connection.request(method, parts.path.rstrip("/") + path, headers=dict(headers))
-            answer = connection.getresponse()
-            body = answer.read(ANSWER_BYTES_MAX + 1)
-            if len(body) > ANSWER_BYTES_MAX:
-                raise SourceError(f"{self.url}{path} answered with more than {ANSWER_BYTES_MAX} bytes")
-            names = {name.lower(): value for name, value in answer.getheaders()}
-            return Answer(answer.status, names, body.decode(errors="replace"))
+            response = http_request(connection, method, parts.path.rstrip("/") + path, ANSWER_BYTES_MAX + 1, headers)
         except (OSError, HTTPException, ValueError) as error:
             raise SourceError(f"{self.url}{path} did not answer: {str(error) or type(error).__name__}") from error
-        finally:
-            connection.close()
+        if len(response.body) > ANSWER_BYTES_MAX:
+            raise SourceError(f"{self.url}{path} answered with more than {ANSWER_BYTES_MAX} bytes")
+        return Answer(response.status, response.headers, response.body.decode(errors="replace"))

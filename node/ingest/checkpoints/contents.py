@@ -12,11 +12,11 @@ from node.ingest.open_logs import stays_open
 from protocol.clock import modified_ns, saved_stamp
 from protocol.names import SQLITE_SIDECARS
 from protocol.values import SAVED, Record, State
-from storage.archive.link_targets import WEIGHTS
 from storage.archive.tree import NO_FILE, Tree
 from storage.blobstore.leases import OpenState
 from storage.blobstore.leases import writer_of as open_by
 from storage.errors import LEFT_BEHIND
+from storage.portable.link_targets import WEIGHTS
 
 RECENT_SECONDS = 60.0  # a file that was not written for so long has no writer worth asking for
 

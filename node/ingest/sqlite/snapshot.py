@@ -31,10 +31,10 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import quote
 
-from node.ingest.patterns import SIDECAR_SUFFIXES
 from node.ingest.sqlite.checks import execute, findings
-from node.ingest.stability import DATABASE_MAGIC, FileIdentity, log_identity
+from node.ingest.stability import FileIdentity, log_identity
 from protocol.errors import Code, SporeError
+from storage.portable.sqlite_files import SQLITE_MAGIC, remove_database
 
 PAGES_PER_STEP = 1024  # 4 MiB at the usual page size: some milliseconds of lock, and as often a look at `stop`
 BUSY_SECONDS = 10.0  # without any progress; twice the time-out that writers use by default
@@ -221,10 +221,10 @@ class _Copy:
             state = self._copy_at_rest(header) or self._copy_in_use(header)
             self._finish()
         except sqlite3.Error as error:
-            self._discard()
+            remove_database(self.destination)
             raise _explained(self.source, error) from error
         except BaseException:
-            self._discard()
+            remove_database(self.destination)
             raise
         return state, int.from_bytes(header[24:28], "big")
 
@@ -330,10 +330,6 @@ class _Copy:
             finally:
                 os.close(descriptor)
 
-    def _discard(self) -> None:
-        for suffix in ("", *SIDECAR_SUFFIXES):  # of the destination, which is ours alone
-            Path(f"{self.destination}{suffix}").unlink(missing_ok=True)
-
 
 @contextmanager
 def untouched(status: os.stat_result) -> Iterator[bool]:
@@ -381,7 +377,7 @@ def _header(source: Path) -> bytes:
         os.close(descriptor)
     if stat.S_ISREG(status.st_mode) and not status.st_size:
         raise NotADatabaseError(f"{source} is empty and not yet a database; it is copied once something is written")
-    if len(header) < HEADER_BYTES or not header.startswith(DATABASE_MAGIC):
+    if len(header) < HEADER_BYTES or not header.startswith(SQLITE_MAGIC):
         raise NotADatabaseError(f"{source} is not a SQLite database; choose another kind for it, without snapshots")
     return header
 

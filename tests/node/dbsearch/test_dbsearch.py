@@ -83,7 +83,7 @@ def test_a_view_and_what_is_no_database_are_passed_over(tmp_path: Path) -> None:
     endless = "CREATE VIEW games AS WITH RECURSIVE n(id) AS (SELECT 1 UNION SELECT id + 1 FROM n) SELECT id FROM n"
     assert look(database(tmp_path / "a.db", endless), "x") == Looked("skipped", why="it has no table games")
     (tmp_path / "b.db").write_text("{}")
-    assert look(tmp_path / "b.db", "x") == Looked("skipped", why="it is no SQLite database")
+    assert look(tmp_path / "b.db", "x") == Looked("skipped", why="it is not a SQLite database")
 
 
 def test_a_damaged_copy_is_not_taken_for_one_without_the_key(tmp_path: Path) -> None:

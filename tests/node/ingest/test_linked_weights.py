@@ -10,14 +10,15 @@ import pytest
 
 import spore
 from node.ingest.checkpoints.contents import save_time_ns
-from node.workflows.put.folder_source import opened_folder
-from node.workflows.put.sources import Source, SourceFailed
+from node.workflows.put.sources import Source, SourceError, opened
 from protocol.effects import PrivateCopy
 from protocol.names import folder_name
 from protocol.values import LINK_MARK, OPEN_MARK
-from spore.archives import Archive
-from storage.archive.link_targets import DANGLING, FORBIDDEN, LINK_OUT, LinkError, resolve
+from spore.errors import converted
+from spore.portable.errors import FileError
+from spore.portable.sources import Archive
 from storage.archive.tree import read_tree, with_link_targets
+from storage.portable.link_targets import DANGLING, FORBIDDEN, LINK_OUT, LinkError, resolve
 from tests.support.checkpoints import COMPLETE, WEIGHTS
 from tests.support.folders import read_folder, write_folder
 from tests.support.ingestors import FOLDERS, Node
@@ -53,8 +54,8 @@ def test_the_watcher_and_both_puts_store_the_bytes_that_a_link_leads_to(node: No
     assert isinstance(put.source, PrivateCopy)
     assert read_folder(node.root / put.source.place.path) == FILES
     assert (LINK_MARK in put.meta, OPEN_MARK in put.meta, (folder / MODEL).is_symlink()) == (True, False, True)
-    with opened_folder(Source(folder, "kind", "name")) as opened:
-        archive = opened.whole()
+    with opened(Source(folder, "kind", "name")) as source:
+        archive = b"".join(source.blocks())
     assert b"".join(Archive(folder).blocks()) == archive
     with tarfile.open(fileobj=io.BytesIO(archive)) as members:
         assert members.getmember(MODEL).isfile()
@@ -70,10 +71,11 @@ def test_a_link_that_cannot_be_followed_makes_a_checkpoint_incomplete(node: Node
     folder = checkpoint(node, target)
     node.live(until_then=lambda: f"{MODEL!r} {why}" in node.lacks(STEP))
     assert NAME not in node.puts
-    with pytest.raises(SourceFailed, match=why), opened_folder(Source(folder, "kind", "name")):
+    with pytest.raises(SourceError, match=why), opened(Source(folder, "kind", "name")):
         pass
-    with pytest.raises(spore.Refused, match=why):
+    with pytest.raises(FileError, match=why) as raised:
         Archive(folder)
+    assert isinstance(converted(raised.value), spore.Refused)
 
 
 def test_linked_weights_that_are_cut_off_make_a_checkpoint_incomplete(node: Node) -> None:

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from node.ingest.sqlite import offline_copy
 from node.ingest.sqlite.offline_copy import InUseElsewhereError, copy_in_use, copy_quiet
 from node.ingest.sqlite.openers import opened_here
+from storage.portable.sqlite_files import DatabaseFiles
 from tests.support.databases import Writer, folder_state, games_in, writing
 
 LONG_AGO = time.time() - 1000
@@ -73,8 +73,8 @@ def test_one_that_was_written_lately_or_while_it_is_read_is_left_alone(
         with pytest.raises(InUseElsewhereError, match="snapshot_host"):
             copy_quiet(source, tmp_path / "draft", tmp_path / "copy.db")
         aged(source)
-        copyfile = offline_copy.shutil.copyfile
-        monkeypatch.setattr(offline_copy.shutil, "copyfile", lambda *paths: (copyfile(*paths), writer.tell("play")))
+        copy_file = DatabaseFiles._copy_file
+        monkeypatch.setattr(DatabaseFiles, "_copy_file", lambda *given: (copy_file(*given), writer.tell("play")))
         with pytest.raises(InUseElsewhereError, match="changed while it was copied"):
             copy_quiet(source, tmp_path / "draft", tmp_path / "copy.db")
     assert sorted(path.name for path in tmp_path.iterdir()) == ["games"]

@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -238,7 +239,8 @@ def test_a_file_that_cannot_be_looked_up_now_is_looked_at_again(tmp_path: Path) 
         raise sqlite3.OperationalError("disk I/O error")
 
     (tmp_path / "a").touch()
-    assert initial_scan._known_by_now(is_known, tmp_path, ["a", "gone"]) == ["gone"]
+    fake: Any = SimpleNamespace(is_known=is_known, root=tmp_path)
+    assert [path for path in ("a", "gone") if ingestor.Ingestor._is_known_or_gone(fake, path)] == ["gone"]
 
 
 def test_a_folder_that_was_read_is_noted_at_once_though_a_file_of_it_still_waits() -> None:

@@ -258,7 +258,7 @@ def test_sqlite_sidecars_are_never_artifacts(root: Path, agent: Agent, caplog: p
             assert [path for path in agent.paths() if "marker" not in path] == ["checkpoints/run.db"]
 
     asyncio.run(scenario())
-    assert caplog.text.count("is named as SQLite names its own files") == 1
+    assert caplog.text.count("is named like a SQLite sidecar file") == 1
     assert "'checkpoints/training-journal'" in caplog.text
 
 

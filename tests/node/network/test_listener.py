@@ -18,11 +18,13 @@ from node.pki.rejection_log import RefusalLog
 from node.pki.renewal import RenewalFailedError, renew_certificate
 from node.pki.tls import JOIN_ALPN, unverified_join_context
 from protocol.effects import Report
-from tests.support.net import (
+from tests.support.net import (  # noqa: F401 - fixtures
     NOW,
     WEB,
     Node,
+    a_fixture,
     ask,
+    b_fixture,
     client,
     get,
     issuer_identity,

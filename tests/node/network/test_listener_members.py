@@ -13,10 +13,12 @@ import pytest
 
 from node.pki.identity import Identity
 from protocol.chunks import CHUNK_BYTES, LIST_PAGE_CHUNKS
-from tests.support.net import (
+from tests.support.net import (  # noqa: F401 - fixtures
     NOW,
     Node,
+    a_fixture,
     ask,
+    b_fixture,
     client,
     plain_socket,
     read_to_end,
