@@ -1,16 +1,13 @@
-"""The page that `spore ui` opens: one node and its fleet in a browser, on loopback.
+"""The web dashboard that `spore ui` opens: one node and its cluster, served on loopback.
 
-It has no answers of its own. All that it shows and does comes from `node.ipc.interface.AgentApi`, as for the local
-socket.
+All of its data and actions go through `node.ipc.interface.AgentApi`, like those of the local socket.
 
-| module | what it does |
+| module | purpose |
 |---|---|
-| `entrance` | opens the port when somebody asks for an address, and after a restart. All that an agent imports |
-| `tokens` | who was given an address, and until when |
-| `server` | HTTP: who is let in, the stream |
-| `errands` | what a tab asks for or orders, passed through a connection of the local socket |
-| `feed` | what all tabs show, asked of the door once, and only while a tab looks. `pace` says how often |
-| `verdict` | whether this machine may end |
-| `fleet_map`, `pictures` | a fleet of any size on one screen; the charts |
-| `files/`, `document` | what the browser gets; the same as one answer |
+| `launcher` | opens the port on request and after a restart; the only module that the agent imports at startup |
+| `tokens`, `server` | access tokens; HTTP routes, access checks and the event stream |
+| `actions` | forwards a browser's requests to the local socket's handler |
+| `feed`, `poll_rate` | polls the API once for all tabs, only while a tab is open; adapts the polling interval |
+| `safety`, `fleet_map` | whether this machine can be destroyed; a cluster of any size on one screen |
+| `files/`, `document` | the HTML, CSS and JavaScript; bundles them into one response |
 """

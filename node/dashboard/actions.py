@@ -1,6 +1,6 @@
-"""What a tab asks for or orders: one request of the local socket, performed by a connection like any other.
+"""Runs a browser's request through an ordinary connection of the local socket.
 
-So arguments, rights, names and errors are the socket's own, and a tab that leaves takes its request with it.
+Arguments, permissions and errors are therefore those of the socket, and closing the tab cancels the request.
 """
 
 from __future__ import annotations
@@ -12,27 +12,24 @@ from collections.abc import AsyncGenerator
 from node.api.connection import Connection
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import AgentApi
-from node.ipc.requests import BadRequestError, read_request
+from node.ipc.requests import read_request
 
-# What the page has a button for. An address that got into wrong hands reads no content and deletes nothing.
+# Only the requests that the dashboard needs, so that a leaked URL cannot read content or delete data.
 OFFERED = frozenset({"browse", "where", "versions", "sync", "pin", "drain"})
 BLOCK_BYTES = 64 << 10
 
 
 def checked(body: bytes) -> bytes:
-    """The line of a request that the page offers. Raises ApiError."""
-    line = body.replace(b"\n", b" ")  # one request, whatever it holds
-    try:
-        command = read_request(line).command
-    except BadRequestError as error:
-        raise ApiError(str(error), EXIT_USAGE) from error
+    """Return the body as one request line. Raises ApiError if it is invalid or the dashboard does not allow it."""
+    line = body.replace(b"\n", b" ")  # prevents smuggling a second request
+    command = read_request(line).command
     if command not in OFFERED:
-        raise ApiError(f"the page does not offer {command}; use the command line", EXIT_USAGE)
+        raise ApiError(f"the dashboard does not offer {command}; use the command line", EXIT_USAGE)
     return line + b"\n"
 
 
 async def answers(api: AgentApi, user: int, line: bytes) -> AsyncGenerator[bytes, None]:
-    """The lines that the socket would give this user, in blocks."""
+    """Yield the socket's response for this user, in blocks."""
     ours, theirs = socket.socketpair()
     loop = asyncio.get_running_loop()
     with ours:

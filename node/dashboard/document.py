@@ -1,7 +1,7 @@
-"""The page as one document: a browser on a busy machine takes longer to ask for ten files than to draw them.
+"""Bundles the dashboard into one document, because on a busy machine ten requests take longer than the rendering.
 
-The modules of `files/` are put one after the other, each after those that it imports. So they share one scope: a name
-that two of them declare at their top is an error of syntax, which every test in a browser meets.
+The modules in `files/` are concatenated in dependency order and share one scope. A top-level name that two of them
+declare is a syntax error, which fails every browser test.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from graphlib import TopologicalSorter
 from hashlib import sha256
 from importlib.resources import files
 
-OURS = re.compile(r"\w+\.(html|css|js)")  # not what editors and file managers leave
+SOURCE_NAME = re.compile(r"\w+\.(html|css|js)")  # skips the temp files of editors and file managers
 IMPORT = re.compile(r'^import \{[\w, ]*\} from "\./(\w+\.js)";\n', re.MULTILINE)
 STYLE, SCRIPT = '<link rel="stylesheet" href="page.css">', '<script type="module" src="page.js"></script>'
-LIFE = '<meta name="life" content="{}">'
+NONCE_TAG = '<meta name="life" content="{}">'
 
 
-def document(life: str) -> tuple[bytes, str]:
-    """The HTML, and the content security policy under which its own style and script apply and no others.
+def document(run_nonce: str) -> tuple[bytes, str]:
+    """Return the HTML, and a content security policy that allows only its own style and script.
 
-    `life` is no secret: every refusal names it. Here it saves a tab that refusal.
+    `run_nonce`, the nonce of this agent run, is not secret: every 401 response includes it. Embedding it saves a round trip.
     """
-    ours = (file for file in (files("node.dashboard") / "files").iterdir() if OURS.fullmatch(file.name))
+    ours = (file for file in (files("node.dashboard") / "files").iterdir() if SOURCE_NAME.fullmatch(file.name))
     texts = {file.name: file.read_text("utf-8") for file in ours}
     imports = {name: IMPORT.findall(text) for name, text in texts.items() if name.endswith(".js")}
     script = "".join(IMPORT.sub("", texts[name]) for name in TopologicalSorter(imports).static_order())
     html = (
         texts["index.html"]
-        .replace(LIFE.format(""), LIFE.format(life))
+        .replace(NONCE_TAG.format(""), NONCE_TAG.format(run_nonce))
         .replace(STYLE, f"<style>{texts['page.css']}</style>")
         .replace(SCRIPT, f'<script type="module">{script}</script>')
     )

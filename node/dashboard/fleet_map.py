@@ -1,4 +1,4 @@
-"""A fleet of any size on one screen: its nodes by provider and failure domain, and what needs attention first."""
+"""Summarizes a cluster of any size for one screen: nodes by provider and failure domain, unhealthy ones first."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from collections.abc import Mapping
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 
-NAMED_MAX = 48  # in a larger fleet a domain shows its sums, and names only nodes in trouble
-TROUBLED_MAX = 3  # named of a domain then
-DOMAINS_MAX = 24  # the others are found in the list
+NAMED_MAX = 48  # in a larger cluster, a domain shows totals and names only its unreachable nodes
+TROUBLED_MAX = 3  # unreachable nodes named per domain in that case
+DOMAINS_MAX = 24  # the other domains are in the node list
 ALARMS_MAX = 5
 PAGE_ROWS = 50
-AWAY = ("silent", "suspect", "down")  # news first: machines that vanished stay down until they are removed
-STATES = (*AWAY, "alive", "left", "removed")  # the worst first
+UNREACHABLE = ("silent", "suspect", "down")  # most recent first: a lost machine stays down until it is removed
+STATES = (*UNREACHABLE, "alive", "left", "removed")  # worst first
 SHOWN = ("node", "state", "role", "ephemeral", "used_bytes", "capacity_bytes", "at_risk_bytes")
 
 
 def nodes(status: JsonObject, peers: list[JsonObject]) -> list[JsonObject]:
-    """The rows of `AgentApi.peers` and one for this node, each with the state that the page shows."""
+    """Return the rows of `AgentApi.peers` plus one for this node, each with the state to display."""
     disk = status["disk"]
     own = {
         **{key: status[key] for key in ("node", "role", "provider", "domain", "ephemeral")},
@@ -30,20 +30,20 @@ def nodes(status: JsonObject, peers: list[JsonObject]) -> list[JsonObject]:
         "at_risk_bytes": status["at_risk"]["bytes"],
     }
     for peer in peers:
-        # A dial has failed and no session stands: known seconds before the fleet agrees on a death.
+        # A failed dial without a session shows up seconds before the cluster declares the node down.
         if peer["state"] == "alive" and peer["unreachable"] and peer["rtt_ms"] is None:
             peer["state"] = "silent"
     return [own, *peers]
 
 
 def drawn(rows: list[JsonObject]) -> JsonObject:
-    """Of a size that does not grow with the fleet."""
+    """Return the cluster map. Its size is bounded, whatever the number of nodes."""
     rows = sorted((row for row in rows if row["state"] != "removed"), key=_worst_first)
     places: dict[tuple[str, str], list[JsonObject]] = {}
     for row in rows:
         places.setdefault((row["provider"], row["domain"]), []).append(row)
     shown = sorted(list(places)[:DOMAINS_MAX])
-    away = [row for row in rows if row["state"] in AWAY]
+    away = [row for row in rows if row["state"] in UNREACHABLE]
     return {
         "count": len(rows),
         "states": Counter(row["state"] for row in rows),
@@ -55,7 +55,7 @@ def drawn(rows: list[JsonObject]) -> JsonObject:
 
 
 def _domain(provider: str, domain: str, rows: list[JsonObject], named: bool) -> JsonObject:
-    troubled = [row for row in rows if row["state"] in AWAY][:TROUBLED_MAX]
+    troubled = [row for row in rows if row["state"] in UNREACHABLE][:TROUBLED_MAX]
     there = [row for row in rows if row["state"] == "alive"]
     return {
         "provider": provider,
@@ -68,14 +68,15 @@ def _domain(provider: str, domain: str, rows: list[JsonObject], named: bool) -> 
 
 
 def _tile(row: JsonObject) -> JsonObject:
-    """In whole percents: the map is sent anew when anything in it changes."""
+    """Return a node's tile. Disk usage is rounded to whole percent, because any change resends the map."""
     kept = {key: row[key] for key in (*SHOWN, "accepting") if key != "used_bytes"}
     return {**kept, "used_percent": _percent(row["used_bytes"], row["capacity_bytes"])}
 
 
 def listed(rows: list[JsonObject], query: Mapping[str, str]) -> JsonObject:
-    """A page of the nodes: one `node`, those of a `domain`, or those that have `text` in what is shown of them; after
-    the `first` so many. Raises ApiError."""
+    """Return one page of nodes, filtered by `node`, `provider`, `domain` or `text`, from offset `first`. Raises
+    ApiError.
+    """
     first, text = query.get("first", "0"), query.get("text", "").strip().lower()
     if not (first.isascii() and first.isdigit() and len(first) < 10):
         raise ApiError("first must be a whole number", EXIT_USAGE)

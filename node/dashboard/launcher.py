@@ -1,6 +1,6 @@
-"""Opens the page's port when somebody asks for an address, and again at a start while addresses are valid.
+"""Opens the dashboard's port when a user asks for a URL, and at startup if earlier URLs are still valid.
 
-Until then nothing listens and nothing else of the page is imported.
+Until then nothing listens, and no other dashboard module is imported.
 """
 
 from __future__ import annotations
@@ -17,29 +17,30 @@ from typing import TYPE_CHECKING
 from node.ipc.errors import ApiError
 from node.ipc.interface import AgentApi, JsonObject
 from protocol.effects import Report
+from protocol.errors import Code, code_of
 
 if TYPE_CHECKING:
-    from node.dashboard.server import PageServer
+    from node.dashboard.server import DashboardServer
     from node.dashboard.tokens import Tokens
 
 LOOPBACK = "127.0.0.1"
 TOKENS_FILE = "page.json"
-PORTS = range(61_000, 65_000)  # above those that Linux gives to outgoing connections, so ours is free after a restart
-PORTS_TRIED = 20  # then any that the kernel has
+PORTS = range(61_000, 65_000)  # above Linux's ephemeral ports, so that the port is still free after a restart
+PORTS_TRIED = 20  # before letting the kernel choose a port
 
 
 class DashboardLauncher:
-    """One for an agent: `resume`, any number of `ask`, then `stop`."""
+    """The agent has one launcher. It calls `resume`, then `ask` any number of times, then `stop`."""
 
     def __init__(self, api: AgentApi, directory: Path, node: str, report: Callable[[Report], None]) -> None:
         self._api, self._path, self._report = api, directory / TOKENS_FILE, report
-        # A node keeps its port, and other nodes have others: several tunnels end on one laptop.
+        # The port is stable per node and differs between nodes, so that one laptop can tunnel to several.
         self._usual_port = PORTS[zlib.crc32(node.encode()) % len(PORTS)]
-        self._server: PageServer | None = None
+        self._server: DashboardServer | None = None
         self._changing = asyncio.Lock()
 
     async def resume(self) -> None:
-        """For the tabs of an earlier life. Whatever goes wrong here keeps no agent from starting."""
+        """Serve the tabs that were open before a restart. A failure here never prevents the agent from starting."""
         with suppress(OSError):
             if not self._path.exists():
                 return
@@ -48,13 +49,13 @@ class DashboardLauncher:
                 if tokens.grants and (sock := _bound([tokens.port])):
                     await self._serve(tokens, sock)
                     return
-                if tokens.grants:  # whoever has their port now may have served them a page of his own
-                    why = f"the page's port {tokens.port} is taken, so its addresses are void; `spore ui` gives another"
+                if tokens.grants:  # the process that now has the port may have served these tabs a malicious page
+                    why = f"the dashboard's port {tokens.port} is taken, so its URLs are revoked; run `spore ui` again"
                     self._report(Report("warning", "page_closed", why))
                 self._path.unlink()
 
     async def ask(self, close: bool, user: int) -> JsonObject:
-        """As `AgentApi.page`."""
+        """Implement `AgentApi.page`."""
         async with self._changing:
             return await (self._close(user) if close else self._open(user))
 
@@ -65,18 +66,18 @@ class DashboardLauncher:
 
     async def _open(self, user: int) -> JsonObject:
         server = self._server or await self._begin()
-        server.feed.begin()  # the answers are there by the time that a browser is
+        server.feed.begin()  # prefetch, so that the data is ready when the browser connects
         tokens = server.tokens
         token, grant = tokens.make(user, time.time())
-        with suppress(OSError):  # a full disk is a reason to look at the page; the address then ends with this life
+        with suppress(OSError):  # the dashboard must work on a full disk; the URL then expires with this process
             await asyncio.to_thread(tokens.save)
         url = f"http://{LOOPBACK}:{tokens.port}/#token={token}"
         return {"url": url, "port": tokens.port, "expires_at": grant.expires_at}
 
-    async def _begin(self) -> PageServer:
+    async def _begin(self) -> DashboardServer:
         sock = _bound([*range(self._usual_port, self._usual_port + PORTS_TRIED), 0])
         if sock is None:
-            raise ApiError(f"no port on {LOOPBACK} can be had for the page; see whether loopback is up")
+            raise ApiError(f"the dashboard cannot listen on {LOOPBACK}; check that loopback is up", code=Code.IO_ERROR)
         tokens = self._tokens()
         tokens.port, tokens.grants = sock.getsockname()[1], []
         return await self._serve(tokens, sock)
@@ -85,14 +86,15 @@ class DashboardLauncher:
         if self._server is None:
             return {"closed": 0}
         tokens = self._server.tokens
-        closed = tokens.withdraw(user)
+        closed = tokens.revoke(user)
         if not tokens.grants:
             await self.stop()
         try:
             await asyncio.to_thread(tokens.save)
         except OSError as error:
             raise ApiError(
-                f"{self._path} cannot be written ({error.strerror}); remove it before the agent starts again"
+                f"{self._path} cannot be written ({error.strerror}); remove it before the agent restarts",
+                code=code_of(error),
             ) from error
         return {"closed": closed}
 
@@ -101,16 +103,16 @@ class DashboardLauncher:
 
         return Tokens(self._path, time.time())
 
-    async def _serve(self, tokens: Tokens, sock: socket.socket) -> PageServer:
-        from node.dashboard.server import PageServer
+    async def _serve(self, tokens: Tokens, sock: socket.socket) -> DashboardServer:
+        from node.dashboard.server import DashboardServer
 
-        self._server = PageServer(self._api, tokens)
+        self._server = DashboardServer(self._api, tokens)
         await self._server.start(sock)
         return self._server
 
 
 def _bound(ports: Iterable[int]) -> socket.socket | None:
-    """A socket that listens on the first of these that is free."""
+    """Return a socket that listens on the first free port, or None."""
     for port in ports:
         with suppress(OSError):
             return socket.create_server((LOOPBACK, port))

@@ -1,5 +1,4 @@
-"""How often the page asks a question: the more an answer costs, the more seldom. So a tab takes a small share of the
-agent's time, with three nodes and with ten thousand."""
+"""Polls expensive queries less often, so that the dashboard uses little CPU in a cluster of any size."""
 
 from __future__ import annotations
 
@@ -9,13 +8,13 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
-REST = 200  # times as long as an answer took, before the next: half a percent of a core for each question
-HURRIED_REST = 20  # the same when something has happened that changes the answer
-HURRIED_SECONDS = 0.2  # at least: what happens in bursts is looked at once
+REST = 200  # the pause is this many times the query's cost: half a percent of a core per query
+HURRIED_REST = 20  # the same factor after an event that changes the result
+HURRIED_SECONDS = 0.2  # minimum pause, which coalesces a burst of events
 
 
-class Pace:
-    """Of one question. `clock` measures its cost; the default counts the event loop's processor time."""
+class PollRate:
+    """Schedules one query. `clock` measures its cost, by default as the CPU time of the event loop's thread."""
 
     def __init__(
         self, seconds: float, at_most: float = math.inf, clock: Callable[[], float] = time.thread_time, rest: int = REST
@@ -30,7 +29,7 @@ class Pace:
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        """Wait until the question is due, and measure what is done within."""
+        """Wait until the query is due, and measure the cost of the body."""
         await asyncio.sleep(self._left(HURRIED_SECONDS, HURRIED_REST))
         with suppress(TimeoutError):
             async with asyncio.timeout(self._left(self._seconds, self._rest)):

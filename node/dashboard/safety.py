@@ -1,8 +1,7 @@
-"""Whether this machine may end, as the page says it.
+"""The dashboard's verdict on whether this machine can be destroyed.
 
-*Yes* is only ever an answer of `AgentApi.safe`, shown with its time. It is taken back after some seconds, and at
-once when
-anything changes that it rests on. *No* needs no such answer: one artifact at risk is enough. All else is *unknown*.
+"yes" always comes from `AgentApi.safe` and is shown with its time. It expires after `YES_SECONDS`, or as soon as one of
+its inputs changes. "no" needs no check: one artifact at risk is enough. Every other case is "unknown".
 """
 
 from __future__ import annotations
@@ -11,41 +10,43 @@ from dataclasses import dataclass, field
 
 from node.ipc.interface import JsonObject
 
-YES_SECONDS = 10.0  # a file that no kind takes is seen by nothing but the next check
-ROWS_MAX = 20  # of each list; the sums are of all
+YES_SECONDS = 10.0  # short, because only the next check can detect a new file that matches no kind
+ROWS_MAX = 20  # per list; the totals include every row
 BEING_WRITTEN = ("open", "waiting", "incomplete")
 UNCHECKED: JsonObject = {"safe": False, "lost": [], "unprotected": [], "complete": True}
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """An answer of `AgentApi.safe`, when it was given, and the `grounds` of the status that followed."""
+    """A response of `AgentApi.safe`, its time, and the `check_inputs` of the status that followed it."""
 
     answer: JsonObject
     at: float
-    grounds: tuple[object, ...]
+    check_inputs: tuple[object, ...]
 
 
 @dataclass(slots=True)
 class Evidence:
-    """What the door said last: `status`, `risk`, the groups of `unprotected`, and a check that still stands."""
+    """The latest `status`, `risk` and `unprotected` groups from the API, and the last check if it is still valid."""
 
     status: JsonObject = field(default_factory=dict)
     risk: list[JsonObject] = field(default_factory=list)
     groups: list[JsonObject] = field(default_factory=list)
     check: Check | None = None
 
-    def take_status(self, status: JsonObject) -> bool:
-        """Returns whether something has changed that a check rests on."""
-        changed = bool(self.status) and grounds(status) != grounds(self.status)
+    def update_status(self, status: JsonObject) -> bool:
+        """Store a status, and drop the check if it is outdated. Return whether the inputs of a check changed."""
+        changed = bool(self.status) and check_inputs(status) != check_inputs(self.status)
         self.status = status
-        if self.check is not None and self.check.grounds != grounds(status):
+        if self.check is not None and self.check.check_inputs != check_inputs(status):
             self.check = None
         return changed
 
     def is_quiet(self) -> bool:
-        """Whether a check would only look. Otherwise it pushes, and copies databases and open files of any size: that
-        is for a person to ask for."""
+        """Return whether a check would only read.
+
+        Otherwise it would replicate data and copy databases and open files of any size, so a user must request it.
+        """
         writing = self._open_files() or any(group["reason"] in BEING_WRITTEN for group in self.groups)
         unnamed = self.status["unprotected"]["files"] and not self.groups
         return not (self._unreplicated()[0] or writing or unnamed)
@@ -54,8 +55,7 @@ class Evidence:
         return int(self.status.get("watcher", {}).get("open", 0))
 
     def _unreplicated(self) -> tuple[int, int]:
-        """How many artifacts are not safe elsewhere, and their bytes. What a bucket has is safe, as for
-        `AgentApi.safe`."""
+        """Return the count and bytes of unreplicated artifacts. As in `AgentApi.safe`, a bucket backup is enough."""
         at_risk, outside = self.status["at_risk"], [row["size"] for row in self.risk if row.get("outside")]
         count = max(0, at_risk["artifacts"] - len(outside)) + len(self.status["databases"])
         return count, max(0, at_risk["bytes"] - sum(outside))
@@ -81,7 +81,9 @@ class Evidence:
             "open_files": self._open_files(),
             "holds_seconds": YES_SECONDS,
             "complete": checked["complete"] and status["unprotected"]["complete"],
-            "lost": [{key: row[key] for key in ("name", "size", "why")} for row in lost[:ROWS_MAX]],
+            "lost": [
+                {key: row[key] for key in ("name", "size", "why", "why_code") if key in row} for row in lost[:ROWS_MAX]
+            ],
             "lost_count": max(unreplicated, len(lost)),
             "lost_bytes": max(unreplicated_bytes, sum(row["size"] for row in lost)),
             "groups": groups[:ROWS_MAX],
@@ -90,13 +92,13 @@ class Evidence:
         }
 
     def _unprotected(self, checked: list[JsonObject]) -> list[JsonObject]:
-        """Those of the root, and those that only a check finds: what was made in mirrored folders."""
+        """Merge the root's unprotected files with those that only a check finds, which are in mirrored directories."""
         in_root = self.groups if self.status["unprotected"]["files"] else []
         groups = {(group["folder"], group["whole"], group["reason"]): group for group in (*checked, *in_root)}
         return sorted(groups.values(), key=lambda group: -group["bytes"])
 
 
-def grounds(status: JsonObject) -> tuple[object, ...]:
-    """What of a status can make an earlier check wrong."""
-    taking_in = [status.get("watcher", {}).get(key) for key in ("taking_in", "open")]
-    return (status["at_risk"], sorted(status["databases"]), status["unprotected"], status["members"], taking_in)
+def check_inputs(status: JsonObject) -> tuple[object, ...]:
+    """Return the status fields whose change invalidates an earlier check."""
+    ingesting = [status.get("watcher", {}).get(key) for key in ("taking_in", "open")]
+    return (status["at_risk"], sorted(status["databases"]), status["unprotected"], status["members"], ingesting)

@@ -1,6 +1,6 @@
-"""The page over HTTP: its document for whoever is on this machine, all else for who shows a pass.
+"""The dashboard's HTTP server. Any local user can load the document; the API requires a bearer credential.
 
-No cookie is used: a browser would send it to every port of this machine, and with what other sites make it ask.
+It uses no cookies, because a browser would send them to every port of this machine, and with cross-site requests.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ from node.dashboard.tokens import Grant, Tokens
 from node.ipc.address import LINE_BYTES_MAX
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import AgentApi
+from protocol.errors import Code
 
-CONNECTIONS_MAX = 64  # a browser opens six; every local user can connect, and must not use up the agent's descriptors
-IDLE_SECONDS = 15.0  # of a connection that asks nothing
-STREAM_SECONDS = 600.0  # then a tab that still looks asks again; one behind a dead tunnel does not
-STOP_SECONDS = 0.05  # streams never end by themselves
+CONNECTIONS_MAX = 64  # a browser opens six; any local user can connect, and must not exhaust the agent's descriptors
+IDLE_SECONDS = 15.0  # before an idle connection is closed
+STREAM_SECONDS = 600.0  # an open tab then reconnects; one behind a dead tunnel does not
+STOP_SECONDS = 0.05  # short, because streams never finish on their own
 
-# Any port, for a tunnel may end on another. Any other name is a site that was made to resolve to loopback.
+# Any port is allowed, because a tunnel may use a different one. Any other host name indicates DNS rebinding.
 OWN_HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d{1,5})?", re.IGNORECASE)
 HEADERS = {
     "Cache-Control": "no-store",
@@ -39,13 +40,13 @@ HEADERS = {
 }
 
 
-class PageServer:
-    """`start`, then `stop`."""
+class DashboardServer:
+    """Serves the dashboard between `start` and `stop`."""
 
     def __init__(self, api: AgentApi, tokens: Tokens) -> None:
         self.tokens = tokens
         self._api, self.feed = api, Feed(api)
-        html, self._policy = document(tokens.life)
+        html, self._policy = document(tokens.run_nonce)
         self._packed = gzip.compress(html)
         self._listening: asyncio.Server | None = None
         app = web.Application(middlewares=[self._guard], client_max_size=LINE_BYTES_MAX)
@@ -76,22 +77,25 @@ class PageServer:
         await self._runner.cleanup()
         await self.feed.stop()
 
-    # --- who is let in ---
+    # --- access control ---
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         host = request.headers.get("Host", "")
         if not OWN_HOST.fullmatch(host):
-            return _refusal(403, "the page answers only as 127.0.0.1 or localhost")
+            return _error_response(
+                403, Code.PERMISSION_DENIED, "the dashboard accepts only the hosts 127.0.0.1 and localhost"
+            )
         if request.headers.get("Origin", f"http://{host}") != f"http://{host}":
-            return _refusal(403, "the page answers no other site")
+            return _error_response(403, Code.PERMISSION_DENIED, "the dashboard rejects cross-origin requests")
         if request.path.startswith("/api/") and self._grant(request) is None:
-            refusal = {"error": "this address is not valid; `spore ui` gives one", "life": self.tokens.life}
+            message = "this URL is not valid; run `spore ui` for a new one"
+            refusal = {"error": message, "code": Code.TOKEN_INVALID, "life": self.tokens.run_nonce}
             return web.json_response(refusal, status=401, headers={"WWW-Authenticate": "Bearer"})
         try:
             return await handler(request)
         except ApiError as error:
-            return _refusal(400 if error.exit_code == EXIT_USAGE else 503, error.message)
+            return _error_response(400 if error.exit_code == EXIT_USAGE else 503, error.code, error.message)
 
     def _grant(self, request: web.Request) -> Grant | None:
         return self.tokens.admit(request.headers.get("Authorization", "").removeprefix("Bearer "), time.time())
@@ -99,10 +103,10 @@ class PageServer:
     def _user(self, request: web.Request) -> int:
         grant = self._grant(request)
         if grant is None:
-            raise ApiError("this address has just ended; `spore ui` gives another")
+            raise ApiError("this URL has expired; run `spore ui` for a new one", code=Code.TOKEN_INVALID)
         return grant.user
 
-    # --- answers ---
+    # --- handlers ---
 
     async def _with_headers(self, _: web.Request, response: web.StreamResponse) -> None:
         response.headers.update({**HEADERS, "Content-Security-Policy": self._policy})
@@ -114,7 +118,7 @@ class PageServer:
         return web.Response(body=body, headers=headers, content_type="text/html", charset="utf-8")
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
-        """Server-sent events, for as long as the pass is valid."""
+        """Stream server-sent events while the credential is valid."""
         hello = frame("hello", {"now": time.time(), "owner": self._user(request) == 0})
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         with suppress(TimeoutError, ConnectionError):
@@ -145,7 +149,7 @@ class PageServer:
 
 
 class _Gate(asyncio.Protocol):
-    """Hands a connection to the server while that has room."""
+    """Passes a connection to the HTTP server, or closes it if `CONNECTIONS_MAX` is reached."""
 
     def __init__(self, server: web.Server) -> None:
         self._server = server
@@ -159,5 +163,5 @@ class _Gate(asyncio.Protocol):
         handler.connection_made(transport)
 
 
-def _refusal(status: int, message: str) -> web.Response:
-    return web.json_response({"error": message}, status=status)
+def _error_response(status: int, code: Code, message: str) -> web.Response:
+    return web.json_response({"error": message, "code": code}, status=status)

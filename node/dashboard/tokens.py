@@ -1,7 +1,7 @@
-"""Who was given an address of the page, and until when: `DIR/page.json`, so that tabs outlast a restart.
+"""The dashboard's access tokens, saved in `DIR/page.json` so that open tabs survive a restart of the agent.
 
-A token never travels, and is not stored. A tab shows a *pass*, the hash of this life of the agent and of the token's
-hash. Whoever listens on the port while the agent is away hears passes that no later life accepts.
+A token is never sent over HTTP or stored. A tab sends a credential: the hash of this agent run's nonce and the token's
+hash. A process that takes over the port while the agent is down collects only credentials that no later run accepts.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from pathlib import Path
 
 from node.host.atomic_files import replace_file
 
-VALID_SECONDS = 7 * 86_400  # a tab may sleep over a long weekend; who left the agent's group is out within a week
-TOKENS_MAX = 32  # of one user; the oldest make room
+VALID_SECONDS = 7 * 86_400  # outlasts a long weekend; a user who leaves the agent's group loses access within a week
+TOKENS_MAX = 32  # per user; the oldest are dropped
 
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """One token, by its hash. `user` asked for it: 0 for root and the agent's."""
+    """One token, identified by its hash. `user` requested it, and is 0 for root and the agent's user."""
 
     key: str
     user: int
@@ -29,11 +29,11 @@ class Grant:
 
 
 class Tokens:
-    """The grants, and the port for which they were made."""
+    """The grants, and the port for which they were issued."""
 
     def __init__(self, path: Path, now: float) -> None:
         self._path = path
-        self.life = secrets.token_hex(16)
+        self.run_nonce = secrets.token_hex(16)
         self.port, self.grants = _read(path)
         self.grants = [grant for grant in self.grants if grant.expires_at > now]
 
@@ -45,21 +45,21 @@ class Tokens:
         self.grants = [*(each for each in valid if each.user != user), *own[1 - TOKENS_MAX :], grant]
         return token, grant
 
-    def withdraw(self, user: int) -> int:
-        """A user's own tokens; root and the agent's user withdraw everybody's. Returns how many."""
+    def revoke(self, user: int) -> int:
+        """Revoke a user's tokens, or all tokens if `user` is 0. Return how many were revoked."""
         before, self.grants = self.grants, [each for each in self.grants if user not in (0, each.user)]
         return len(before) - len(self.grants)
 
     def admit(self, shown: str, now: float) -> Grant | None:
         said = shown.encode(errors="replace")
         valid = (grant for grant in self.grants if grant.expires_at > now)
-        return next((grant for grant in valid if hmac.compare_digest(said, self._pass(grant))), None)
+        return next((grant for grant in valid if hmac.compare_digest(said, self._credential(grant))), None)
 
-    def _pass(self, grant: Grant) -> bytes:
-        return _hashed(self.life + grant.key).encode()
+    def _credential(self, grant: Grant) -> bytes:
+        return _hashed(self.run_nonce + grant.key).encode()
 
     def save(self) -> None:
-        """Raises OSError."""
+        """Write the file, or delete it if there are no grants. Raises OSError."""
         if self.grants:
             kept = {"port": self.port, "grants": [astuple(grant) for grant in self.grants]}
             replace_file(self._path, json.dumps(kept).encode())
@@ -72,7 +72,7 @@ def _hashed(text: str) -> str:
 
 
 def _read(path: Path) -> tuple[int, list[Grant]]:
-    """A file that cannot be read lets nobody in; `spore ui` writes it anew."""
+    """Load the port and the grants. An unreadable file grants no access, and `spore ui` overwrites it."""
     try:
         kept = json.loads(path.read_bytes())
         grants = [Grant(str(key), int(user), float(until)) for key, user, until in kept["grants"]]

@@ -1,2 +1,1 @@
-"""`spore demo`: the `story` of six agents that are hurt on purpose, the `game` they play, the `screen` that shows
-both."""
+"""`spore demo`: a failure `scenario` on a `local_fleet` of six agents, with `game` and `trainer` as workloads."""

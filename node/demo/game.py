@@ -1,7 +1,7 @@
-"""Real games of a small board game, played into a live SQLite database: what self-play nodes of the demo do.
+"""The demo's self-play workload: plays a small board game and records it in a live SQLite database.
 
-Four in a row on five columns of four, both sides at random but for taking a win in one. A game is a transaction: the
-table of moves and the table of results always agree, which a torn copy would not.
+The game is four in a row on a 5 x 4 board. Both sides play randomly, except that they take an immediate win. Each game
+is one transaction over two tables, so a torn copy of the database is detectable.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 
 COLUMNS, ROWS, LINE = 5, 4, 4
-GAME_SECONDS = 0.02  # a pause between games, as a network's inference would make
+GAME_SECONDS = 0.02  # between games, standing in for inference time
 
 SCHEMA = (
     "CREATE TABLE IF NOT EXISTS games (id INTEGER PRIMARY KEY, winner INTEGER, length INTEGER)",
@@ -24,7 +24,7 @@ Board = list[list[int]]  # columns of pieces, bottom first
 
 
 def play(random: Random) -> tuple[list[int], int]:
-    """One game: the columns played in order, and who won (1, 2, or 0 for a draw)."""
+    """Play one game. Return the columns played, and the winner: 1, 2, or 0 for a draw."""
     board: Board = [[] for _ in range(COLUMNS)]
     moves: list[int] = []
     player = 1
@@ -58,7 +58,7 @@ def _run(board: Board, column: int, row: int, dc: int, dr: int, player: int) -> 
 
 
 class SelfPlay:
-    """Plays into one database, from `start` to `stop`, in a thread."""
+    """Records games in one database from a thread, between `start` and `stop`."""
 
     def __init__(self, database: Path, seed: int) -> None:
         self.database = database
@@ -78,10 +78,8 @@ class SelfPlay:
     def _play_on(self) -> None:
         with closing(sqlite3.connect(self.database, timeout=30)) as connection:
             connection.execute("PRAGMA journal_mode=WAL")
-            connection.execute(
-                "CREATE TABLE IF NOT EXISTS games (id INTEGER PRIMARY KEY, winner INTEGER, length INTEGER)"
-            )
-            connection.execute("CREATE TABLE IF NOT EXISTS moves (game INTEGER, ply INTEGER, column INTEGER)")
+            for statement in SCHEMA:
+                connection.execute(statement)
             connection.commit()
             while not self._ending.wait(GAME_SECONDS):
                 self._record(connection, *play(self._random))
@@ -97,7 +95,7 @@ class SelfPlay:
 
 
 def count_games(database: Path) -> int:
-    """The games in a copy of such a database. Raises ValueError when it is damaged or not of one moment."""
+    """Count the games in a copy of the database. Raises ValueError if it is corrupt or inconsistent."""
     with closing(sqlite3.connect(f"file:{database}?mode=ro&immutable=1", uri=True)) as connection:
         verdict = connection.execute("PRAGMA integrity_check").fetchone()[0]
         games, plies = connection.execute("SELECT count(*), coalesce(sum(length), 0) FROM games").fetchone()

@@ -1,7 +1,7 @@
-"""A fleet of real agents on this machine: what `spore demo`, the process tests and the benchmarks run.
+"""A cluster of real agents on this machine, for `spore demo`, the end-to-end tests and the benchmarks.
 
-Each agent is a process of its own with its own folder, port and certificate, on loopback. Processes are killed by
-their id and never outlive the fleet.
+Each agent is a separate process with its own data directory, loopback port and certificate. Processes are signalled by
+PID, and are stopped with the cluster.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from node.ipc.errors import CommandError
 from node.pki.identity import Identity, begin_join, init_identity, install_identity
 from protocol.errors import Code, SporeError
 
-START_SECONDS_MAX = 60.0  # importing takes a second; six agents at once on two busy cores take their time
+START_SECONDS_MAX = 60.0  # generous: six agents that import their modules on two busy cores are slow
 STOP_SECONDS_MAX = 30.0
 COMMAND_SECONDS_MAX = 300.0
 POLL_SECONDS = 0.05
-PORTS = range(10_000, 30_000)  # below those of outgoing connections, from 32,768 on Linux
-PORTS_APART = 1_009  # between processes that were started one after the other: more than one of them asks for
+PORTS = range(10_000, 30_000)  # below Linux's ephemeral ports, which start at 32,768
+PORTS_APART = 1_009  # offset between the ports of consecutive PIDs; more than one process needs
 CLUSTER = "demo"
-FOREIGN = ("SPORE_", "RUNPOD_", "VAST_", "SLURM_", "KUBERNETES_")  # what this machine is says nothing of the fleet's
+FOREIGN = ("SPORE_", "RUNPOD_", "VAST_", "SLURM_", "KUBERNETES_")  # host variables that agents must not see
 
-# Explicit limits: the host's own disk, whatever its state, must not decide what a demo or a test shows.
+# Explicit limits, so that the state of the host's disk does not affect a demo or a test.
 ROUTING: Mapping[str, Any] = {
     "max_disk_usage_percent": 99,
     "min_free_disk_percent": 1,
@@ -45,20 +45,20 @@ ROUTING: Mapping[str, Any] = {
 
 
 class LocalFleetError(SporeError):
-    """An agent did not start, or did not do something in time; the message says which, and what its log ends with."""
+    """An agent failed to start, a command failed, or a wait timed out."""
 
     code = Code.PROGRAM_FAILED
 
 
 @dataclass(slots=True)
 class Node:
-    """One agent: its folder, and its process while it runs."""
+    """One agent's data directory, and its process while it runs."""
 
     name: str
     folder: Path
     port: int
     process: subprocess.Popen[bytes] | None = None
-    prefix: tuple[str, ...] = ()  # before its command: to run it on a machine of its own
+    prefix: tuple[str, ...] = ()  # command prefix, for example to run the agent in its own namespace
 
     @property
     def root(self) -> Path:
@@ -75,15 +75,15 @@ class Node:
 
 @dataclass(slots=True)
 class LocalFleet:
-    """Prepares folders, starts and kills agents, asks them things. Use it in a `with` block."""
+    """Creates data directories, starts and kills agents, and sends them requests. Use it in a `with` block."""
 
     folder: Path
     hosts: Mapping[str, Mapping[str, Any]]
     routing: Mapping[str, Any] = field(default_factory=dict)
-    sections: Mapping[str, Any] = field(default_factory=dict)  # of the hosts file, beside hosts and sync_routing
+    sections: Mapping[str, Any] = field(default_factory=dict)  # hosts file sections other than hosts and sync_routing
     env: Mapping[str, str] = field(default_factory=dict)
     nodes: dict[str, Node] = field(default_factory=dict)
-    popen: ClassVar[Callable[..., subprocess.Popen[bytes]]] = subprocess.Popen  # the tests have a faster one
+    popen: ClassVar[Callable[..., subprocess.Popen[bytes]]] = subprocess.Popen  # tests substitute a faster one
 
     def __enter__(self) -> LocalFleet:
         self.prepare()
@@ -95,7 +95,7 @@ class LocalFleet:
     # --- set-up ---
 
     def prepare(self) -> None:
-        """Make the hosts file, the cluster's authority and a certificate for each node."""
+        """Create the hosts file, the certificate authority, and a certificate for each node."""
         for name, port in zip(self.hosts, free_ports(len(self.hosts)), strict=True):
             self.nodes[name] = Node(name, self.folder / name, port)
             self.nodes[name].folder.mkdir(parents=True)
@@ -110,7 +110,7 @@ class LocalFleet:
             (node.folder / HOSTS_FILE_NAME).write_text(text)
 
     def hosts_file(self, **changes: Any) -> str:
-        """The hosts file of this fleet; `changes` replace settings of `sync_routing`."""
+        """Return the text of the hosts file. `changes` override settings of `sync_routing`."""
         hosts = {}
         for index, (name, facts) in enumerate(self.hosts.items()):
             node = self.nodes[name]
@@ -120,7 +120,7 @@ class LocalFleet:
                 hosts[name]["listen"] = f"127.0.0.1:{node.port}"
         routing = {**ROUTING, **self.routing, **changes}
         content = {"cluster": CLUSTER, "sync_routing": routing, **self.sections, "hosts": hosts}
-        return json.dumps(content, indent=2)  # every JSON text is YAML
+        return json.dumps(content, indent=2)  # JSON is valid YAML
 
     def _admit(self, issuer: Identity, name: str, ephemeral: bool, now: float) -> None:
         folder = self.nodes[name].folder
@@ -131,7 +131,7 @@ class LocalFleet:
     # --- processes ---
 
     def start(self, *names: str) -> None:
-        """Start these agents (none named: all), and wait until each answers on its socket."""
+        """Start the named agents, or all of them, and wait until each responds on its socket."""
         chosen = names or tuple(self.nodes)
         for name in chosen:
             self._launch(self.nodes[name])
@@ -154,18 +154,18 @@ class LocalFleet:
     def _answers(self, name: str) -> bool:
         node = self.nodes[name]
         if not node.running:
-            raise LocalFleetError(f"{name} ended at its start: {self.last_lines(name)}")
+            raise LocalFleetError(f"{name} exited during startup: {self.last_lines(name)}")
         with suppress(CommandError, OSError):
             return bool(self.ask(name, "status")["node"] == name)
         return False
 
     def kill(self, name: str) -> None:
-        """SIGKILL: no warning, no flush."""
+        """Send SIGKILL, so that the agent cannot flush, and wait for it to exit."""
         self._signal(name, signal.SIGKILL)
         self.wait_end(name)
 
     def terminate(self, name: str) -> int:
-        """SIGTERM: the final flush, then the exit code of the agent."""
+        """Send SIGTERM, wait for the final flush, and return the agent's exit code."""
         self._signal(name, signal.SIGTERM)
         return self.wait_end(name)
 
@@ -179,7 +179,7 @@ class LocalFleet:
         return process.wait(STOP_SECONDS_MAX) if process is not None else 0
 
     def stop(self) -> None:
-        """End every agent that still runs."""
+        """Stop every running agent."""
         running = [node.process for node in self.nodes.values() if node.process is not None and node.running]
         for process in running:
             process.terminate()
@@ -191,7 +191,7 @@ class LocalFleet:
                 process.kill()
                 process.wait()
 
-    # --- asking ---
+    # --- requests ---
 
     def ask(self, node: str, command: str, /, **arguments: Any) -> Any:
         with Client(self.nodes[node].folder) as client:
@@ -210,7 +210,7 @@ class LocalFleet:
 
     @classmethod
     def run(cls, command: Sequence[str], stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """As `subprocess.run` does, by way of files: `popen` need not know of pipes."""
+        """Like `subprocess.run`, but with temp files, so that a substituted `popen` need not support pipes."""
         with TemporaryFile("w+") as given, TemporaryFile("w+") as out, TemporaryFile("w+") as errors:
             given.write(stdin)
             given.seek(0)
@@ -225,11 +225,11 @@ class LocalFleet:
             return subprocess.CompletedProcess(command, code, out.read(), errors.read())
 
     def command(self, name: str, *arguments: str) -> list[str]:
-        """What `spore` runs."""
+        """Return the arguments that run the CLI against one agent."""
         return [sys.executable, "-m", "node.cli", *arguments, "--dir", str(self.nodes[name].folder)]
 
     def until(self, condition: Callable[[], Any], what: str, seconds: float = 60.0) -> Any:
-        """Wait for a condition; its value. Raises LocalFleetError when it does not come."""
+        """Wait until `condition` returns a true value, and return it. Raises LocalFleetError on timeout."""
         deadline = time.monotonic() + seconds
         while True:
             value = condition()
@@ -245,7 +245,7 @@ class LocalFleet:
         return all(self.ask(name, "status")["members"]["alive"] >= len(running) for name in running)
 
     def where(self, asked: str, name: str) -> dict[str, Any] | None:
-        """Where an artifact is, as one agent sees it; None when it does not know it (yet)."""
+        """Return an agent's `where` response for an artifact, or None if the agent does not know it yet."""
         try:
             found: dict[str, Any] = self.ask(asked, "where", name=name)
         except CommandError:
@@ -258,10 +258,9 @@ class LocalFleet:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that were free a moment ago, each given once by this process.
+    """Return ports that were free a moment ago. This process hands out each port once.
 
-    Outgoing connections take theirs from above, so that none takes one before its agent listens; another process that
-    asks here begins elsewhere.
+    They are below the ephemeral range, so no outgoing connection takes one before its agent listens.
     """
     found: list[int] = []
     while len(found) < count:
@@ -273,7 +272,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def _all_ports() -> Iterator[int]:
-    """Round and round, from a place of this process's own."""
+    """Cycle through `PORTS` from an offset that depends on the PID, so that concurrent processes do not collide."""
     at = os.getpid() * PORTS_APART
     while True:
         yield PORTS.start + at % len(PORTS)

@@ -1,18 +1,18 @@
-"""`spore demo`: a real cluster of six agents on this machine, hurt on purpose, and every promise checked from outside.
+"""`spore demo`: runs six real agents on this machine, injects failures, and checks the guarantees.
 
-Nothing here is simulated: processes, mutual TLS, SQLite, files, SIGKILL. The check at the end looks at the files
-below each root with `b3sum` (or the same hash from the library) and believes no agent about its own holdings.
+Nothing is simulated: the demo uses real processes, mTLS, SQLite, files and SIGKILL. The final check hashes the files
+under each root with `b3sum` (or the BLAKE3 library), and does not trust an agent's report of its own copies.
 """
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,8 +22,9 @@ from blake3 import blake3
 
 from node.demo.game import SelfPlay, count_games
 from node.demo.local_fleet import LocalFleet, LocalFleetError
-from node.demo.screen import Screen
 from node.demo.trainer import read_checkpoint, save_checkpoint
+from node.render.text import print_table
+from node.workflows.progress import Display
 
 MODEL_BYTES = 64 << 20
 SECONDS_MAX = 60.0
@@ -35,22 +36,43 @@ HOSTS: dict[str, dict[str, Any]] = {
     "play-2": {"role": "selfplay", "provider": "vast", "ephemeral": True},
     "keeper": {"role": "storage", "provider": "hetzner"},
 }
-PAIR = ("train-1", "train-2")  # share one folder, as over NFS
+PAIR = ("train-1", "train-2")  # share one root, as over NFS
 SPOT, VICTIM = "play-2", "keeper"
 WRITERS, SHARED_PATH = ("play-1", "keeper"), "checkpoints/last.ckpt"
-STEP = "checkpoints/run/checkpoint-500"  # a folder
+STEP = "checkpoints/run/checkpoint-500"  # a directory artifact
 
 
 @dataclass(slots=True)
 class Watched:
-    """One artifact of the demo: when its file was finished, and when it was seen durable."""
+    """One artifact of the demo: when it was written, and how many seconds it took to become durable."""
 
     name: str
     origin: str
     written: float
     durable: float = 0.0
     copies: int = 0
-    plain: str = ""  # its hash, where another node may have written the same name
+    plain: str = ""  # its BLAKE3 hash, because another node may write the same name
+
+
+class Screen(Display):
+    """Prints messages, with the live state of the artifacts below them on a terminal."""
+
+    def say(self, message: str) -> None:
+        self.clear()
+        print(f"  {message}", flush=True)
+
+    def show(self, artifacts: Iterable[Watched], running: list[str]) -> None:
+        rows = (f"  {each.name:44} {each.copies} copies, {_durable_after(each)}" for each in artifacts)
+        self.draw(lambda: [*rows, f"  running: {', '.join(running)}"])
+
+    def close(self, artifacts: Iterable[Watched]) -> None:
+        self.clear()
+        rows = [(each.name, each.origin, each.copies, _durable_after(each)) for each in artifacts]
+        print_table(["artifact", "written on", "copies", "state"], rows, right=["copies"])
+
+
+def _durable_after(artifact: Watched) -> str:
+    return f"durable after {artifact.durable:.2f} s" if artifact.durable else "at risk"
 
 
 @dataclass(slots=True)
@@ -59,15 +81,15 @@ class Demo:
     screen: Screen
     started: float
     artifacts: dict[str, Watched] = field(default_factory=dict)
-    own: dict[str, bytes] = field(default_factory=dict)  # what two nodes wrote under one name
-    checkpoint: dict[str, bytes] = field(default_factory=dict)  # the files of a folder
-    resumed: bool = False  # whether it came back whole
-    anew: str = ""  # where the games are that a new database does not have
+    own: dict[str, bytes] = field(default_factory=dict)  # by node: the content that it wrote to SHARED_PATH
+    checkpoint: dict[str, bytes] = field(default_factory=dict)  # the files of the checkpoint directory
+    resumed: bool = False  # whether the checkpoint was restored intact
+    old_games: str = ""  # the conflict copy that keeps the games of the recreated database
 
-    # --- the story ---
+    # --- the scenario ---
 
     def play(self) -> list[str]:
-        """Run the story; returns what did not hold (nothing, one hopes)."""
+        """Run the scenario, and return a message for each violated guarantee."""
         fleet, say = self.fleet, self.screen.say
         fleet.start()
         fleet.until(fleet.meshed, "all six agents are connected to each other")
@@ -79,12 +101,12 @@ class Demo:
         for play in games.values():
             play.start()
         try:
-            return self._hurt(games)
+            return self._inject_failures(games)
         finally:
             for play in games.values():
                 play.stop()
 
-    def _hurt(self, games: dict[str, SelfPlay]) -> list[str]:
+    def _inject_failures(self, games: dict[str, SelfPlay]) -> list[str]:
         fleet, say = self.fleet, self.screen.say
         self._expect("game/play-1/games/selfplay.db", "play-1")
         self._expect(f"game/{SPOT}/games/selfplay.db", SPOT)
@@ -98,62 +120,62 @@ class Demo:
         self.checkpoint = save_checkpoint(fleet.nodes[SPOT].root / STEP)
         self._expect(f"checkpoint/{STEP}", SPOT)
         fleet.start(VICTIM)
-        say(f"{VICTIM} is started again")
-        self._until_durable("what was written meanwhile is durable")
+        say(f"restarted {VICTIM}")
+        self._until_durable("the artifacts written during the outage are durable")
         games_played = games[SPOT].games
         code = fleet.terminate(SPOT)
         games[SPOT].stop()
-        say(f"SIGTERM to {SPOT} in the middle of game {games_played}: it flushed, said goodbye, exit code {code}")
+        say(f"SIGTERM to {SPOT} during game {games_played}: it flushed, left the cluster and exited with code {code}")
         self._expect(f"game/{SPOT}/games/selfplay.db", SPOT)
         games["play-1"].stop()
         self._expect("game/play-1/games/selfplay.db", "play-1")
-        self._settle()
+        self._flush_all()
         self._until_durable("everything is durable")
-        self._bring_back_checkpoint()
-        self._share_a_name()
+        self._restore_checkpoint()
+        self._write_conflict()
         played = {"play-1": games["play-1"].games, SPOT: games_played}
-        self._begin_anew(games["play-1"])
-        return list(self._broken_promises(played, code))
+        self._recreate_database(games["play-1"])
+        return list(self._violations(played, code))
 
-    def _bring_back_checkpoint(self) -> None:
-        """The machine that trained is gone: another one goes on from its newest checkpoint."""
+    def _restore_checkpoint(self) -> None:
+        """Restore the newest checkpoint on another node, after the training node has shut down."""
         copy = self.fleet.folder / "resumed"
         self.fleet.spore(VICTIM, "get", "--newest", "checkpoint/checkpoints/run/*", "-o", str(copy))
         self.resumed = read_checkpoint(copy) == self.checkpoint
-        whole = "whole" if self.resumed else "and is NOT what it wrote"
-        self.screen.say(f"{SPOT} is gone; its newest checkpoint, a folder, is fetched on {VICTIM}, {whole}")
+        whole = "intact" if self.resumed else "but it is CORRUPT"
+        self.screen.say(f"{SPOT} is gone; {VICTIM} restored its newest checkpoint directory, {whole}")
 
-    def _share_a_name(self) -> None:
-        """Two runs of one script save under one name, each on its own machine."""
+    def _write_conflict(self) -> None:
+        """Save different files under the same name on two nodes, as two runs of one script would."""
         for node in WRITERS:
             self.own[node] = self._write(node, SHARED_PATH, MODEL_BYTES // 64)
             self._until_durable(f"{node} saved {SHARED_PATH}, and it is durable")
 
-    def _begin_anew(self, old: SelfPlay) -> None:
-        """A clean-up deletes the games of play-1, and the worker makes its database anew."""
+    def _recreate_database(self, old: SelfPlay) -> None:
+        """Delete the database of play-1, as a cleanup job would, and let the worker recreate it."""
         fleet = self.fleet
         for suffix in ("", "-wal", "-shm"):
             Path(f"{old.database}{suffix}").unlink(missing_ok=True)
-        anew = SelfPlay(old.database, seed=7)
-        anew.start()
+        fresh = SelfPlay(old.database, seed=7)
+        fresh.start()
         try:
             fleet.ask("play-1", "flush", deadline_seconds=SECONDS_MAX)
-            self.anew = fleet.until(self._set_apart, "the games of before have a name of their own")
+            self.old_games = fleet.until(self._conflict_copy, "the old database is kept as a conflict copy")
         finally:
-            anew.stop()
-        self.screen.say(f"play-1 began its database anew: the old games stay as {self.anew}")
-        self._expect(self.anew, "play-1")
-        self._settle()
+            fresh.stop()
+        self.screen.say(f"play-1 recreated its database: the old games are kept as {self.old_games}")
+        self._expect(self.old_games, "play-1")
+        self._flush_all()
         self._until_durable("everything is durable again")
 
-    def _set_apart(self) -> str:
+    def _conflict_copy(self) -> str:
         found = self.fleet.where("coordinator", "game/play-1/games/selfplay.db")
         return str(found["set_apart"][0]["name"]) if found and found["set_apart"] else ""
 
     # --- writing ---
 
     def _write(self, node: str, path: str, size: int) -> bytes:
-        """A file as training code writes it: under a temporary name, then renamed."""
+        """Write a file as training code does: to a temporary name, followed by a rename."""
         target, content = self.fleet.nodes[node].root / path, os.urandom(size)
         self._rename_into(target, content)
         kind = {"models": "model", "checkpoints": "checkpoint"}[path.partition("/")[0]]
@@ -161,8 +183,6 @@ class Demo:
         return content
 
     def _write_npz(self, node: str, path: str) -> None:
-        import io
-
         import numpy
 
         buffer = io.BytesIO()
@@ -177,24 +197,24 @@ class Demo:
         temp_file.write_bytes(content)
         temp_file.rename(target)
 
-    # --- watching ---
+    # --- monitoring ---
 
     def _expect(self, name: str, origin: str, plain: str = "") -> None:
         self.artifacts[name] = Watched(name, origin, time.monotonic(), plain=plain)
 
     def _until_durable(self, what: str) -> None:
-        self.fleet.until(self._look, what)
+        self.fleet.until(self._poll, what)
         self.screen.say(f"{what} ({self._seconds():.1f} s)")
 
-    def _look(self) -> bool:
-        """Ask a living node about every artifact; draw the table. Whether all are durable."""
+    def _poll(self) -> bool:
+        """Update every artifact's state from the coordinator, redraw the table, and return whether all are durable."""
         for watched in self.artifacts.values():
             if not watched.durable:
-                self._look_at(watched)
-        self.screen.draw(self.artifacts.values(), [n for n, node in self.fleet.nodes.items() if node.running])
+                self._poll_artifact(watched)
+        self.screen.show(self.artifacts.values(), [n for n, node in self.fleet.nodes.items() if node.running])
         return all(watched.durable for watched in self.artifacts.values())
 
-    def _look_at(self, watched: Watched) -> None:
+    def _poll_artifact(self, watched: Watched) -> None:
         found = self.fleet.where("coordinator", watched.name)
         if found is None or watched.plain not in ("", found["blake3"]):
             return
@@ -202,15 +222,15 @@ class Demo:
         if found["durable"]:
             watched.durable = time.monotonic() - watched.written
 
-    def _settle(self) -> None:
-        """Until all that was written is safe: whoever is asked looks first, and copies its database as it is now."""
+    def _flush_all(self) -> None:
+        """Flush every running node, which ingests its new files, snapshots its database and replicates both."""
         for node in [name for name, node in self.fleet.nodes.items() if node.running]:
             self.fleet.ask(node, "flush", deadline_seconds=SECONDS_MAX)
 
-    # --- the check from outside ---
+    # --- the independent check ---
 
-    def _broken_promises(self, played: dict[str, int], code: int) -> Iterator[str]:
-        """One sentence for each promise that does not hold."""
+    def _violations(self, played: dict[str, int], code: int) -> Iterator[str]:
+        """Yield a message for each violated guarantee."""
         asked = "train-1"
         roots = self._files_by_root()
         risks = {
@@ -221,17 +241,17 @@ class Demo:
             yield from self._check_artifact(asked, name, roots, risks)
         whole = [n for n in roots if n != SPOT and read_checkpoint(self.fleet.nodes[n].root / STEP) == self.checkpoint]
         if len(whole) < 2 or not self.resumed:
-            yield f"the checkpoint {STEP} is whole in {len(whole)} other stores"
+            yield f"the checkpoint {STEP} is intact in only {len(whole)} other stores, or could not be restored"
         held = [path for paths in roots["coordinator"].values() for path in paths]
         if held:
             yield f"the excluded coordinator holds {len(held)} files: {held[0]}"
         if code:
-            yield f"{SPOT} left with exit code {code}: not everything was safe"
+            yield f"{SPOT} exited with code {code}: some data was not replicated"
         for node, content in self.own.items():
             if (self.fleet.nodes[node].root / SHARED_PATH).read_bytes() != content:
-                yield f"{node}'s own {SHARED_PATH} is not what it wrote"
+                yield f"{node}'s own {SHARED_PATH} was overwritten"
             if not any(blake3(content).hexdigest() in roots[store] for store in roots if store != node):
-                yield f"what {node} wrote to {SHARED_PATH} is nowhere else"
+                yield f"{node}'s version of {SHARED_PATH} has no remote copy"
         yield from self._check_games(asked, played)
 
     def _check_artifact(
@@ -248,21 +268,21 @@ class Demo:
         for store, files in roots.items():
             copies = [path for path in files.get(found["blake3"], []) if ".spore" not in path.parts]
             if len({path.name for path in copies}) < len(copies):
-                yield f"{name} lies twice in the store of {store}"
+                yield f"{name} is stored twice in the root of {store}"
         claimed = {self._store_of(h["node"]) for h in found["holders"] if self.fleet.nodes[h["node"]].running}
         for store in sorted(claimed - {s for s, files in roots.items() if found["blake3"] in files}):
-            yield f"{store} says that it holds {name}, and does not"
+            yield f"{store} reports a copy of {name} that it does not have"
 
     def _check_games(self, asked: str, played: dict[str, int]) -> Iterator[str]:
-        """The copies of the live databases are whole, and hold every game that was played before the last snapshot."""
-        for node, name in (("play-1", self.anew), (SPOT, f"game/{SPOT}/games/selfplay.db")):
+        """Check that the database copies are intact and contain every game played before the last snapshot."""
+        for node, name in (("play-1", self.old_games), (SPOT, f"game/{SPOT}/games/selfplay.db")):
             copy = self.fleet.folder / "games"
             self.fleet.spore(asked, "get", name, "-o", str(copy))
             if (kept := count_games(copy)) < played[node]:
                 yield f"{node} played {played[node]} games; {name} holds {kept}"
 
     def _files_by_root(self) -> dict[str, dict[str, list[Path]]]:
-        """For each distinct root (its first node's name): plain BLAKE3 of every file → where it lies."""
+        """Return the files of each distinct root by BLAKE3 hash. A root is named after its first node."""
         found: dict[str, dict[str, list[Path]]] = {}
         for name, node in self.fleet.nodes.items():
             if self._store_of(name) == name:
@@ -277,9 +297,9 @@ class Demo:
 
 
 def hashes_below(root: Path) -> dict[str, list[Path]]:
-    """Plain BLAKE3 (hex) of every finished file below a root, by `b3sum` where it is installed.
+    """Return the finished files under a root by BLAKE3 hash (hex), using `b3sum` if it is installed.
 
-    The agents are at work: when one moves or drops a file between the listing and the reading, both begin again.
+    The agents are running, so the scan restarts if a file is moved or deleted between listing and hashing.
     """
     while True:
         files = _finished_files(root)
@@ -302,12 +322,12 @@ def _finished_files(root: Path) -> list[Path]:
 
 
 def _keeps_content(path: Path) -> bool:
-    """Below `.spore`, only these directories hold copies; the rest is bookkeeping."""
+    """Return whether a path can hold a copy. Most of `.spore` is bookkeeping."""
     return path.parts[0] != ".spore" or path.parts[1] in ("versions", "quarantine", "removed")
 
 
 def _hashes(files: list[Path]) -> list[str]:
-    """One digest a file; fewer when some are gone."""
+    """Return a digest for each file that still exists."""
     program = shutil.which("b3sum")
     if program and files:
         done = subprocess.run([program, "--no-names", *map(str, files)], check=False, capture_output=True, text=True)
@@ -320,7 +340,7 @@ def _hashes(files: list[Path]) -> list[str]:
 
 
 def run(keep: bool = False, folder: Path | None = None) -> int:
-    """Play the demo. Returns 0 when every promise holds, else 1. With `keep` the cluster stays up."""
+    """Run the demo, and return 0 if every guarantee holds, else 1. With `keep`, the cluster stays up."""
     started = time.monotonic()
     base = Path(tempfile.mkdtemp(prefix="spore-demo-")) if folder is None else folder
     base.mkdir(parents=True, exist_ok=True)
@@ -330,7 +350,7 @@ def run(keep: bool = False, folder: Path | None = None) -> int:
     for name in PAIR:
         hosts[name]["root"] = str(shared)
     fleet = LocalFleet(base, hosts, {"nfs_sharing_groups": [list(PAIR)]}, {})
-    screen = Screen(sys.stdout)
+    screen = Screen()
     screen.say(f"spore demo in {base}")
     broken: list[str] = []
     try:
@@ -340,8 +360,8 @@ def run(keep: bool = False, folder: Path | None = None) -> int:
         demo = Demo(fleet, screen, started)
         broken = demo.play()
         screen.close(demo.artifacts.values())
-    except LocalFleetError as trouble:
-        broken = [str(trouble)]
+    except LocalFleetError as error:
+        broken = [str(error)]
     finally:
         if not (keep and not broken):
             fleet.stop()
@@ -355,12 +375,14 @@ def _finish(screen: Screen, base: Path, fleet: LocalFleet, broken: list[str], ke
         screen.say(f"the demo failed; the agents' logs are below {base}")
         return 1
     screen.say(
-        f"every promise holds ({seconds:.0f} s): each artifact in 2 or more other stores, digests and b3sum equal,"
+        f"every guarantee holds ({seconds:.0f} s): each artifact has 2 or more remote copies with the right hash,"
     )
-    screen.say("nothing on the excluded coordinator, one copy for the NFS pair, both files of one name, no game lost")
+    screen.say(
+        "the excluded node stores nothing, the NFS pair shares one copy, and no conflicting file or game was lost"
+    )
     if keep:
         ids = " ".join(str(node.process.pid) for node in fleet.nodes.values() if node.process and node.running)
-        screen.say(f"kept up: try `spore status --dir {base / 'train-1'}`; stop with `kill {ids}`")
+        screen.say(f"still running: try `spore status --dir {base / 'train-1'}`; stop with `kill {ids}`")
     else:
         shutil.rmtree(base)
     return 0

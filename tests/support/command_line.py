@@ -1,4 +1,4 @@
-"""The command line in a test: commands in-process or as processes, a real socket and a fake agent behind it."""
+"""Runs CLI commands in-process or as subprocesses, against a fake agent behind a real socket."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ HOSTS = "cluster: fleet\nhosts:\n  node-a: {address: 10.0.0.1:7946, issuer: true
 
 
 class Agent:
-    """A fake agent on a node's folder, its loop in a thread of its own."""
+    """A fake agent in a data directory, with its event loop in a separate thread."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -39,7 +39,7 @@ class Agent:
         asyncio.run_coroutine_threadsafe(work, self._loop).result(60)
 
     def call(self, function: Callable[[], Any]) -> None:
-        """Run something of the door's in its loop."""
+        """Run a function on the fake agent's event loop."""
 
         async def run() -> None:
             function()
@@ -122,7 +122,7 @@ FIELDS = {
 
 
 def on_a_terminal(*words: str, done: Callable[[bytes], bool], then: Callable[[], None]) -> bytes:
-    """What a command shows on a terminal; `then` is called once what was shown is enough."""
+    """Return a command's output on a terminal. `then` is called as soon as `done` accepts the output so far."""
     ours, theirs = pty.openpty()
     running = subprocess.Popen([sys.executable, "-m", "node.cli", *words], stdout=theirs, stderr=theirs)
     os.close(theirs)

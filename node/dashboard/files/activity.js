@@ -1,4 +1,4 @@
-// What moves, how old the newest data is, copies outside the fleet, events.
+// The cards for transfers, data age, backups and events.
 
 import { now, state } from "./agent.js";
 import { sync } from "./dialogs.js";
@@ -12,16 +12,16 @@ let allEvents = false;
 function transfer(each) {
   const rate = each.bytes_done / Math.max(each.running_seconds, 0.001);
   const still = each.still_seconds > STILL_SECONDS || !each.bytes_done;
-  const how = still ? `No byte for ${span(each.still_seconds)}` : `${bytes(rate)}/s, ${span((each.bytes_total - each.bytes_done) / rate)} to go`;
+  const how = still ? `Stalled for ${span(each.still_seconds)}` : `${bytes(rate)}/s, ${span((each.bytes_total - each.bytes_done) / rate)} left`;
   return h(
     "li",
     h("div.line", h("span", each.direction === "out" ? "To " : "From ", name(each.peer || "its holders")), h("span.number", `${bytes(each.bytes_done)} of ${bytes(each.bytes_total)}`)),
     meter((100 * each.bytes_done) / (each.bytes_total || 1), still ? "warn" : "busy"),
-    h("p.note", `${how} · waits for: ${each.waits_for}`),
+    h("p.note", `${how} · waiting for: ${each.waits_for}`),
   );
 }
 
-// What was written here, on its way to all that take it.
+// The replication progress of an artifact that was written on this node.
 const push = (each) =>
   h(
     "li",
@@ -33,17 +33,17 @@ const push = (each) =>
 const breaker = (each) =>
   h("li", h("div.line", h("span", name(each.peer), ` over ${each.transport}`), chip(counted(each.failures, "failure"), "warn")), h("p.note", each.why, each.retry_seconds > 0 && `; next try in ${span(each.retry_seconds)}`));
 
-export function showMoving() {
+export function showTransfers() {
   const { moving, status, pushes = [] } = state.parts;
-  const all = () => sync("Sync now?", "What this machine owes to others, and what it lacks, is moved now.", "Sync", {});
+  const all = () => sync("Sync now?", "Starts all pending uploads and downloads of this machine.", "Sync", {});
   show(
     "moving",
-    head("moving", "Moving", moving.rate > 0 && chip(`sends ${bytes(moving.rate)}/s`, "busy"), button("Sync…", all)),
+    head("moving", "Transfers", moving.rate > 0 && chip(`sending ${bytes(moving.rate)}/s`, "busy"), button("Sync…", all)),
     h("ul.rows", pushes.map(push), moving.transfers.map(transfer), moving.breakers.map(breaker)),
     moving.count > moving.transfers.length && h("p.note", `and ${number(moving.count - moving.transfers.length)} more`),
-    !moving.count && !pushes.length && calm(moving.rate ? "This machine is sending." : "Nothing moves to or from this machine."),
+    !moving.count && !pushes.length && calm(moving.rate ? "This machine is sending." : "No transfers are active."),
     status.repair.waiting > 0 && h("p.note", `Waiting for repair: ${counted(status.repair.waiting, "artifact")} with too few copies.`),
-    moving.picture && picture(moving.picture, "What this machine sent in the last two minutes"),
+    moving.picture && picture(moving.picture, "This machine's upload rate over the last two minutes"),
   );
 }
 
@@ -51,19 +51,19 @@ export function showAges() {
   const { ages } = state.parts;
   const kinds = Object.entries(state.parts.status.kinds).map(([kind, sum]) => [kind, number(sum.artifacts), bytes(sum.bytes)]);
   const content = () => {
-    if (!ages) return calm("Asking the agent…");
-    if (ages.too_many) return calm(sentence("In a fleet of this size, `spore age --plot FILE` draws it."));
+    if (!ages) return calm("Loading…");
+    if (ages.too_many) return calm(sentence("For a cluster of this size, use `spore age --plot FILE`."));
     const words = ages.rows.map((row) => `${row.prefix} ${clock(row.version_at)}`).join(", ");
     return ages.picture ? picture(ages.picture, `The newest versions: ${words}`) : calm("Nothing was written yet.");
   };
-  show("ages", head("ages", "Age of the newest", ages?.picture && dated("ages")), content(), kinds.length > 0 && table(["Kind", "Versions.number", "Size.number"], kinds));
+  show("ages", head("ages", "Age of the newest data", ages?.picture && dated("ages")), content(), kinds.length > 0 && table(["Kind", "Versions.number", "Size.number"], kinds));
 }
 
-// A bucket that gets everything at once.
+// A bucket with continuous backup.
 function live(place) {
   const { waiting, sent, uploaders } = place;
   const failing = Object.entries(place.why ? { "This machine": place.why } : place.failing);
-  const [word, tone] = !uploaders ? ["nobody can upload", "bad"] : waiting.artifacts ? [`${number(waiting.artifacts)} waiting, ${bytes(waiting.bytes)}`, "busy"] : ["nothing waits", "good"];
+  const [word, tone] = !uploaders ? ["no node can upload", "bad"] : waiting.artifacts ? [`${number(waiting.artifacts)} waiting, ${bytes(waiting.bytes)}`, "busy"] : ["up to date", "good"];
   return h(
     "li",
     h("div.line", name(place.url), chip(word, tone)),
@@ -72,19 +72,19 @@ function live(place) {
   );
 }
 
-function outside(place) {
+function backup(place) {
   if (place.schedule === "live") return live(place);
   const { last } = place;
   const [word, tone] = !last ? ["not yet", "plain"] : last.state === "running" ? ["running", "busy"] : last.state !== "done" ? ["failed", "bad"] : last.left ? ["incomplete", "warn"] : ["done", "good"];
   const did = last && `${last.node} copied ${counted(last.files, "artifact")}, ${bytes(last.bytes)}, ${span(now() - last.at)} ago${last.left ? `; ${number(last.left)} could not be copied` : ""}. `;
-  const next = place.runner ? `It is the turn of ${place.runner}.` : `Next in ${span(place.next_at - now())}.`;
+  const next = place.runner ? `${place.runner} runs the backup that is due.` : `Next in ${span(place.next_at - now())}.`;
   return h("li", h("div.line", name(place.url ?? `${place.host}:${place.path}`), chip(word, tone)), h("p.note", did, last?.why && sentence(`${capital(last.why)}. `), next));
 }
 
-export function showOutside() {
+export function showBackups() {
   const { external } = state.parts.status;
-  const none = calm("The hosts file names no place outside the fleet.");
-  show("outside", head("outside", "Copies outside"), external.length ? h("ul.rows", external.map(outside)) : none);
+  const none = calm("The hosts file configures no backup.");
+  show("outside", head("outside", "Backups"), external.length ? h("ul.rows", external.map(backup)) : none);
 }
 
 export function showEvents() {

@@ -1,25 +1,25 @@
-// The way to the agent: the pass, requests, the stream, and how old all is that it said.
+// The connection to the agent: authentication, requests, the event stream, and the age of its data.
 
-const STALE_SECONDS = 5; // the agent speaks every second, and every third when that costs it much
-const SILENT_MS = 8000; // then the stream is begun anew
+const STALE_SECONDS = 5; // the agent sends a status every second, or every three if that is expensive
+const SILENT_MS = 8000; // reconnect after this long without an event
 const AGAIN_MS = 1000;
 
-// `parts` as node/dashboard/feed.py makes them; `seen`: when each was last true, by the agent's clock.
+// `parts` come from node/dashboard/feed.py. `seen` is when each was last confirmed, by the agent's clock.
 export const state = { parts: {}, seen: {}, owner: false, link: "connecting" };
 
-let token, pass, stream;
-let life = document.querySelector("meta[name=life]").content;
-let behind = 0; // seconds that the agent's clock is behind ours, at least
+let token, credential, stream;
+let runNonce = document.querySelector("meta[name=life]").content;
+let behind = 0; // a lower bound, in seconds, on how far the agent's clock is behind the browser's
 
-// By the agent's clock. Frames that lay in a buffer while this tab slept are old by it, as they should be.
+// The agent's time. Frames that were buffered while this tab slept therefore count as old.
 export const now = () => Date.now() / 1000 - behind;
 export const age = (part) => now() - (state.seen[part] ?? -Infinity);
 export const isLive = () => state.link === "open" && age("status") < STALE_SECONDS;
 
-// What a tab asks by itself, it asks the more seldom the longer the answer took: a search may read a million names.
+// The slower a request was, the later it is repeated, because a search may read a million names.
 export const dueAgain = (began) => Date.now() + Math.max(3000, 100 * (Date.now() - began));
 
-// The token leaves the address, so that it is in no screenshot, and stays with this tab.
+// Moves the token from the URL to session storage, so that it does not appear in screenshots.
 export function takeToken() {
   token = new URLSearchParams(location.hash.slice(1)).get("token") ?? token;
   history.replaceState(null, "", location.pathname);
@@ -27,9 +27,9 @@ export function takeToken() {
     if (token) sessionStorage.token = token;
     token = sessionStorage.token;
   } catch {
-    // a browser that keeps nothing needs the address again after a reload
+    // without session storage, the user must open the URL again after a reload
   }
-  pass = undefined;
+  credential = undefined;
 }
 
 async function hashed(text) {
@@ -37,22 +37,22 @@ async function hashed(text) {
   return [...new Uint8Array(digest)].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-class Refused extends Error {}
+class UnauthorizedError extends Error {}
 
-// node/dashboard/tokens.py says what a pass is.
+// Sends an authenticated request. node/dashboard/tokens.py describes the credential.
 export async function request(path, options = {}) {
   for (let again = true; ; again = false) {
-    const used = life;
-    const shown = await (pass ??= token && hashed(token).then((key) => hashed(used + key)));
+    const used = runNonce;
+    const shown = await (credential ??= token && hashed(token).then((key) => hashed(used + key)));
     const response = await fetch(`api/${path}`, { ...options, headers: { Authorization: `Bearer ${shown}` } }).catch((problem) => {
       throw problem.name === "AbortError" ? problem : new Error("the agent does not answer");
     });
     if (response.ok) return response;
     const refusal = await response.json().catch(() => ({ error: `the agent answered ${response.status}` }));
     if (response.status !== 401) throw new Error(refusal.error);
-    if (!token || refusal.life === used) throw new Refused(refusal.error);
+    if (!token || refusal.life === used) throw new UnauthorizedError(refusal.error);
     if (!again) throw new Error(refusal.error);
-    [life, pass] = [refusal.life, undefined];
+    [runNonce, credential] = [refusal.life, undefined];
   }
 }
 
@@ -65,21 +65,21 @@ async function* pieces(response, end) {
   }
 }
 
-// A request of the local socket; its last answer. `onRow` gets those before it.
+// Sends a request of the local socket and returns its last response. `onRow` receives the earlier rows.
 export async function ask(command, fields, { signal, onRow } = {}) {
   const response = await request("ask", { method: "POST", body: JSON.stringify({ do: command, ...fields }), signal });
   let last;
   for await (const text of pieces(response, "\n")) {
     const line = JSON.parse(text);
-    if (line.error) throw new Error(line.error);
+    if (line.error) throw new Error(`${line.error} [${line.code}]`);
     if (!line.more) return line.answer ?? last;
     onRow?.((last = line.answer));
   }
   throw new Error("the agent stopped before it had answered");
 }
 
-// Server-sent events, read with `fetch`: an EventSource can send no header.
-async function listen(signal, heard) {
+// Reads server-sent events with `fetch`, because an EventSource cannot send the Authorization header.
+async function listen(signal, onTick) {
   const asked = Date.now() / 1000;
   let parts = {};
   for await (const frame of pieces(await request("stream", { signal }), "\n\n")) {
@@ -90,12 +90,12 @@ async function listen(signal, heard) {
     else if (parts.status) {
       behind = Math.min(behind, Date.now() / 1000 - facts.now);
       Object.assign(state, { parts: { ...state.parts, ...parts }, seen: { ...state.seen, ...facts.seen }, link: "open" });
-      heard();
+      onTick();
     }
   }
 }
 
-// Follows the agent while this tab is seen; a tab that nobody sees costs it nothing. Call it again when that changes.
+// Streams updates while this tab is visible, so that a hidden tab costs the agent nothing. Call it when visibility changes.
 export async function follow(changed) {
   stream?.abort();
   const mine = (stream = new AbortController());
@@ -116,10 +116,10 @@ export async function follow(changed) {
       });
     } catch (problem) {
       ended = false;
-      if (!mine.signal.aborted) state.link = problem instanceof Refused ? "refused" : "lost";
+      if (!mine.signal.aborted) state.link = problem instanceof UnauthorizedError ? "refused" : "lost";
     }
     clearTimeout(watch);
-    if (ended) continue; // as every stream does after a while
+    if (ended) continue; // the server closes every stream periodically
     changed();
     if (state.link === "refused") return;
     await new Promise((resolve) => setTimeout(resolve, AGAIN_MS));

@@ -1,4 +1,4 @@
-// The artifacts, a page at a time; the versions and holders of one; conflicts.
+// The paged artifact list, the details of one artifact, and the conflicts card.
 
 import { ask, dueAgain, isLive, state } from "./agent.js";
 import { openDetails, pin, problem, sync } from "./dialogs.js";
@@ -11,7 +11,7 @@ const TYPING_MS = 250;
 
 const search = document.getElementById("search");
 const literal = (text) => text.replace(/[*?[]/g, "[$&]");
-let starts = [""]; // the name after which each page begins, up to the one that is shown
+let starts = [""]; // the cursor of each page up to the current one
 let due = 0;
 let asking, typing;
 
@@ -31,12 +31,12 @@ function listed(found, text) {
   const rows = found.filter((row, at) => at < PAGE_ROWS || row.name === found[PAGE_ROWS - 1].name);
   const turn = (next) => () => ((starts = next), loadArtifacts());
   const cells = (row) => [
-    [button(name(row.name + (row.folder ? "/" : "")), () => openArtifact(row.name + (row.folder ? "/" : "")), ".link"), row.set_apart_from && chip("set apart", "warn")],
+    [button(name(row.name + (row.folder ? "/" : "")), () => openArtifact(row.name + (row.folder ? "/" : "")), ".link"), row.set_apart_from && chip("conflict copy", "warn")],
     row.origin,
     bytes(row.size),
     row.copies > 1 ? number(row.copies) : chip(String(row.copies), "warn"),
   ];
-  const none = text ? "No name is like that." : sentence("None yet. Write into a watched folder, or `spore put FILE`.");
+  const none = text ? "No artifact matches." : sentence("None yet. Write into a watched directory, or `spore put FILE`.");
   return [
     rows.length ? table(["Name", "Written on.roomy", "Size.number", "Copies.number"], rows.map(cells)) : calm(none),
     pager(`Page ${number(starts.length)}`, starts.length > 1 && turn(starts.slice(0, -1)), found.length > rows.length && turn([...starts, rows.at(-1).name])),
@@ -52,7 +52,7 @@ let known;
 export function showArtifacts() {
   const { artifacts, bytes: size } = state.parts.status;
   show("totals", `${counted(artifacts, "version")}, ${bytes(size)}`);
-  if ((known ?? artifacts) !== artifacts && !search.value && due < Infinity) due = Math.min(due, Date.now()); // without a search, a page costs little
+  if ((known ?? artifacts) !== artifacts && !search.value && due < Infinity) due = Math.min(due, Date.now()); // without a search, a page is cheap
   known = artifacts;
   if (isLive() && Date.now() >= due) loadArtifacts();
 }
@@ -69,45 +69,45 @@ export function openArtifact(called) {
       stateChip(awayState(each.node) ?? each.state),
       h("span.pins", button("Pin…", () => pin(called, each.node, true), ".link"), button("Unpin…", () => pin(called, each.node, false), ".link")),
     ];
-    const version = (each) => [[h("code", each.digest.slice(0, 12)), each.name !== found.name && chip("set apart", "warn")], clock(each.modified_at), each.origin, bytes(each.size), number(each.copies)];
+    const version = (each) => [[h("code", each.digest.slice(0, 12)), each.name !== found.name && chip("conflict copy", "warn")], clock(each.modified_at), each.origin, bytes(each.size), number(each.copies)];
     return [
       h("p.chips", found.durable ? chip("durable", "good") : chip("not durable yet", "warn"), h("span.note", `${bytes(found.size)}, written on ${found.origin}`)),
       h("h3", "Holders"),
-      found.holders.length ? table(["Node", "Domain.roomy", "State", "Keep it there.number"], found.holders.map(holder)) : calm("Nobody has said yet that it holds this."),
+      found.holders.length ? table(["Node", "Domain.roomy", "State", "Pin.number"], found.holders.map(holder)) : calm("No node has reported a copy yet."),
       h("h3", "Versions"),
       table(["Digest", "Modified", "Written on.roomy", "Size.number", "Copies.number.roomy"], versions.slice(0, 100).map(version)),
       versions.length > 100 && h("p.note", sentence(`and ${number(versions.length - 100)} more: \`spore versions\` lists them`)),
       h(
         "div.actions",
-        button("Sync…", () => sync("Sync it now?", ["What ", name(called), " lacks in copies is moved before other things."], "Sync", { glob, priority: "high" })),
+        button("Sync…", () => sync("Sync it now?", ["The missing copies of ", name(called), " are transferred with high priority."], "Sync", { glob, priority: "high" })),
         !here && button("Pin here…", () => pin(called, node, true)),
-        !here && button("Fetch…", () => sync("Fetch it?", ["A copy of ", name(called), ` (${bytes(found.size)}) comes to this machine.`], "Fetch", { glob, to: node }), ".main"),
+        !here && button("Fetch…", () => sync("Fetch it?", ["A copy of ", name(called), ` (${bytes(found.size)}) is downloaded to this machine.`], "Fetch", { glob, to: node }), ".main"),
       ),
     ];
   });
 }
 
-function findSetApart() {
+function findConflictCopies() {
   search.value = "*~*";
   search.focus();
   search.oninput();
 }
 
 export function showConflicts() {
-  if (!state.parts.conflicts) return show("conflicts", head("conflicts", "Conflicts"), calm("Asking the agent…"));
+  if (!state.parts.conflicts) return show("conflicts", head("conflicts", "Conflicts"), calm("Loading…"));
   const { set_apart: apart, behind } = state.parts.conflicts;
   const count = apart.artifacts + behind.count;
-  const own = (path) => h("li", name(path), h("p.note", sentence(`Your own file lies here, and a newer version is elsewhere. \`spore get KIND/${path} --here\` takes that.`)));
+  const own = (path) => h("li", name(path), h("p.note", sentence(`This is your own file, and another node has a newer version. \`spore get KIND/${path} --here\` downloads it.`)));
   show(
     "conflicts",
     head("conflicts", "Conflicts", count > 0 && chip(number(count), "warn"), dated("conflicts")),
     h(
       "ul.rows",
       apart.artifacts > 0 &&
-        h("li", h("div.line", `${counted(apart.artifacts, "version")} set apart, ${bytes(apart.bytes)}`, button("Show", findSetApart)), h("p.note", "Others went on without them. They stay as ", h("code", "NAME~…"), " until you remove them.")),
+        h("li", h("div.line", `${counted(apart.artifacts, "conflicting version")}, ${bytes(apart.bytes)}`, button("Show", findConflictCopies)), h("p.note", "Newer versions replaced them. They are kept as ", h("code", "NAME~…"), " until you remove them.")),
       behind.paths.map(own),
     ),
     behind.count > behind.paths.length && h("p.note", `and ${number(behind.count - behind.paths.length)} more`),
-    !count && calm("No two nodes wrote under one name."),
+    !count && calm("No two nodes wrote the same name."),
   );
 }

@@ -1,4 +1,4 @@
-// What opens above the page: the details of one thing, and the question before every action.
+// Modal dialogs: details, and the confirmation before every action.
 
 import { ask, dueAgain, isLive, now, state } from "./agent.js";
 import { button, h, meter, name, sentence, show } from "./dom.js";
@@ -6,13 +6,13 @@ import { bytes, capital, clock, counted, number } from "./words.js";
 
 const details = document.getElementById("details");
 const confirm = document.getElementById("confirm");
-let shown; // what the details are of, and how they are had again
+let shown; // the loader and refresh state of the open details dialog
 
 export const problem = (error) => h("p.said.bad", sentence(`${capital(error.message)}.`));
 
-// `load` is async and returns the content. `fixed` stays above it, such as a field to search in.
+// `load` is async and returns the content. `fixed` stays above it, for example a search field.
 export function openDetails(title, load, fixed) {
-  const body = h("div.body", h("p.note", "Asking the agent…"));
+  const body = h("div.body", h("p.note", "Loading…"));
   const top = h("div.head", h("h2", { id: "details-title" }, title), button("Close", () => details.close()));
   details.replaceChildren(top, fixed ?? "", body);
   shown = { load, body, asked: 0 };
@@ -34,7 +34,7 @@ export async function refreshDetails() {
 
 export const showDetails = () => isLive() && Date.now() >= shown?.due && refreshDetails();
 
-// Nothing is done before `verb` is pressed. `act` gets {signal, say} and returns [whether it was achieved, words].
+// Runs `act` only after the user presses the `verb` button. `act` gets {signal, say} and returns [succeeded, message].
 export function confirmed(title, explanation, verb, act) {
   const stop = new AbortController();
   const result = h("div", { role: "status" });
@@ -67,7 +67,7 @@ export function sync(title, explanation, verb, fields) {
     const onRow = (row) =>
       row.result || say(h("p.said", `${number(row.done)} of ${number(row.total)} `, h("span.note", sentence(row.why)), meter((100 * row.bytes) / (row.bytes_total || 1))));
     const done = await ask("sync", fields, { signal, onRow });
-    const moved = `Moved ${counted(done.moved, "artifact")}, ${bytes(done.moved_bytes)}; ${number(done.there)} needed no moving.`;
+    const moved = `Moved ${counted(done.moved, "artifact")}, ${bytes(done.moved_bytes)}; ${number(done.there)} already in place.`;
     const [first] = done.left;
     return first ? [false, `${moved} ${number(done.left_count)} left, such as ${first.name}: ${first.why}`] : [true, moved];
   });
@@ -75,9 +75,9 @@ export function sync(title, explanation, verb, fields) {
 
 export function pin(artifact, node, pinned) {
   const explanation = pinned
-    ? [name(node), " keeps a copy of ", name(artifact), ", whatever policy says, and never gives it up."]
-    : ["Policy alone decides again whether ", name(node), " keeps ", name(artifact), "."];
-  confirmed(pinned ? "Pin it?" : "Take the pin back?", explanation, pinned ? "Pin" : "Unpin", async ({ signal }) => {
+    ? [name(node), " keeps a copy of ", name(artifact), " regardless of the policy, and never evicts it."]
+    : ["The placement policy decides again whether ", name(node), " keeps ", name(artifact), "."];
+  confirmed(pinned ? "Pin it?" : "Remove the pin?", explanation, pinned ? "Pin" : "Unpin", async ({ signal }) => {
     await ask("pin", { name: artifact, node, pinned }, { signal });
     return [true, `It is ${pinned ? "" : "no longer "}pinned to ${node}.`];
   });
@@ -86,11 +86,11 @@ export function pin(artifact, node, pinned) {
 export function drain() {
   const { node, draining } = state.parts.status;
   const explanation = draining
-    ? " takes copies for others again."
-    : " takes no more copies for others, and brings all that it holds to enough other nodes. Nothing is deleted, and you can undo it.";
+    ? " accepts replicas again."
+    : " stops accepting replicas, and copies all of its data to enough other nodes. Nothing is deleted, and you can undo it.";
   confirmed(draining ? "End the drain?" : "Drain this machine?", [name(node), explanation], draining ? "End the drain" : "Drain", async ({ signal }) => {
     const done = await ask("drain", { undo: draining }, { signal });
-    if (draining) return [true, "It takes copies again."];
-    return done.safe ? [true, "It is drained: its artifacts lie on enough other nodes."] : [false, `It is not drained yet: ${done.why}`];
+    if (draining) return [true, "It accepts replicas again."];
+    return done.safe ? [true, "It is drained: its artifacts are stored on enough other nodes."] : [false, `It is not drained yet: ${done.why}`];
   });
 }

@@ -1,11 +1,11 @@
-// Elements from plain values. Strings become text nodes and nothing else, so no name can become markup.
+// DOM helpers. Strings always become text nodes, so a name cannot inject markup.
 
 import { age } from "./agent.js";
 import { span } from "./words.js";
 
 const OLD_SECONDS = 10;
 
-// Control characters, and those that turn the direction of writing around: shown as what they are.
+// Control characters and bidirectional overrides are shown as escape sequences.
 const UNSEEN = /[\u0000-\u001f\u007f-\u009f\u061c\u200b\u200e\u200f\u2028-\u202e\u2066-\u2069]/g;
 export const visible = (text) => String(text).replace(UNSEEN, (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
@@ -27,7 +27,7 @@ export function h(what, ...children) {
   return element;
 }
 
-// Changes only what differs, so that focus, selections and a screen reader's place stay where they are.
+// Updates only the nodes that differ, which preserves focus, selections and a screen reader's position.
 export function show(place, ...children) {
   const parent = typeof place === "string" ? document.getElementById(place) : place;
   const wanted = nodes(children);
@@ -52,7 +52,7 @@ function update(old, node) {
   show(old, [...node.childNodes]);
 }
 
-export const button = (label, onclick, look = "") => h(`button${look}`, { type: "button", onclick }, label);
+export const button = (label, onclick, classes = "") => h(`button${classes}`, { type: "button", onclick }, label);
 export const name = (text) => h("bdi.name", text.split(/(?<=\/)/).map((part, at) => [at > 0 && h("wbr"), part]));
 export const chip = (text, tone = "") => h(`span.chip${tone && "."}${tone}`, text);
 export const calm = (...text) => h("p.calm", ...text);
@@ -60,13 +60,13 @@ export const head = (id, title, ...more) => h("div.head", h("h2", { id: `${id}-t
 export const dated = (part) => age(part) > OLD_SECONDS && h("span.note", `as of ${span(age(part))} ago`);
 export const meter = (percent, tone = "plain") => h(`span.meter.${tone}`, { share: `${percent}%`, "aria-hidden": "true" });
 
-// The agent's sentences have commands in backticks.
+// Renders the `spore …` commands in a message as code.
 export const sentence = (text) => text.split(/`(spore [^`]*)`/).map((part, at) => (at % 2 ? h("code", part) : part));
 
-// As an image, a picture can do nothing but be seen.
+// An SVG inside an <img> cannot run scripts.
 export const picture = (svg, alt) => h("img", { src: `data:image/svg+xml,${encodeURIComponent(svg)}`, alt });
 
-// Headings are "Size.number": a title, and classes of the column.
+// A heading such as "Size.number" is the title followed by the column's CSS classes.
 export function table(headings, rows) {
   const columns = headings.map((heading) => heading.split("."));
   const cell = (tag, at) => [tag, ...columns[at].slice(1)].join(".");

@@ -1,4 +1,4 @@
-// The fleet as a map by provider and domain; the list of its nodes; one node.
+// The cluster map by provider and failure domain, the node list, and the details of one node.
 
 import { request, state } from "./agent.js";
 import { openDetails, refreshDetails, sync } from "./dialogs.js";
@@ -14,7 +14,7 @@ export const STATES = {
   removed: { tone: "plain", word: "removed" },
 };
 const DOTS = { good: "●", warn: "○", bad: "■", plain: "○" };
-const DOTS_MAX = 160; // of a domain; beyond, a dot stands for several nodes
+const DOTS_MAX = 160; // per domain; beyond this, one dot represents several nodes
 
 export const awayState = (id) => state.parts.fleet?.away.find((node) => node.node === id)?.state;
 export const stateChip = (key) => chip(STATES[key].word, STATES[key].tone);
@@ -25,7 +25,7 @@ const askNodes = async (query) => (await request(`nodes?${new URLSearchParams(qu
 
 function tile(node) {
   const alive = node.state === "alive";
-  const traits = [node.node === state.parts.status.node && "this machine", node.role, node.ephemeral && "can vanish", alive && !node.accepting && "takes no copies"];
+  const traits = [node.node === state.parts.status.node && "this machine", node.role, node.ephemeral && "ephemeral", alive && !node.accepting && "not accepting replicas"];
   return h(
     "li",
     h(
@@ -56,13 +56,13 @@ function domain(place) {
 
 export function showFleet() {
   const { fleet } = state.parts;
-  if (!fleet) return show("fleet", head("fleet", "Fleet"), calm("Asking the agent…"));
+  if (!fleet) return show("fleet", head("fleet", "Cluster"), calm("Loading…"));
   const more = fleet.domains_count - fleet.domains.length;
   show(
     "fleet",
-    head("fleet", "Fleet", h("span.chips", counts(fleet.states), dated("fleet")), button("All nodes", () => openList("All nodes", {}))),
+    head("fleet", "Cluster", h("span.chips", counts(fleet.states), dated("fleet")), button("All nodes", () => openList("All nodes", {}))),
     h("div.map", fleet.domains.map(domain)),
-    more > 0 && h("p.note", `and ${counted(more, "more domain")}; those in trouble stand here first`),
+    more > 0 && h("p.note", `and ${counted(more, "more domain")}; those with problems are shown first`),
   );
 }
 
@@ -80,7 +80,7 @@ function openList(title, place) {
     const { count, nodes: found, page_rows: step } = await askNodes(query);
     const end = query.first + found.length;
     return [
-      found.length ? table(["Node", "State", "Domain.roomy", "Disk"], found.map(row)) : calm("No node is like that."),
+      found.length ? table(["Node", "State", "Domain.roomy", "Disk"], found.map(row)) : calm("No node matches."),
       pager(`${number(query.first + 1)}–${number(end)} of ${number(count)}`, query.first > 0 && (() => turn({ first: query.first - step })), end < count && (() => turn({ first: end }))),
     ];
   };
@@ -90,21 +90,21 @@ function openList(title, place) {
 function openNode(id) {
   openDetails(name(id), async () => {
     const [node] = (await askNodes({ node: id })).nodes;
-    if (!node) return calm("This node is not known any more.");
+    if (!node) return calm("This node is no longer known.");
     const facts = [
       ["State", stateChip(node.state)],
-      ["Role", node.role + (node.ephemeral ? ", can vanish" : "")],
+      ["Role", node.role + (node.ephemeral ? ", ephemeral" : "")],
       ["Provider", node.provider],
       ["Domain", node.domain],
       ["Address", node.address],
       ["Round trip", node.rtt_ms != null && `${node.rtt_ms} ms`],
-      ["Disk", node.capacity_bytes > 0 && `${bytes(node.used_bytes)} of ${bytes(node.capacity_bytes)} used${node.accepting ? "" : "; it takes no copies"}`],
+      ["Disk", node.capacity_bytes > 0 && `${bytes(node.used_bytes)} of ${bytes(node.capacity_bytes)} used${node.accepting ? "" : "; not accepting replicas"}`],
       ["At risk there", node.at_risk_bytes > 0 && bytes(node.at_risk_bytes)],
-      ["Not reached", node.unreachable],
+      ["Last error", node.unreachable],
       ["Hosts file", node.state === "alive" && node.policy === "differs" && "differs from that of this machine"],
     ];
     const { artifacts, bytes: size } = state.parts.status;
-    const explanation = ["A copy of every artifact of the fleet goes to ", name(id), `: up to ${counted(artifacts, "artifact")}, ${bytes(size)}.`];
+    const explanation = ["Every artifact in the cluster is copied to ", name(id), `: up to ${counted(artifacts, "artifact")}, ${bytes(size)}.`];
     return [
       h("dl", facts.filter(([, value]) => value).map(([term, value]) => [h("dt", term), h("dd", value)])),
       h("div.actions", button("Sync all to it…", () => sync("Sync all to this node?", explanation, "Sync", { to: id }))),

@@ -1,32 +1,32 @@
-// Where the page begins: it follows the agent, and draws all parts when that speaks and when time passes.
+// The entry point: connects to the agent, and redraws on every update and on a timer.
 
-import { showAges, showEvents, showMoving, showOutside } from "./activity.js";
+import { showAges, showEvents, showTransfers, showBackups } from "./activity.js";
 import { age, follow, isLive, state, takeToken } from "./agent.js";
 import { loadArtifacts, showArtifacts, showConflicts } from "./artifacts.js";
 import { showDetails } from "./dialogs.js";
 import { chip, h, sentence, show, visible } from "./dom.js";
 import { showFleet } from "./fleet.js";
-import { ANSWERS, showAlarms, showUnprotected, showVerdict, standing } from "./safety.js";
+import { ANSWERS, showAlarms, showUnprotected, showVerdict, verdictState } from "./safety.js";
 import { span } from "./words.js";
 
-const PARTS = [showVerdict, showAlarms, showUnprotected, showMoving, showFleet, showArtifacts, showAges, showConflicts, showOutside, showEvents, showDetails];
+const PARTS = [showVerdict, showAlarms, showUnprotected, showTransfers, showFleet, showArtifacts, showAges, showConflicts, showBackups, showEvents, showDetails];
 const COLOURS = { yes: "#1a9a55", no: "#e08600" };
-const SPOKEN_MS = 3000; // an answer that lasts less is not read out
+const SPOKEN_MS = 3000; // screen readers do not announce a verdict that changes sooner
 let icon, spoken;
 
 function whyStale() {
   const old = state.parts.status ? ` What you see is ${span(age("status"))} old.` : "";
-  if (state.link === "refused") return `This address is not valid, or not any more. \`spore ui\` on the machine gives one.${old}`;
+  if (state.link === "refused") return `This URL is not valid or has expired. Run \`spore ui\` on the machine for a new one.${old}`;
   if (state.link === "connecting") return old && `Connecting to the agent.${old}`;
-  return `The agent does not answer.${old} Trying again; if you came through SSH, see whether that still runs.`;
+  return `The agent does not answer.${old} Trying again; if you use an SSH tunnel, check that it is still open.`;
 }
 
 function draw() {
   const { status } = state.parts;
-  const [live, how] = [isLive(), standing()];
+  const [live, how] = [isLive(), verdictState()];
   document.body.classList.toggle("stale", !live);
   show("link", live ? chip("live", "good") : state.link === "connecting" ? chip("connecting") : chip("not live", "bad"));
-  // The age is for the eyes: read out, it would interrupt every second.
+  // Hide the age from screen readers, which would announce it every second.
   const why = live ? "" : whyStale();
   show("stale", why && h("p", h("span.unseen", why.replace(/ What you see.*? old\./, "")), h("span", { "aria-hidden": "true" }, sentence(why))));
   if (!status) return;
@@ -39,7 +39,7 @@ function draw() {
   const circle = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 2 2"><circle cx="1" cy="1" r=".8" fill="${COLOURS[how] ?? "#888"}"/></svg>`;
   document.querySelector("link[rel=icon]").href = `data:image/svg+xml,${encodeURIComponent(circle)}`;
   clearTimeout(spoken);
-  spoken = setTimeout(() => show("spoken", `Could this machine end now? ${ANSWERS[how]}.`), SPOKEN_MS);
+  spoken = setTimeout(() => show("spoken", `Can this machine be destroyed now? ${ANSWERS[how]}.`), SPOKEN_MS);
 }
 
 function begin() {

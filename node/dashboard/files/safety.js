@@ -1,4 +1,4 @@
-// Could this machine end; what is wrong; what is not protected.
+// The safety verdict, alarms, and unprotected files.
 
 import { isLive, now, request, state } from "./agent.js";
 import { openArtifact } from "./artifacts.js";
@@ -10,15 +10,15 @@ import { bytes, capital, clock, counted, number, some, span } from "./words.js";
 const HOLD_MS = 2500;
 let lastNo = { until: 0 };
 
-// A no stays a little: a database that is safe for a moment after each snapshot would make the page jump.
+// Holds a "no" briefly. Otherwise a database that is safe for a moment after each snapshot would make the page flicker.
 function steady() {
   const { verdict } = state.parts;
   if (verdict?.state === "no") lastNo = { verdict, until: performance.now() + HOLD_MS };
   return performance.now() < lastNo.until ? lastNo.verdict : verdict;
 }
 
-// "yes", "no", "unknown" or "stale". A yes ends by our own clock too: the agent may not get to take it back.
-export function standing() {
+// Returns "yes", "no", "unknown" or "stale". A "yes" also expires here, in case the agent cannot retract it.
+export function verdictState() {
   const verdict = steady();
   if (!isLive() || !verdict) return "stale";
   return verdict.state === "yes" && now() - verdict.checked_at >= verdict.holds_seconds ? "unknown" : verdict.state;
@@ -27,31 +27,31 @@ export function standing() {
 export const ANSWERS = { yes: "Yes", no: "Not now", unknown: "Not checked", stale: "Not known" };
 
 function answer(how, verdict) {
-  if (how === "stale") return ["Not known", "The agent has not been heard lately. Do not end this machine by what stands here."];
+  if (how === "stale") return ["Not known", "The agent has not responded recently. Do not destroy this machine based on this page."];
   if (how === "yes") {
     const where = `on other nodes${state.parts.status.external.some((place) => place.url) ? " or in a bucket" : ""}`;
     const warning = verdict.ephemeral_only ? ` The copies of ${counted(verdict.ephemeral_only, "artifact")} are on ephemeral nodes only.` : "";
     return [`Yes, as of ${clock(verdict.checked_at)}`, `Every file in ${verdict.directories.join(" and ")} has a confirmed copy ${where}.${warning}`];
   }
-  if (how === "unknown" && verdict.was_safe) return [`Not checked since ${clock(verdict.checked_at)}`, "Then it could have ended, and no risk has been seen since. Check before you end it."];
+  if (how === "unknown" && verdict.was_safe) return [`Not checked since ${clock(verdict.checked_at)}`, "It was safe then, and no risk has been detected since. Check again before you destroy it."];
   if (how === "unknown") {
-    let why = verdict.complete ? "Only a look at every file can say yes." : "Not all folders were looked at yet.";
-    if (verdict.open_files) why = `Programs have ${counted(verdict.open_files, "file")} open; a check takes in what they have written.`;
+    let why = verdict.complete ? "Only a check of every file can confirm that it is safe." : "The scan of the root is incomplete.";
+    if (verdict.open_files) why = `Programs have ${counted(verdict.open_files, "file")} open; a check ingests their current content.`;
     return ["Not checked", `Nothing is known to be at risk. ${why}`];
   }
   const what = [
     verdict.lost_count > 0 && `${counted(verdict.lost_count, "artifact")} (${bytes(verdict.lost_bytes)}) that ${verdict.lost_count === 1 ? "is" : "are"} not safe elsewhere`,
     verdict.files > 0 && `${counted(verdict.files, "file")} (${bytes(verdict.bytes)}) that ${verdict.files === 1 ? "is" : "are"} not protected`,
   ];
-  return ["Not now", `With it would go ${verdict.checked_at && verdict.complete ? "" : "at least "}${what.filter(Boolean).join(", and ")}.`];
+  return ["Not now", `Destroying it would lose ${verdict.checked_at && verdict.complete ? "" : "at least "}${what.filter(Boolean).join(", and ")}.`];
 }
 
 function check() {
-  const explanation = ["As ", h("code", "spore safe"), " does: takes in what was written, pushes what is at risk and looks at every file, for at most a minute."];
+  const explanation = ["As ", h("code", "spore safe"), " does, this ingests new files, replicates the data at risk and checks every file, for at most a minute."];
   confirmed("Check now?", explanation, "Check", async ({ signal }) => {
     const { safe } = await (await request("check", { method: "POST", signal })).json();
     const at = clock(now());
-    return [safe, safe ? `Every file that was checked had a confirmed copy elsewhere at ${at}. The page says how it is since.` : `At ${at} this machine could not end. The page says why.`];
+    return [safe, safe ? `Every file that was checked had a confirmed copy elsewhere at ${at}. The dashboard shows the current state.` : `At ${at} this machine was not safe to destroy. The dashboard shows why.`];
   });
 }
 
@@ -64,52 +64,52 @@ function newest() {
 }
 
 export function showVerdict() {
-  const [verdict, { status }, how] = [steady(), state.parts, standing()];
+  const [verdict, { status }, how] = [steady(), state.parts, verdictState()];
   const [short, long] = answer(how, verdict);
   const more = verdict.lost_count - verdict.lost.length;
-  document.getElementById("verdict").dataset.standing = how;
+  document.getElementById("verdict").dataset.verdict = how;
   show(
     "verdict",
     h(
       "div.answer",
       h("span.sign", { "aria-hidden": "true" }),
-      h("div.words", h("h2", { id: "verdict-title" }, "Could this machine end now?"), h("p.short", short), h("p.long", long)),
+      h("div.words", h("h2", { id: "verdict-title" }, "Can this machine be destroyed now?"), h("p.short", short), h("p.long", long)),
       h("div.actions", button("Check now…", check, how === "yes" ? "" : ".main"), state.owner && button(status.draining ? "End the drain…" : "Drain…", drain)),
     ),
     verdict.lost.length > 0 &&
       h(
         "div.lost",
         table(["Would be lost", "Size.number", "Why.why"], verdict.lost.map((row) => [name(row.name), row.size ? bytes(row.size) : "", sentence(row.why)])),
-        more > 0 && h("p.note", sentence(`and ${number(more)} more: \`spore safe --json\` names them`)),
+        more > 0 && h("p.note", sentence(`and ${number(more)} more: \`spore safe --json\` lists them`)),
       ),
     newest(),
   );
 }
 
-// Of many, those that are simply down share a line.
+// If many nodes are unreachable, those that are down and have no data at risk share one line.
 function* away({ away: first, away_count: count }) {
   const named = first.filter((node) => count <= 3 || node.state !== "down" || node.at_risk_bytes).slice(0, 3);
   for (const node of named) {
-    const owed = node.at_risk_bytes ? `It last said that it had ${bytes(node.at_risk_bytes)} at risk. ` : "";
-    yield [STATES[node.state].tone, `${node.node} ${STATES[node.state].said}`, owed + node.unreachable];
+    const atRisk = node.at_risk_bytes ? `It last reported ${bytes(node.at_risk_bytes)} at risk. ` : "";
+    yield [STATES[node.state].tone, `${node.node} ${STATES[node.state].said}`, atRisk + node.unreachable];
   }
   const rest = count - named.length;
   const such = first.filter((node) => !named.includes(node)).map((node) => node.node);
-  const title = `${counted(rest, named.length ? "more node" : "node")} ${rest > 1 ? "are" : "is"} away`;
-  if (rest) yield ["bad", title, `${such.join(", ")}${rest > such.length ? ", …" : "."} Of a machine that is gone for good, say \`spore remove NODE\`.`];
+  const title = `${counted(rest, named.length ? "more node" : "node")} ${rest > 1 ? "are" : "is"} unreachable`;
+  if (rest) yield ["bad", title, `${such.join(", ")}${rest > such.length ? ", …" : "."} If a machine is permanently lost, run \`spore remove NODE\`.`];
 }
 
 function* alarms({ status, fleet }) {
-  if (status.shut_out) yield ["bad", "Shut out", status.shut_out];
-  if (!status.healthy) yield ["bad", "The disk failed a write", "Nothing new is accepted; see the agent's log."];
-  if (status.disk.trouble) yield ["bad", "The store fails", status.disk.trouble];
+  if (status.shut_out) yield ["bad", "Rejected by the cluster", status.shut_out];
+  if (!status.healthy) yield ["bad", "A disk write failed", "No new data is accepted; see the agent's log."];
+  if (status.disk.trouble) yield ["bad", "The store is failing", status.disk.trouble];
   if (status.not_running.length) yield ["bad", "Restart the agent", `This stopped unexpectedly: ${status.not_running.join(", ")}.`];
-  if (status.log_full) yield ["bad", "The log is full", "What is new waits for room; `spore risk` says what keeps it."];
-  for (const notice of status.notices.coming ?? []) yield ["bad", "The provider takes this machine", notice.why];
-  for (const [source, why] of Object.entries(status.notices.blind ?? {})) yield ["warn", `Notices of ${source} cannot be read`, why];
+  if (status.log_full) yield ["bad", "The WAL is full", "New writes are waiting; `spore risk` shows why."];
+  for (const notice of status.notices.coming ?? []) yield ["bad", "This machine is being preempted", notice.why];
+  for (const [source, why] of Object.entries(status.notices.blind ?? {})) yield ["warn", `Preemption notices from ${source} cannot be read`, why];
   if (fleet) yield* away(fleet);
-  if (status.draining) yield ["warn", "This machine is drained", `It takes no copies for others. ${status.drain_why}`];
-  else if (!status.disk.accepting && !status.excluded) yield ["warn", "This disk takes no more copies", `${status.disk.used_percent}% are used, and the cap is ${status.disk.cap_percent}%. It still sends.`];
+  if (status.draining) yield ["warn", "This machine is drained", `It accepts no replicas. ${status.drain_why}`];
+  else if (!status.disk.accepting && !status.excluded) yield ["warn", "This disk accepts no more replicas", `${status.disk.used_percent}% is used, and the cap is ${status.disk.cap_percent}%. It still sends.`];
 }
 
 export function showAlarms() {
@@ -121,7 +121,7 @@ function group(found) {
   return h(
     "li",
     h("div.line", h("span", name(found.whole && others > 0 ? `${found.folder}/` : found.example), others > 0 && h("span.note", found.whole ? ` ${counted(found.files, "file")}` : ` and ${number(others)} more there`)), h("span.number", bytes(found.bytes))),
-    h("p.note", sentence(capital(found.why)), found.add && [". To protect it, add below ", h("code", "kinds:"), " in the hosts file"]),
+    h("p.note", sentence(capital(found.why)), found.add && [". To protect it, add this under ", h("code", "kinds:"), " in the hosts file"]),
     found.add && h("code.block", found.add),
   );
 }
@@ -133,7 +133,7 @@ export function showUnprotected() {
     "unprotected",
     head("unprotected", "Not protected", files > 0 && chip(counted(files, "file"), "warn")),
     h("ul.rows", groups.map(group)),
-    more > 0 && h("p.note", sentence(`${counted(more, groups.length ? "more file" : "file")}: \`spore risk --unprotected\` names them`)),
-    !files && calm(complete ? "No file was found that is left out." : "None so far; not all folders were looked at yet."),
+    more > 0 && h("p.note", sentence(`${counted(more, groups.length ? "more file" : "file")}: \`spore risk --unprotected\` lists them`)),
+    !files && calm(complete ? "No unprotected file was found." : "None so far; the scan of the root is incomplete."),
   );
 }

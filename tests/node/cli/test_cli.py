@@ -1,4 +1,4 @@
-"""The command line: help, wrong usage, and what is said where no agent answers."""
+"""The command line: help, usage errors, and the messages when no agent responds."""
 
 import asyncio
 import json
@@ -104,14 +104,14 @@ def test_an_unsupported_request_says_to_upgrade_whatever_its_text(agent: Agent) 
         (["put", "x/a", "y/a", "--kind", "model"], "x/a and y/a would both be named model/a"),
         (["put", "unknown.bin"], "no kind's globs match unknown.bin; say which with --kind (game, model"),
         (["simulate", "nonsense"], "there is no scenario 'nonsense'"),
-        (["simulate", "--nodes", "5", "--hosts", "f"], "leave --nodes out"),
+        (["simulate", "--nodes", "5", "--hosts", "f"], "omit --nodes"),
         (["simulate", "--hosts", "none.yaml"], "cannot be read"),
-        (["simulate", "--kill", "a:1"], "say which one with --hosts FILE"),
-        (["simulate", "crash", "--fill", "a", "--hosts", "f"], "--fill belongs to the scenario rehearsal"),
+        (["simulate", "--kill", "a:1"], "pass --hosts FILE"),
+        (["simulate", "crash", "--fill", "a", "--hosts", "f"], "--fill needs the scenario rehearsal"),
         (["simulate", "--faults", "rain"], "there is no fault 'rain'; use none, or some of fuse, power"),
     ],
 )
-def test_wrong_usage_is_one_sentence_and_exit_2(directory: Path, words: list[str], says: str) -> None:
+def test_a_usage_error_is_one_line_with_a_code_and_exits_2(directory: Path, words: list[str], says: str) -> None:
     result = spore(*words)
     assert result.exit_code == 2
     assert says in result.stderr
@@ -121,7 +121,7 @@ def test_wrong_usage_is_one_sentence_and_exit_2(directory: Path, words: list[str
 
 
 @pytest.mark.parametrize("words", [["ls"], ["status"], ["put", "given", "--kind", "model"], ["revoke", "node-b"]])
-def test_no_agent_is_exit_3_with_what_to_do(directory: Path, words: list[str]) -> None:
+def test_a_missing_agent_exits_3_with_advice(directory: Path, words: list[str]) -> None:
     Path("given").write_bytes(b"x")
     result = spore(*words)
     assert result.exit_code == 3
@@ -132,13 +132,13 @@ def test_no_agent_is_exit_3_with_what_to_do(directory: Path, words: list[str]) -
     assert result.stderr == f"spore: no agent runs at {directory}; start it with `spore agent {directory}` [no_agent]\n"
 
 
-def test_a_socket_that_nobody_answers_at_is_no_agent(directory: Path) -> None:
+def test_a_stale_socket_counts_as_no_agent(directory: Path) -> None:
     with socket.socket(socket.AF_UNIX) as left:
         left.bind(str(directory / "agent.sock"))
     assert spore("ls").exit_code == 3
 
 
-def test_the_folder_comes_from_option_variable_or_home(
+def test_the_data_directory_comes_from_option_variable_or_home(
     agent: Agent, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     assert spore("ls").exit_code == 0
@@ -149,7 +149,7 @@ def test_the_folder_comes_from_option_variable_or_home(
     assert spore("ls", "--dir", agent.directory).exit_code == 0
 
 
-def test_an_unexpected_failure_is_one_sentence_and_debug_shows_all(
+def test_an_unexpected_error_is_one_line_and_debug_shows_the_traceback(
     agent: Agent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.cli.cmd.peers.print_json_rows", lambda _: 1 / 0)
@@ -160,14 +160,14 @@ def test_an_unexpected_failure_is_one_sentence_and_debug_shows_all(
     assert isinstance(spore("--debug", "peers", "--json").exception, ZeroDivisionError)
 
 
-def test_the_agent_s_own_errors_keep_their_sentence_and_exit_code(agent: Agent) -> None:
+def test_agent_errors_keep_their_message_code_and_exit_code(agent: Agent) -> None:
     for exit_code in (1, 2):
         agent.api.fault = ApiError("the moon is in the way; wait", exit_code, code=Code.CONFLICT)
         result = spore("risk")
         assert (result.exit_code, result.stderr) == (exit_code, "spore: the moon is in the way; wait [conflict]\n")
 
 
-def test_an_agent_that_dies_while_asked_is_one_sentence(agent: Agent) -> None:
+def test_an_agent_that_dies_during_a_request_is_reported_in_one_line(agent: Agent) -> None:
     put(agent, "a", b"x")
     agent.call(agent.api.gate.clear)
     waiting = process("wait", "model/a", "--copies", "1")

@@ -1,4 +1,4 @@
-"""`spore` alone says whether all is well; its help has groups."""
+"""The health summary of `spore` without a command, and the groups of its help."""
 
 import socket
 from contextlib import ExitStack, suppress
@@ -23,23 +23,23 @@ FULL = {"disk": {"accepting": False, "used_percent": 91.5}}
 TROUBLES: list[tuple[dict[str, Any], str]] = [
     ({"at_risk": {"artifacts": 2, "bytes": 2048}}, "at risk: 2 artifacts, 2.0 KiB"),
     ({"unprotected": {"files": 1, "bytes": 1}}, "not protected: 1 file"),
-    ({"unprotected": {"files": 0, "bytes": 0, "complete": False}}, "not all of the root has been looked at"),
+    ({"unprotected": {"files": 0, "bytes": 0, "complete": False}}, "the scan of the root is incomplete"),
     ({"databases": {"game/a/x.db": "x.db is damaged"}}, "no snapshot of 1 database"),
     ({"repair": {"waiting": 3}}, "too few copies of 3 artifacts"),
     ({"members": {"alive": 1, "suspect": 0, "down": 0}}, "no other node"),
-    ({"notices": {"coming": [{"why": "aws takes it"}]}}, "about to end: aws takes it"),
-    ({"external": [{"host": "nas", "last": {"state": "failed", "left": 0}}]}, "the copy to nas"),
+    ({"notices": {"coming": [{"why": "aws takes it"}]}}, "about to be terminated: aws takes it"),
+    ({"external": [{"host": "nas", "last": {"state": "failed", "left": 0}}]}, "the backup to nas"),
     ({"shut_out": "it was revoked"}, "shut out"),
-    ({"healthy": False}, "the disk fails"),
+    ({"healthy": False}, "the disk is failing"),
     (FULL, "too full for copies (91.5% used)"),
     ({**FULL, "draining": True}, "spore drain --undo"),
-    ({"wal": {"waits_seconds": 3}}, "the log is full"),
+    ({"wal": {"waits_seconds": 3}}, "the WAL is full"),
     ({"not_running": ["the scrubber"]}, "the scrubber"),
 ]
 
 
 @pytest.mark.parametrize(("change", "says"), TROUBLES)
-def test_each_trouble_has_one_line(change: dict[str, Any], says: str) -> None:
+def test_each_problem_has_one_line(change: dict[str, Any], says: str) -> None:
     first, line = summary.summarize(WELL | change)
     assert (first, says in line) == ("not all is well on a of fleet:", True)
 
@@ -47,11 +47,11 @@ def test_each_trouble_has_one_line(change: dict[str, Any], says: str) -> None:
 @pytest.mark.parametrize(
     "change", [{}, {**FULL, "excluded": True}, {"databases": {"x": "it has changed since its snapshot of 09:05:00"}}]
 )
-def test_what_is_ordinary_is_well(change: dict[str, Any]) -> None:
+def test_normal_conditions_are_reported_as_healthy(change: dict[str, Any]) -> None:
     assert summary.summarize(WELL | change)[0] == "all is well on a of fleet: 3 nodes up, nothing here is at risk"
 
 
-def test_a_node_that_is_away_is_named_unless_it_may_vanish_or_was_removed() -> None:
+def test_an_unreachable_node_is_named_unless_ephemeral_or_removed() -> None:
     peers = [{"node": "spot", "state": "down", "ephemeral": True}, {"node": "old", "state": "removed"}]
     assert summary.summarize(WELL, peers)[0].startswith("all is well")
     peers += [{"node": "b", "state": "down"}, {"node": "c", "state": "left"}, {"node": "d", "state": "alive"}]
@@ -59,7 +59,7 @@ def test_a_node_that_is_away_is_named_unless_it_may_vanish_or_was_removed() -> N
 
 
 def said() -> str:
-    """What stands above the help. Exit code and stream are those of any wrong usage."""
+    """Return the summary above the help. The exit code and stream are those of a usage error."""
     result = spore()
     above, _, below = result.stderr.partition("\nUsage: spore")
     assert (result.exit_code, result.stdout) == (2, "")
@@ -69,7 +69,7 @@ def said() -> str:
     return " ".join(above.split())
 
 
-def test_the_answer_stands_above_the_help(agent: Agent) -> None:
+def test_the_summary_is_printed_above_the_help(agent: Agent) -> None:
     assert "well on node-a of fleet" in said()
 
 
@@ -79,14 +79,14 @@ def test_without_an_agent_it_says_what_to_do(directory: Path) -> None:
     assert "start it with `spore agent" in said()
 
 
-def test_an_agent_that_hangs_does_not_keep_the_help_back(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_agent_does_not_block_the_help(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(summary, "ANSWER_SECONDS", 0.05)
     with ExitStack() as sockets:
         hanging = sockets.enter_context(socket.socket(socket.AF_UNIX))
         hanging.bind(str(directory / "agent.sock"))
         hanging.listen(1)
         assert "does not answer" in said()
-        with suppress(BlockingIOError):  # until nobody more may even wait
+        with suppress(BlockingIOError):  # fill the listen backlog
             while True:
                 waiting = sockets.enter_context(socket.socket(socket.AF_UNIX))
                 waiting.setblocking(False)
@@ -94,7 +94,7 @@ def test_an_agent_that_hangs_does_not_keep_the_help_back(directory: Path, monkey
         assert "does not answer" in said()
 
 
-def test_the_help_has_each_command_in_one_group_and_in_one_whole_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_help_lists_each_command_once_without_truncation(monkeypatch: pytest.MonkeyPatch) -> None:
     groups = spore("--help").stdout.partition("\nEveryday:\n")[2].splitlines()
     assert [line for line in groups if line[:1].isalpha()] == [f"{title}:" for title in list(GROUPS)[1:]]
     lines = [line for line in groups if line.startswith(" ")]

@@ -1,4 +1,4 @@
-"""What the command line answers: stable fields in JSON, tables for people, and exit codes."""
+"""Command output: stable JSON fields, tables, and exit codes."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ from tests.support.command_line import (
     spore,
 )
 
-# --- looking ---
+# --- queries ---
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_ls_json_is_a_list_of_any_length(agent: Agent, count: int) -> None:
     assert [row["name"] for row in printed("ls", "model/*7")] == [n for n in agent.api.held if n.endswith("7")]
 
 
-def test_tables_are_plain_aligned_text_where_no_terminal_is(agent: Agent) -> None:
+def test_tables_are_plain_aligned_text_in_a_pipe(agent: Agent) -> None:
     put(agent, "a", b"x" * 2048)
     put(agent, "a longer name", b"x")
     assert spore("ls").stdout.splitlines() == [
@@ -71,7 +71,7 @@ def test_tables_are_plain_aligned_text_where_no_terminal_is(agent: Agent) -> Non
     ]
 
 
-def test_people_are_told_what_matters(agent: Agent) -> None:
+def test_text_output_includes_the_key_facts(agent: Agent) -> None:
     assert [line.split("  ", 1)[1] for line in spore("events").stdout.splitlines()] == [
         "info     node-0 is up",
         "info     node-1 is up",
@@ -86,7 +86,7 @@ def test_people_are_told_what_matters(agent: Agent) -> None:
     assert "not durable yet" in spore("where", "model/a").stdout
 
 
-def test_what_other_nodes_say_cannot_steer_a_terminal(agent: Agent) -> None:
+def test_text_from_other_nodes_cannot_inject_terminal_escapes(agent: Agent) -> None:
     async def hostile() -> list[dict[str, Any]]:
         fields = dict.fromkeys(["node", "address", "state", "role", "provider", "domain", "rtt_ms"], "\x1b[2J[red]\r\n")
         return [fields]
@@ -98,7 +98,7 @@ def test_what_other_nodes_say_cannot_steer_a_terminal(agent: Agent) -> None:
     assert "?[2J[red]??" in told
 
 
-def test_output_into_a_closed_pipe_is_no_traceback(agent: Agent) -> None:
+def test_a_closed_pipe_causes_no_traceback(agent: Agent) -> None:
     agent.api.held = {f"model/{number:05}": b"x" for number in range(5000)}
     agent.api.copies = dict.fromkeys(agent.api.held, 1)
     listing = process("ls", "--json")
@@ -115,7 +115,7 @@ def test_output_into_a_closed_pipe_is_no_traceback(agent: Agent) -> None:
 # --- wait, flush, verify, rm, revoke ---
 
 
-def test_wait_says_whether_it_was_achieved(agent: Agent) -> None:
+def test_wait_reports_success_or_timeout(agent: Agent) -> None:
     put(agent, "a", b"x")
     assert printed("wait", "model/a", "--copies", "1")["durable"] is True
     result = spore("wait", "model/a", "--copies", "2", "--timeout", "5")
@@ -129,7 +129,7 @@ def test_flush_is_exit_1_while_something_is_at_risk(agent: Agent) -> None:
     result = spore("flush", "--deadline", "3")
     assert result.exit_code == 1
     assert "being sent to node-b" in result.stdout
-    assert result.stderr == "spore: 1 artifact, 10 B, not durable after 3.0 s; `spore risk` says why\n"
+    assert result.stderr == "spore: 1 artifact, 10 B, not durable after 3.0 s; `spore risk` says why [timeout]\n"
     result = spore("flush", "--json")
     assert result.exit_code == 1
     assert json.loads(result.stdout)["durable"] is False
@@ -145,7 +145,7 @@ def test_verify_is_exit_1_when_there_was_damage(agent: Agent) -> None:
     assert "1 damaged file set aside" in result.stderr
 
 
-def test_rebuild_sets_the_manifest_aside_while_no_agent_runs(directory: Path) -> None:
+def test_rebuild_moves_the_manifest_aside_while_no_agent_runs(directory: Path) -> None:
     (directory / "identity").mkdir()
     (directory / "manifest.db").write_bytes(b"rubbish")
     facts = printed("verify", "--rebuild")
@@ -154,7 +154,7 @@ def test_rebuild_sets_the_manifest_aside_while_no_agent_runs(directory: Path) ->
     assert "start the agent" in spore("verify", "--rebuild").stdout
 
 
-def test_rebuild_refuses_while_an_agent_runs_and_where_no_node_lives(directory: Path) -> None:
+def test_rebuild_fails_with_a_running_agent_or_without_a_node(directory: Path) -> None:
     import fcntl
 
     assert spore("verify", "--rebuild").exit_code == 2
@@ -175,24 +175,24 @@ def test_rm_and_revoke(agent: Agent) -> None:
     assert printed("revoke", "node-b")["node"] == "node-b"
 
 
-def test_remove_says_what_is_left_to_do(agent: Agent) -> None:
+def test_remove_prints_the_next_step(agent: Agent) -> None:
     assert printed("remove", "node-b") == {"node": "node-b", "removed": True, "revoked_at": 1_700_000_000}
-    assert spore("remove", "node-b").stdout == "node-b is gone for good; take it out of the hosts file too\n"
+    assert spore("remove", "node-b").stdout == "node-b is removed permanently; delete it from the hosts file too\n"
 
 
 def test_a_broadcast_is_watched_until_every_node_has_it(agent: Agent) -> None:
     put(agent, "a", b"content")
     shown = spore("broadcast", "model/a").stdout
-    assert "2 of 2 nodes have it, after 2.0 s: 2.00 x the least possible, 1.0 s, which the uplink of node-a" in shown
+    assert "2 of 2 nodes have it, after 2.0 s: 2.00 x the lower bound of 1.0 s, set by the uplink of node-a" in shown
     assert "it is down" in shown
     assert [call[0] for call in agent.api.calls[-3:]] == ["broadcast", "delivery", "delivery"]
 
 
-def test_a_broadcast_that_is_not_there_in_time_is_exit_1_and_goes_on(agent: Agent) -> None:
+def test_a_broadcast_that_times_out_exits_1_and_continues(agent: Agent) -> None:
     put(agent, "a", b"content")
     result = spore("broadcast", "model/a", "--timeout", "0.01s")
     assert result.exit_code == 1
-    assert "1 of 2 nodes have model/a; it goes on by itself" in result.stderr
+    assert "1 of 2 nodes have model/a; the broadcast continues" in result.stderr
     assert spore("broadcast", "model/a", "--detach").exit_code == 0
 
 
@@ -204,9 +204,10 @@ def test_drain_is_exit_1_while_something_depends_on_the_node(agent: Agent) -> No
     result = spore("drain", "--deadline", "5m")
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr == (
-        "spore: not safe to stop after 5 min 0 s: 3 artifacts or more depend on this node; it goes on meanwhile\n"
+        "spore: not safe to stop after 5 min 0 s: 3 artifacts or more depend on this node; the drain continues "
+        "[timeout]\n"
     )
-    assert spore("drain", "--undo").stdout == "this node accepts again\n"
+    assert spore("drain", "--undo").stdout == "this node accepts replicas again\n"
 
 
 def test_a_drain_that_cannot_succeed_says_that_nothing_was_changed(agent: Agent) -> None:
@@ -214,10 +215,13 @@ def test_a_drain_that_cannot_succeed_says_that_nothing_was_changed(agent: Agent)
         return {"safe": False, "draining": False, "at_risk": {"artifacts": 0, "bytes": 0}, "why": "too few nodes"}
 
     agent.api.drain = drain  # type: ignore[method-assign]
-    assert spore("drain").stderr == "spore: this node cannot be drained, and takes copies as before: too few nodes\n"
+    assert (
+        spore("drain").stderr
+        == "spore: this node cannot be drained and still accepts replicas: too few nodes [not_enough_nodes]\n"
+    )
 
 
-def test_a_long_drain_says_into_a_pipe_what_it_waits_for(agent: Agent) -> None:
+def test_a_long_drain_logs_its_progress_to_a_pipe(agent: Agent) -> None:
     async def drain(**_: Any) -> JsonObject:
         await asyncio.sleep(2 * POLL_SECONDS)
         return {"safe": True, "draining": True, "at_risk": {"artifacts": 0, "bytes": 0}, "why": ""}
@@ -227,7 +231,7 @@ def test_a_long_drain_says_into_a_pipe_what_it_waits_for(agent: Agent) -> None:
     assert spore("drain", "--json").stderr == ""
 
 
-def test_drain_names_what_was_written_at_the_last_moment(agent: Agent) -> None:
+def test_drain_mentions_files_written_at_the_last_moment(agent: Agent) -> None:
     async def drain(**_: Any) -> JsonObject:
         return {"safe": True, "draining": True, "at_risk": {"artifacts": 1, "bytes": 10}, "why": ""}
 
@@ -238,7 +242,7 @@ def test_drain_names_what_was_written_at_the_last_moment(agent: Agent) -> None:
     )
 
 
-# --- making nodes ---
+# --- simulate ---
 
 
 def test_simulate_prints_the_stable_fields() -> None:
@@ -251,10 +255,10 @@ def test_simulate_prints_the_stable_fields() -> None:
     assert (facts["scenario"], facts["seed"], facts["nodes"]) == ("convergence", 7, 3)
 
 
-# --- what people see move ---
+# --- formatting ---
 
 
-def test_sizes_and_times_are_told_in_words() -> None:
+def test_sizes_and_times_are_human_readable() -> None:
     assert [in_bytes(size) for size in (0, 1023, 1536, 1 << 30, 3 << 50)] == [
         *("0 B", "1023 B", "1.5 KiB", "1.0 GiB", "3,072.0 TiB")
     ]
@@ -264,7 +268,7 @@ def test_sizes_and_times_are_told_in_words() -> None:
     assert (plain(None), plain(0), plain("a\tb")) == ("—", "0", "a?b")
 
 
-def test_tables_on_a_terminal_show_names_as_they_are(agent: Agent) -> None:
+def test_tables_on_a_terminal_show_names_verbatim(agent: Agent) -> None:
     name = put(agent, "[bold]not markup", b"x")
     shown = on_a_terminal("ls", done=lambda shown: name.encode() in shown, then=lambda: None)
     assert b"not markup" in shown

@@ -1,4 +1,4 @@
-"""Tab in real shells, after `spore completion --install`."""
+"""Tab completion in real shells, after `spore completion --install`."""
 
 import os
 import pty
@@ -32,17 +32,17 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def after_tab(shell: str, typed: str) -> str:
-    """The line that a shell makes of what was typed. bash and zsh do that only on a terminal."""
+    """Return the command line after pressing Tab. bash and zsh complete only on a terminal."""
     if shell == "fish":
         offered = subprocess.run([tool(shell), "-c", "complete -C $argv[1]", typed], capture_output=True, check=True)
         (line,) = offered.stdout.decode().splitlines()
         return f"{typed.rpartition(' ')[0]} {line.split()[0]}"
     ours, theirs = pty.openpty()
-    env = {**os.environ, "TERM": "xterm", "EDITOR": "", "VISUAL": ""}  # with one like vi, zsh has other keys
+    env = {**os.environ, "TERM": "xterm", "EDITOR": "", "VISUAL": ""}  # a vi-like editor changes zsh's key bindings
     running = subprocess.Popen(["setsid", "-c", tool(shell), "-i"], stdin=theirs, stdout=theirs, stderr=theirs, env=env)
     os.close(theirs)
     try:
-        read_until(ours, b"\x1b[?2004h")  # its line editor is there, and asks for bracketed paste
+        read_until(ours, b"\x1b[?2004h")  # the line editor is ready once it enables bracketed paste
         os.write(ours, typed.encode() + b"\t\x01echo \x05 > line; echo e''nded\n")  # Ctrl-A and Ctrl-E
         read_until(ours, b"ended")
         return Path("line").read_text().strip()
@@ -70,7 +70,9 @@ def test_tab_completes_commands_options_and_names(agent: Agent, home: Path, shel
     assert after_tab(shell, "spore put weig") == "spore put weights.pth"
 
 
-def test_a_start_file_gets_one_line_and_is_as_it_was_afterwards(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_adds_one_line_to_the_rc_file_and_remove_restores_it(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("SHELL", "/bin/bash")
     own = b"# caf\xe9\r\nalias x=y"
     (home / "kept").write_bytes(own)
@@ -97,14 +99,15 @@ def test_no_name_is_offered_that_a_shell_would_interpret(agent: Agent, monkeypat
         put(agent, name, b"x")
     assert offered("model/", "rm") == ["model/a1", "model/a2", "model/棋"]
     monkeypatch.setattr(completion, "NAMES_MAX", 2)
-    assert offered("model/", "rm") == ["model/a1", "model/a2", "model/"]  # else Tab would go on to `model/a`
+    assert offered("model/", "rm") == ["model/a1", "model/a2", "model/"]  # otherwise Tab would complete to `model/a`
 
 
 def test_options_and_patterns_are_completed_too(agent: Agent) -> None:
     put(agent, "a1", b"x")
     assert offered("model/", "ls") == ["model/a1"]
     assert offered("", "sync", "--to") == offered("", "pin", "model/a1", "--node") == offered("", "remove") != []
-    assert offered("here", "get", "model/a1", "-o") == offered("here", "mirror") == ["here"]  # the shell's own files
+    # the shell completes file names
+    assert offered("here", "get", "model/a1", "-o") == offered("here", "mirror") == ["here"]
 
 
 def test_without_an_agent_nothing_is_offered(directory: Path) -> None:

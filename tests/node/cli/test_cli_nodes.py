@@ -1,4 +1,4 @@
-"""The command line makes nodes: init, token, join, and checks of the hosts file."""
+"""The commands that set up nodes: init, token, join and check."""
 
 import json
 import time
@@ -11,10 +11,8 @@ from node.pki.identity import Identity, init_identity
 from node.pki.tokens import parse_token
 from tests.support.command_line import HOSTS, Agent, directory_fixture, printed, spore  # noqa: F401 - fixtures
 
-# --- making nodes ---
 
-
-def test_init_makes_an_identity_and_a_hosts_file_that_checks(tmp_path: Path) -> None:
+def test_init_creates_an_identity_and_a_valid_hosts_file(tmp_path: Path) -> None:
     place = tmp_path / "first"
     result = spore("init", place, "--node", "node-a", "--cluster", "my-fleet", "--address", "10.0.0.1:7000")
     assert result.exit_code == 0, result.output
@@ -30,7 +28,7 @@ def test_init_makes_an_identity_and_a_hosts_file_that_checks(tmp_path: Path) -> 
     assert "already has an identity" in again.stderr
 
 
-def test_where_no_agent_can_start_any_more_every_command_says_what_brings_the_node_back(tmp_path: Path) -> None:
+def test_commands_explain_why_no_agent_can_start(tmp_path: Path) -> None:
     init_identity(tmp_path, "fleet", "node-a", now=time.time() - 400 * 86_400)
     (tmp_path / "distributed_hosts.yaml").write_text(HOSTS)
     result = spore("status", "--dir", tmp_path)
@@ -39,7 +37,7 @@ def test_where_no_agent_can_start_any_more_every_command_says_what_brings_the_no
     assert f"run `spore join TOKEN {tmp_path} --anew`" in result.stderr
 
 
-def test_init_uses_the_hosts_file_that_is_there(directory: Path) -> None:
+def test_init_uses_an_existing_hosts_file(directory: Path) -> None:
     for words, says in (
         (["--node", "node-x"], "has no host node-x"),
         (["--node", "node-a", "--cluster", "x"], "is of cluster fleet"),
@@ -62,7 +60,7 @@ def test_init_refuses_bad_names_and_writes_nothing(tmp_path: Path, words: list[s
     assert not (tmp_path / "new").exists()
 
 
-def test_token_comes_from_the_agent_or_from_the_issuer_s_folder(directory: Path) -> None:
+def test_token_is_created_with_or_without_a_running_agent(directory: Path) -> None:
     assert spore("token").exit_code == 3
     init_identity(directory, "fleet", "node-a", now=time.time())
     facts = printed("token", "--ttl", "2h", "--uses", "3", "--ephemeral")
@@ -78,15 +76,15 @@ def test_token_comes_from_the_agent_or_from_the_issuer_s_folder(directory: Path)
         agent.stop()
 
 
-def test_token_on_a_node_that_is_no_issuer_names_who_is(directory: Path) -> None:
+def test_token_on_a_non_issuer_names_the_issuers(directory: Path) -> None:
     init_identity(directory, "fleet", "node-b", now=time.time())
     (directory / "identity" / "ca.key").unlink()
     result = spore("token")
     assert result.exit_code == 2
-    assert result.stderr == "spore: node-b does not hold the cluster's key; run this on node-a\n"
+    assert result.stderr == "spore: node-b does not hold the cluster's key; run this on node-a [invalid_request]\n"
 
 
-def test_join_with_a_bad_token_is_one_sentence(tmp_path: Path) -> None:
+def test_join_with_a_bad_token_prints_one_line(tmp_path: Path) -> None:
     result = spore("join", "nonsense", tmp_path / "new", "--node", "node-b")
     assert result.exit_code == 1
     assert result.stderr.startswith("spore: this is no token")
@@ -107,10 +105,7 @@ def test_check_names_every_error_and_is_exit_2(directory: Path) -> None:
     assert len(json.loads(result.stdout)["errors"]) == 2
 
 
-# --- what people see move ---
-
-
-def test_init_names_the_other_hosts_of_the_fleet(tmp_path: Path) -> None:
+def test_init_adds_the_other_hosts_to_the_hosts_file(tmp_path: Path) -> None:
     result = spore(
         "init",
         tmp_path / "n",
@@ -133,7 +128,7 @@ def test_init_names_the_other_hosts_of_the_fleet(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("words", [["b"], ["b=x y"], ["B=10.0.0.2"], ["a=10.0.0.2"], ["b=10.0.0.1"]])
-def test_a_host_that_cannot_be_is_refused_before_anything_is_made(tmp_path: Path, words: list[str]) -> None:
+def test_an_invalid_host_is_rejected_before_anything_is_created(tmp_path: Path, words: list[str]) -> None:
     options = [part for word in words for part in ("--host", word)]
     result = spore("init", tmp_path / "n", "--node", "a", "--address", "10.0.0.1", *options)
     assert result.exit_code == 2

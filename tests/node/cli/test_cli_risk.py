@@ -1,4 +1,4 @@
-"""What `spore risk` says would be lost, in words."""
+"""The description of potential data loss in `spore risk`."""
 
 import pytest
 
@@ -15,7 +15,7 @@ SURVIVAL = {
 
 
 @pytest.mark.parametrize(
-    ("facts", "sentence"),
+    ("facts", "message"),
     [
         ({}, "0 artifacts, 0 B; a notice of 8 s could save 0 artifacts, 0 B"),
         (
@@ -24,5 +24,5 @@ SURVIVAL = {
         ),
     ],
 )
-def test_what_would_be_lost_names_its_kinds_where_there_are_any(facts, message):
+def test_the_loss_description_names_the_affected_kinds(facts, message):
     assert loss({"artifacts": 5, "bytes": 5}, SURVIVAL | facts) == message

@@ -1,4 +1,4 @@
-"""`spore service` and `--start`: the unit, what systemd is told, and a fleet of three in a few commands."""
+"""`spore service` and `--start`: the unit file, the systemctl calls, and starting a cluster of three nodes."""
 
 import os
 import re
@@ -21,8 +21,8 @@ from tests.support.command_line import spore, until
 from tests.support.paths import ROOT
 
 ROLE = ROOT / "deploy/ansible/roles/spore_agent"
-OWN = {"Description", "User", "ExecStart", "RequiresMountsFor"}  # of one installation
-# The role's sandbox, and the user and folders that it makes.
+OWN = {"Description", "User", "ExecStart", "RequiresMountsFor"}  # specific to one installation
+# The role's sandbox, and the user and directories that the role creates.
 LEFT_OUT = re.compile(
     r"Protect|Private|Restrict|SystemCall|ProcSubset|CapabilityBoundingSet|NoNewPrivileges|LockPersonality|"
     r"MemoryDenyWriteExecute|RemoveIPC|KeyringMode|ReadWritePaths|(State|Logs|Runtime)Directory|Group"
@@ -31,7 +31,7 @@ LEFT_OUT = re.compile(
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A node's folder with a name that a unit must quote, on a machine whose systemd only takes notes."""
+    """A data directory whose name needs quoting in a unit file, and a fake systemd that records its calls."""
     folder = tmp_path / 'my "100%" $node'
     assert spore("init", folder, "--node", "a", "--address", "127.0.0.1").exit_code == 0
     (tmp_path / "bin").mkdir()
@@ -52,7 +52,7 @@ def settings(text: str) -> dict[str, str]:
     return dict(re.findall(r"^(\w+)=(.*)$", text, re.MULTILINE))
 
 
-def test_the_unit_is_that_of_the_role_without_its_sandbox(node: Path) -> None:
+def test_the_unit_matches_the_ansible_role_except_for_the_sandbox(node: Path) -> None:
     from node.config import load_fleet
 
     environment = jinja2.Environment(trim_blocks=True)
@@ -70,7 +70,7 @@ def test_the_unit_is_that_of_the_role_without_its_sandbox(node: Path) -> None:
 
 
 @pytest.mark.parametrize("whose", ["--system", "--user"])
-def test_systemd_finds_nothing_wrong_with_it(node: Path, tmp_path: Path, whose: str) -> None:
+def test_the_unit_passes_systemd_analyze(node: Path, tmp_path: Path, whose: str) -> None:
     text = spore("service", "show", whose).stdout
     assert settings(text)["ExecStart"].endswith(f' agent "{tmp_path}/my \\"100%%\\" $$node"')
     (tmp_path / "spore.service").write_text(text)
@@ -95,7 +95,7 @@ def test_a_unit_is_installed_and_removed(node: Path, tmp_path: Path, monkeypatch
     assert "there is no" in spore("service", "remove", "--user").stdout
 
 
-def test_what_cannot_be_done_changes_nothing(node: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rejected_install_changes_nothing(node: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(*words: str | Path) -> str:
         result = spore("service", *words, "--user")
         assert result.exit_code == 2
@@ -113,14 +113,14 @@ def test_what_cannot_be_done_changes_nothing(node: Path, tmp_path: Path, monkeyp
     unit.write_text("[Unit]\n")
     assert "was not written by" in refused("remove")
     unit.unlink()
-    assert "no node lives" in refused("install", "--dir", tmp_path / "none")
-    assert "no name of a unit" in refused("install", "--name", "../x")
-    assert "plainer name" in refused("install", "--dir", node.rename(tmp_path / "a\nb"))
+    assert "there is no node" in refused("install", "--dir", tmp_path / "none")
+    assert "not a valid unit name" in refused("install", "--name", "../x")
+    assert "without special characters" in refused("install", "--dir", node.rename(tmp_path / "a\nb"))
     (tmp_path / "a\nb").rename(node)
     monkeypatch.setenv("FAILS", "show-environment")
-    assert "no manager for you" in refused("install")
+    assert "no systemd user manager" in refused("install")
     monkeypatch.setattr(systemd, "BOOTED", tmp_path / "none")
-    assert "systemd does not run this machine" in refused("install")
+    assert "systemd is not running" in refused("install")
     assert list(unit.parent.iterdir()) == []
 
 
@@ -129,7 +129,7 @@ def test_what_cannot_be_done_changes_nothing(node: Path, tmp_path: Path, monkeyp
 
 @pytest.fixture
 def folders(tmp_path: Path) -> Iterator[dict[str, Path]]:
-    """Of three nodes, whose agents end with the test."""
+    """The data directories of three nodes, whose agents are stopped after the test."""
     places = {name: tmp_path / name for name in "abc"}
     yield places
     for place in places.values():
@@ -140,7 +140,7 @@ def folders(tmp_path: Path) -> Iterator[dict[str, Path]]:
 
 
 def hosts_file(folder: Path, ports: dict[str, int]) -> None:
-    """As `init --host` writes it, but on loopback and whatever this machine's disk holds."""
+    """Write a hosts file like that of `init --host`, but on loopback and independent of this machine's free space."""
     hosts = {name: {"address": f"127.0.0.1:{port}", "listen": f"127.0.0.1:{port}"} for name, port in ports.items()}
     hosts["a"] |= {"issuer": True}  # type: ignore[dict-item]
     folder.mkdir()
@@ -149,7 +149,7 @@ def hosts_file(folder: Path, ports: dict[str, int]) -> None:
 
 
 @pytest.mark.processes
-def test_three_machines_are_a_fleet_after_one_line_on_each(
+def test_one_command_per_machine_starts_a_cluster_of_three(
     folders: dict[str, Path], node: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hosts_file(folders["a"], dict(zip("abc", free_ports(3), strict=True)))
@@ -164,11 +164,11 @@ def test_three_machines_are_a_fleet_after_one_line_on_each(
     until(lambda: spore().stderr.startswith("all is well on a of fleet: 3 nodes up"))
 
     process = (folders["a"] / "agent.pid").read_text()
-    (folders["a"] / "agent.pid").write_text("1\n")  # as of an agent that somebody else started
+    (folders["a"] / "agent.pid").write_text("1\n")  # as if something else had started the agent
     assert f"as process {process.strip()}; stop it first" in spore("service", "install", "--user").stderr
     (folders["a"] / "agent.pid").write_text(process)
     assert spore("service", "install", "--user").exit_code == 0
-    assert spore("status").exit_code == 3  # it made way, for a systemd that starts nothing here
+    assert spore("status").exit_code == 3  # the agent was stopped, and the fake systemd starts nothing
 
 
 @pytest.mark.processes

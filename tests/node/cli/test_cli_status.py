@@ -1,4 +1,4 @@
-"""What `spore status` tells people of the disk, the root and the copies outside, and expiry, against a fake agent."""
+"""The output of `status`, `peers`, `risk` and `rm --expire`, against a fake agent."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BYTES = {"held_bytes": 3 << 30, "own_bytes": 1 << 20, "other_bytes": 2 << 40}
 
 
 def told(agent: Agent, **more: Any) -> str:
-    """What `spore status` prints when the agent says this, too."""
+    """Return the output of `spore status` when the agent's response has these extra fields."""
     usual = agent.api.status
 
     async def status(cluster: bool) -> dict[str, Any]:
@@ -26,33 +26,33 @@ def told(agent: Agent, **more: Any) -> str:
     return spore("status").stdout
 
 
-def test_our_share_of_the_disk_is_told_from_that_of_other_programs(agent: Agent) -> None:
+def test_status_separates_spore_disk_usage_from_other_files(agent: Agent) -> None:
     shown = told(agent, disk={**DISK, **BYTES})
-    assert "3.0 GiB held for others (at most 5.0 GiB), 1.0 MiB our own, 2.0 TiB of other programs" in shown
+    assert "3.0 GiB of replicas (at most 5.0 GiB), 1.0 MiB of own artifacts, 2.0 TiB of other files" in shown
 
 
-def test_who_shares_the_root_is_told_and_where_the_hosts_file_is_wrong(agent: Agent) -> None:
+def test_status_shows_shared_root_peers_and_config_contradictions(agent: Agent) -> None:
     shown = told(agent, store={"mates": ["node-b"], "contradictions": ["node-c has another root"]})
     assert "root     shared with node-b" in shown
     assert "wrong    node-c has another root" in shown
 
 
-def test_who_hears_no_notices_is_told_why(agent: Agent) -> None:
+def test_status_shows_why_preemption_notices_cannot_be_read(agent: Agent) -> None:
     shown = told(agent, notices={"watched": ["aws"], "coming": [], "blind": {"aws": "it did not answer"}})
-    assert "blind    notices of aws cannot be read: it did not answer" in shown
+    assert "notice   preemption notices from aws cannot be read: it did not answer" in shown
 
 
 @pytest.mark.parametrize(
     ("last", "runner", "words"),
     [
-        (None, "node-b", ["nothing was copied yet", "it is the turn of node-b"]),
+        (None, "node-b", ["nothing was copied yet", "node-b runs the backup that is due"]),
         ({"state": "done"}, None, ["node-a copied 4 artifacts, 10 B ", "next in 59 min"]),
         ({"state": "done", "left": 2}, None, [" ago; 2 could not be copied; "]),
         ({"state": "running"}, "node-a", ["node-a has copied 4 artifacts, 10 B so far"]),
         ({"state": "failed", "why": "no route"}, "node-b", ["node-a failed ", " ago (no route); ", "turn of node-b"]),
     ],
 )
-def test_copies_outside_say_who_made_them_and_what_comes_next(
+def test_status_shows_the_last_and_the_next_backup(
     agent: Agent,
     last: dict[str, Any] | None,
     runner: str | None,
@@ -65,7 +65,7 @@ def test_copies_outside_say_who_made_them_and_what_comes_next(
     assert [word for word in words if word not in shown] == []
 
 
-def test_who_is_down_accepts_nothing_whatever_it_said_last(agent: Agent) -> None:
+def test_a_down_peer_is_not_shown_as_accepting(agent: Agent) -> None:
     usual = agent.api.peers
 
     async def peers() -> list[dict[str, Any]]:
@@ -79,7 +79,7 @@ def test_who_is_down_accepts_nothing_whatever_it_said_last(agent: Agent) -> None
     assert away[-3:] == ["—", "—", "—"]
 
 
-def test_what_is_older_than_nothing_is_all_that_matches(agent: Agent) -> None:
+def test_expire_with_zero_age_deletes_every_match(agent: Agent) -> None:
     spore("rm", "--expire", "0", "game/*")
     assert agent.api.calls[-1] == ("expire", ("game/*", 0.0))
 
@@ -95,7 +95,7 @@ def group(folder: str, **more: Any) -> dict[str, Any]:
     }
 
 
-def test_what_is_not_protected_stands_below_what_is_at_risk(agent: Agent) -> None:
+def test_risk_lists_unprotected_files_after_artifacts_at_risk(agent: Agent) -> None:
     told_alone = spore("risk").stdout
     assert "not protected" not in told_alone
     since = time.mktime((2026, 12, 1, 9, 5, 0, 0, 0, -1))
@@ -107,31 +107,31 @@ def test_what_is_not_protected_stands_below_what_is_at_risk(agent: Agent) -> Non
             "where                           files     size  why",
             "data/                          30,000  2.0 KiB  no kind takes it",
             "models/x.bin and 2 more there       3  2.0 KiB  is open for writing, since 12-01 09:05:00",
-            "to protect what no kind takes, add what you need of this below `kinds:` in the hosts file:",
+            "to protect files that match no kind, add the lines you need under `kinds:` in the hosts file:",
             '  data: {paths: ["data/**"]}',
             "",
         ]
     )
 
 
-def test_nothing_is_called_protected_before_all_was_looked_at(agent: Agent) -> None:
+def test_risk_warns_while_the_scan_is_incomplete(agent: Agent) -> None:
     agent.api.looked_at_all = False
-    assert "there may be files that are not protected" in spore("risk").stdout
+    assert "there may be unprotected files" in spore("risk").stdout
     agent.api.unprotected_groups = [group("data")]
     assert "not protected: at least 1 file in the root" in spore("risk").stdout
 
 
-def test_of_many_folders_the_largest_are_shown_and_all_are_in_the_json(agent: Agent) -> None:
+def test_risk_shows_the_largest_unprotected_directories_and_json_has_all(agent: Agent) -> None:
     agent.api.unprotected_groups = [group(f"run-{number}") for number in range(30)]
     shown = spore("risk", "--unprotected").stdout
     assert "run-19/" in shown
     assert "run-20" not in shown
-    assert "and 10 more: `spore risk --unprotected --json` has them" in shown
+    assert "and 10 more: `spore risk --unprotected --json` lists all" in shown
     facts = json.loads(spore("risk", "--unprotected", "--json").stdout)
     assert (facts["files"], facts["bytes"], facts["complete"], len(facts["groups"])) == (30, 30 * 2048, True, 30)
 
 
-def test_an_agent_that_does_not_know_what_is_unprotected_says_the_rest(agent: Agent) -> None:
+def test_risk_works_with_an_agent_that_lacks_the_unprotected_request(agent: Agent) -> None:
     async def unknown() -> dict[str, Any]:
         raise ApiError("there is no command 'unprotected'", EXIT_USAGE)
 
@@ -141,7 +141,7 @@ def test_an_agent_that_does_not_know_what_is_unprotected_says_the_rest(agent: Ag
     assert (refused.exit_code, "too old for this" in refused.stderr) == (EXIT_USAGE, True)
 
 
-def test_the_sum_of_what_is_not_protected_is_in_the_status(agent: Agent) -> None:
+def test_status_shows_the_total_of_unprotected_files(agent: Agent) -> None:
     shown = told(agent, unprotected={"files": 2, "bytes": 2048, "complete": True})
     assert "not safe 2 files in the root, 2.0 KiB  (see `spore risk`)" in shown
     assert "not safe" not in told(agent, unprotected={"files": 0, "bytes": 0, "complete": True})

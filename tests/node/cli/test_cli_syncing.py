@@ -1,4 +1,4 @@
-"""The commands sync, limit and lend against a fake agent: what is asked, what is printed, how they end."""
+"""The requests, output and exit codes of sync, limit and lend, against a fake agent."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 from tests.support.command_line import Agent, agent_fixture, directory_fixture, printed, spore  # noqa: F401 - fixtures
 
 
-def test_sync_tells_what_moved_and_is_exit_1_when_something_could_not(agent: Agent) -> None:
+def test_sync_reports_transfers_and_exits_1_on_failure(agent: Agent) -> None:
     assert printed("sync") == {
         "moved": 1, "moved_bytes": 10, "there": 1, "there_bytes": 10, "left": [], "left_count": 0,
     }  # fmt: skip
@@ -16,10 +16,10 @@ def test_sync_tells_what_moved_and_is_exit_1_when_something_could_not(agent: Age
     assert result.exit_code == 1
     assert "1 artifact moved, 10 B; 0 artifacts were there already" in result.stdout
     assert "node-b is excluded from sync" in result.stdout
-    assert result.stderr == "spore: 1 artifact could not be moved; the reasons are above\n"
+    assert result.stderr == "spore: 1 artifact could not be moved; the reasons are above [transfer_failed]\n"
 
 
-def test_a_priority_that_there_is_not_is_wrong_usage(agent: Agent) -> None:
+def test_an_unknown_priority_is_a_usage_error(agent: Agent) -> None:
     assert spore("sync", "--priority", "urgent").exit_code == 2
 
 
@@ -32,7 +32,7 @@ def test_limit_shows_sets_and_names_a_node(agent: Agent) -> None:
     assert spore("limit", "a", "b", "c").exit_code == 2
 
 
-def test_lend_prints_a_path_or_the_facts_one_a_line(agent: Agent) -> None:
+def test_lend_prints_a_path_or_json_lines(agent: Agent) -> None:
     assert spore("lend", "ab").stdout == "/srv/ab\n"
     rows = spore("lend", "ab", "--to", "node-b", "--priority", "low", "--json").stdout.splitlines()
     assert [json.loads(row) for row in rows] == [{"path": "/srv/ab", "size": 1, "bytes_per_second": None}]

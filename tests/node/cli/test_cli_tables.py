@@ -1,4 +1,4 @@
-"""Tables: fitted to a terminal, whole everywhere else."""
+"""Tables are fitted to a terminal, and printed in full everywhere else."""
 
 import os
 import re
@@ -29,7 +29,7 @@ def shown(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
     return lines
 
 
-def test_spare_columns_go_in_their_order_before_a_name_loses_its_middle(shown: Any) -> None:
+def test_optional_columns_are_dropped_in_order_before_names_are_truncated(shown: Any) -> None:
     headings, spare = ["name", "size", "origin", "digest"], ["digest", "origin"]
     row = ["model/models/" + "x" * 27, "1.0 KiB", "gpu-1", "0123456789ab"]
     assert shown(80, headings, [row], spare=spare)[0].split() == headings
@@ -44,13 +44,13 @@ def test_a_sentence_is_wrapped_and_loses_no_word(shown: Any) -> None:
     assert " ".join(line[heading.index("why") :] for line in lines) == why
 
 
-def test_an_empty_column_goes_first_and_a_list_is_wrapped(shown: Any) -> None:
+def test_an_empty_column_is_dropped_first_and_a_list_is_wrapped(shown: Any) -> None:
     lines = shown(40, ["name", "to", "on"], [["x" * 18, "", "gpu-worker-lambda-1, gpu-worker-lambda-2"]])
     assert [line.split()[-1] for line in lines] == ["on", "gpu-worker-lambda-1,", "gpu-worker-lambda-2"]
     assert lines[0].split() == ["name", "on"]
 
 
-def test_wide_characters_keep_the_columns_in_line(shown: Any) -> None:
+def test_wide_characters_keep_the_columns_aligned(shown: Any) -> None:
     for cells in (0, 80):
         lines = shown(cells, ["name", "size"], [["棋譜" * 30, "1"], ["e\u0301", "22"], ["🙂", "333"]], right=["size"])
         assert len({cell_len(line) for line in lines}) == 1

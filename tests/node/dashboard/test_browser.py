@@ -1,4 +1,4 @@
-"""The page in Chromium, beside agents that run."""
+"""The dashboard in Chromium, against running agents."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def chrome_fixture() -> Iterator[Browser]:
 
 @pytest.fixture(scope="module", name="fleet")
 def fleet_fixture() -> Iterator[LocalFleet]:
-    """Every test leaves it whole, and with nothing that a could lose."""
+    """A shared cluster. Every test leaves all nodes running, and no data at risk on node a."""
     with running({**HOSTS, "d": {"provider": "three"}}) as fleet:
         yield fleet
 
@@ -47,9 +47,7 @@ def tab_fixture(chrome: Browser, fleet: LocalFleet) -> Iterator[Tab]:
         assert [each for each in asked if not each.startswith((url.partition("#")[0], "data:"))] == []
 
 
-def test_a_checkpoint_is_on_other_machines_and_a_killed_node_is_named(
-    fleet: LocalFleet, tab: Tab, tmp_path: Path
-) -> None:
+def test_shows_a_replicated_checkpoint_and_a_killed_node(fleet: LocalFleet, tab: Tab, tmp_path: Path) -> None:
     (tmp_path / "weights").write_bytes(b"weights")
     fleet.spore("a", "put", str(tmp_path), "--kind", "checkpoint", "--name", "run/step-1")
     tab.says("#verdict", "checkpoint/run/step-1 is on 2 other machines")
@@ -68,7 +66,7 @@ def test_a_checkpoint_is_on_other_machines_and_a_killed_node_is_named(
     tab.says("#fleet", "4 up")
 
 
-def test_odd_names_stay_text_on_a_phone_and_a_file_that_no_kind_takes_is_a_no(fleet: LocalFleet, tab: Tab) -> None:
+def test_odd_names_render_as_text_on_a_phone_and_an_unprotected_file_is_unsafe(fleet: LocalFleet, tab: Tab) -> None:
     tab.resize(390, 844)
     name = f"model/models/{ODD}/{'w' * 200}.pth"
     written(fleet, "a", name.removeprefix("model/"), b"odd")
@@ -91,7 +89,7 @@ def test_odd_names_stay_text_on_a_phone_and_a_file_that_no_kind_takes_is_a_no(fl
     tab.says("#verdict", "Yes, as of")
 
 
-def test_fetch_and_pin_ask_first_and_artifacts_come_in_pages(fleet: LocalFleet, tab: Tab) -> None:
+def test_fetch_and_pin_need_confirmation_and_artifacts_are_paged(fleet: LocalFleet, tab: Tab) -> None:
     names = [f"npz/training/part-{number:02}.npz" for number in range(25)]
     for name in names:
         written(fleet, "c", name.removeprefix("npz/"), name.encode())
@@ -130,10 +128,10 @@ def test_a_drain_by_keyboard_and_every_control_has_a_name(fleet: LocalFleet, tab
         tab.key(key)
     tab.says("#confirm", "It is drained")
     tab.key("Escape")
-    tab.until("document.activeElement.innerText === 'End the drain…'")  # the focus has outlasted the change
+    tab.until("document.activeElement.innerText === 'End the drain…'")  # the focus survives the update
     for key in ("Enter", "Tab", "Enter"):
         tab.key(key)
-    tab.says("#confirm", "It takes copies again")
+    tab.says("#confirm", "It accepts replicas again")
     tab.key("Escape")
     assert not fleet.ask("a", "status")["draining"]
     heard = [node for node in tab.call("Accessibility.getFullAXTree")["nodes"] if not node["ignored"]]
@@ -145,7 +143,7 @@ def test_a_drain_by_keyboard_and_every_control_has_a_name(fleet: LocalFleet, tab
     ]
 
 
-def test_an_agent_that_hangs_or_restarts_is_never_a_yes_and_the_tab_goes_on(fleet: LocalFleet, tab: Tab) -> None:
+def test_a_hung_or_restarting_agent_is_never_shown_as_safe_and_the_tab_reconnects(fleet: LocalFleet, tab: Tab) -> None:
     tab.says("#verdict", "Yes, as of")
     with stopped(fleet, "a"):
         tab.says("#stale", "The agent does not answer")
@@ -158,7 +156,7 @@ def test_an_agent_that_hangs_or_restarts_is_never_a_yes_and_the_tab_goes_on(flee
     tab.says("#link", "live")
 
 
-def test_a_tab_that_wakes_after_a_day_says_nothing_old_and_one_that_is_hidden_asks_nothing(tab: Tab) -> None:
+def test_a_resumed_tab_shows_no_stale_verdict_and_a_hidden_tab_sends_no_requests(tab: Tab) -> None:
     tab.says("#verdict", "Yes, as of")
     hide = "Object.defineProperty(document, 'hidden', {value: %s, configurable: true});"
     tell = "document.dispatchEvent(new Event('visibilitychange')); document.querySelector('#verdict').innerText"
@@ -173,15 +171,15 @@ def test_a_tab_that_wakes_after_a_day_says_nothing_old_and_one_that_is_hidden_as
     assert streams & {each["requestId"] for each in tab.events("Network.loadingFailed") if each["canceled"]}
 
 
-def test_what_lay_in_a_buffer_while_the_machine_slept_is_old(tab: Tab) -> None:
+def test_frames_buffered_during_sleep_count_as_stale(tab: Tab) -> None:
     tab.says("#verdict", "Yes, as of")
-    # The stream goes on, with frames that are now a day behind; a new one is refused, to keep it at that.
+    # The stream continues with frames that are a day old. New streams are blocked, so that it stays stale.
     tab.value("window.fetch = () => Promise.reject(new Error()); window.slept = 86400e3")
     tab.says("#stale", "24 h old")
     assert "Yes" not in tab.text("#verdict")
 
 
-def test_a_lone_node_may_end_once_a_bucket_has_all(chrome: Browser) -> None:
+def test_a_single_node_is_safe_once_a_bucket_has_everything(chrome: Browser) -> None:
     with s3_store() as store:
         url = store.new_bucket()
         with (
@@ -200,7 +198,7 @@ def test_two_nodes_that_write_one_name_are_a_conflict(fleet: LocalFleet, tab: Ta
     for node in ("b", "c"):
         written(fleet, node, "checkpoints/last.ckpt", node.encode())
         durable(fleet, "a", "checkpoint/checkpoints/last.ckpt", plain(node.encode()))
-    tab.says("#conflicts", "1 version set apart")
+    tab.says("#conflicts", "1 conflicting version")
     tab.press("#conflicts", "Show")
     tab.says("#artifacts tbody tr", "last.ckpt~b")
 
@@ -214,7 +212,7 @@ def other_site() -> Iterator[str]:
             self.wfile.write(b"<!doctype html><p>another site")
 
         def log_message(self, *_: object) -> None:
-            """Nobody reads it."""
+            """Discard the request log."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Site) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -224,10 +222,10 @@ def other_site() -> Iterator[str]:
             server.shutdown()
 
 
-def test_without_the_token_nothing_is_shown_and_another_site_orders_nothing(chrome: Browser, fleet: LocalFleet) -> None:
+def test_nothing_is_shown_without_a_token_and_cross_site_requests_fail(chrome: Browser, fleet: LocalFleet) -> None:
     bare = fleet.ask("a", "page")["url"].partition("#")[0]
     with chrome.tab(bare) as tab:
-        tab.says("#stale", "This address is not valid")
+        tab.says("#stale", "This URL is not valid")
         assert tab.text("h1") == "spore"
     with other_site() as site, chrome.tab(site) as tab:
         tab.says("p", "another site")

@@ -1,4 +1,4 @@
-"""What the page makes of the door's answers: the verdict, the map, tokens, paces, pictures."""
+"""The dashboard's components: verdict, cluster map, tokens, poll rates and charts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from node.dashboard import actions, fleet_map, poll_rate
 from node.dashboard.feed import Feed
-from node.dashboard.safety import YES_SECONDS, Check, Evidence, grounds
+from node.dashboard.safety import YES_SECONDS, Check, Evidence, check_inputs
 from node.dashboard.tokens import TOKENS_MAX, VALID_SECONDS, Tokens
 from node.ipc.errors import ApiError
 from node.ipc.interface import JsonObject
@@ -51,14 +51,14 @@ SVG = "{http://www.w3.org/2000/svg}"
 
 
 def checked(answer: JsonObject = SAFE, status: JsonObject = QUIET) -> Evidence:
-    return Evidence(status, check=Check(answer, 100.0, grounds(status)))
+    return Evidence(status, check=Check(answer, 100.0, check_inputs(status)))
 
 
-def test_a_status_without_any_risk_is_no_yes() -> None:
+def test_a_status_without_risk_is_not_enough_for_yes() -> None:
     assert Evidence(QUIET).verdict(100.0)["state"] == "unknown"
 
 
-def test_a_yes_has_its_time_and_ends_by_itself_also_when_the_clock_goes_back() -> None:
+def test_a_yes_expires_even_if_the_clock_goes_back() -> None:
     assert checked().verdict(101.0)["checked_at"] == 100.0
     assert [checked().verdict(at)["state"] for at in (101.0, 100.0 + YES_SECONDS, 99.0)] == [
         "yes",
@@ -68,21 +68,21 @@ def test_a_yes_has_its_time_and_ends_by_itself_also_when_the_clock_goes_back() -
 
 
 @pytest.mark.parametrize("change", CHANGES, ids=lambda change: next(iter(change)))
-def test_a_yes_is_taken_back_when_its_grounds_change_and_does_not_return_with_them(change: JsonObject) -> None:
+def test_a_yes_is_retracted_for_good_when_its_inputs_change(change: JsonObject) -> None:
     evidence = checked()
     for status in (QUIET | change, QUIET):
-        assert evidence.take_status(status)
+        assert evidence.update_status(status)
         assert evidence.verdict(101.0)["state"] != "yes"
 
 
 @pytest.mark.parametrize("change", CHANGES[:3], ids=lambda change: next(iter(change)))
-def test_what_was_written_during_a_check_makes_it_a_no_and_is_not_pushed_by_an_open_tab(change: JsonObject) -> None:
+def test_a_write_during_a_check_means_no_and_an_open_tab_does_not_flush_it(change: JsonObject) -> None:
     evidence = checked(status=QUIET | change)
     assert evidence.verdict(101.0)["state"] == "no"
     assert not evidence.is_quiet()
 
 
-def test_what_only_a_check_finds_is_named_and_an_incomplete_one_is_no_yes() -> None:
+def test_findings_of_a_check_are_listed_and_an_incomplete_check_is_not_yes() -> None:
     last = {"name": "model/x", "size": 7, "why": "no other node that is up has it"}
     verdict = checked(SAFE | {"safe": False, "lost": [last]}).verdict(500.0)
     assert (verdict["state"], verdict["lost"], verdict["lost_bytes"]) == ("no", [last], 7)
@@ -90,7 +90,7 @@ def test_what_only_a_check_finds_is_named_and_an_incomplete_one_is_no_yes() -> N
     assert checked(SAFE | {"safe": False, "complete": False}).verdict(101.0)["state"] == "unknown"
 
 
-def test_what_a_bucket_has_is_not_lost_but_only_a_check_says_yes() -> None:
+def test_backed_up_data_is_not_lost_but_yes_still_needs_a_check() -> None:
     status = QUIET | {"at_risk": {"artifacts": 2, "bytes": 12}}
     rows = [{"name": "m/a", "size": 5, "why": "", "outside": ["s3://b"]}, {"name": "m/b", "size": 7, "why": ""}]
     verdict = Evidence(status, rows).verdict(101.0)
@@ -100,11 +100,11 @@ def test_what_a_bucket_has_is_not_lost_but_only_a_check_says_yes() -> None:
 
 
 class SlowApi:
-    """Its `safe` says yes, and meanwhile a session may end."""
+    """A fake API whose `safe` returns yes, optionally while a session ends."""
 
     def __init__(self, event: str) -> None:
         self.event, self.asked, self.told = event, asyncio.Event(), asyncio.Event()
-        self.fleets = 0  # how often it was asked for its peers
+        self.fleets = 0  # the number of `peers` requests
 
     async def status(self, cluster: bool, brief: bool = False) -> JsonObject:
         return QUIET
@@ -130,13 +130,13 @@ class SlowApi:
 
 
 @pytest.mark.parametrize(("event", "state"), [("session_down", "unknown"), ("renewed", "yes")])
-def test_a_check_during_which_a_session_ended_is_no_yes(event: str, state: str) -> None:
+def test_a_session_that_ends_during_a_check_prevents_yes(event: str, state: str) -> None:
     async def story() -> bytes:
         api: Any = SlowApi(event)
         feed, verdict = Feed(api), b""
         async for block in feed.frames():
             verdict = next((each for each in block.split(b"\n\n") if each.startswith(b"event: verdict")), verdict)
-            if api.told.is_set() and (not feed._checking.locked() or feed._paces[feed._own_check]._ended > 0):
+            if api.told.is_set() and (not feed._checking.locked() or feed._rates[feed._own_check]._ended > 0):
                 await feed.stop()
                 return verdict
         return b""
@@ -144,7 +144,7 @@ def test_a_check_during_which_a_session_ended_is_no_yes(event: str, state: str) 
     assert f'"state":"{state}"'.encode() in asyncio.run(asyncio.wait_for(story(), 60))
 
 
-def test_tabs_share_their_questions_and_none_is_asked_once_they_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tabs_share_queries_and_polling_stops_after_the_last_tab(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         api: Any = SlowApi("")
         feed, before = Feed(api), asyncio.all_tasks()
@@ -161,8 +161,8 @@ def test_tabs_share_their_questions_and_none_is_asked_once_they_are_gone(monkeyp
     asyncio.run(story())
 
 
-def test_answers_that_come_in_a_burst_are_drawn_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No pause ends here: the map comes without one, and no later answer wakes the tab."""
+def test_a_burst_of_updates_is_drawn_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The throttle never expires here: the map must arrive unthrottled, and later updates must not wake the tab."""
 
     async def story() -> None:
         api: Any = SlowApi("")
@@ -197,7 +197,7 @@ def fleet(count: int, domains: int) -> list[JsonObject]:
 
 
 @pytest.mark.parametrize("domains", [3, 10_000])
-def test_the_map_of_ten_thousand_nodes_is_small_and_has_those_in_trouble(domains: int) -> None:
+def test_the_map_of_ten_thousand_nodes_is_small_and_names_unreachable_nodes(domains: int) -> None:
     drawn = fleet_map.drawn(fleet(10_000, domains))
     assert len(json.dumps(drawn)) < 10_000
     assert drawn["states"] == {"alive": 9_990, "down": 10, "silent": 1}
@@ -220,10 +220,10 @@ def test_the_list_has_every_node_once_and_finds_by_text_and_domain() -> None:
 
 
 def shown(tokens: Tokens, token: str) -> str:
-    return sha256((tokens.life + sha256(token.encode()).hexdigest()).encode()).hexdigest()
+    return sha256((tokens.run_nonce + sha256(token.encode()).hexdigest()).encode()).hexdigest()
 
 
-def test_a_token_outlasts_a_restart_its_pass_does_not_and_both_end(tmp_path: Path) -> None:
+def test_a_token_survives_a_restart_but_its_credential_does_not_and_both_expire(tmp_path: Path) -> None:
     first = Tokens(tmp_path / "page.json", 0)
     first.port, (token, grant) = 61_000, first.make(1234, 0)
     first.save()
@@ -234,11 +234,11 @@ def test_a_token_outlasts_a_restart_its_pass_does_not_and_both_end(tmp_path: Pat
     assert second.admit(shown(second, token), VALID_SECONDS) is None
 
 
-def test_a_user_neither_crowds_out_nor_withdraws_the_tokens_of_others(tmp_path: Path) -> None:
+def test_a_user_cannot_evict_or_revoke_the_tokens_of_others(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path / "page.json", 0)
     for user in (0, 7, *[1234] * 100):
         tokens.make(user, 0)
-    assert [tokens.withdraw(1234), tokens.withdraw(0), tokens.grants] == [TOKENS_MAX, 2, []]
+    assert [tokens.revoke(1234), tokens.revoke(0), tokens.grants] == [TOKENS_MAX, 2, []]
 
 
 JSON = st.recursive(st.none() | st.integers() | st.floats() | st.text(), st.lists, max_leaves=8)
@@ -246,7 +246,7 @@ JSON = st.recursive(st.none() | st.integers() | st.floats() | st.text(), st.list
 
 @settings(derandomize=True, max_examples=150)
 @given(st.binary() | st.fixed_dictionaries({"port": JSON, "grants": JSON}).map(lambda each: json.dumps(each).encode()))
-def test_a_damaged_file_of_tokens_lets_nobody_in(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:
+def test_a_damaged_token_file_grants_no_access(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:
     path = tmp_path_factory.getbasetemp() / "page.json"
     path.write_bytes(content)
     tokens = Tokens(path, 0)
@@ -254,23 +254,23 @@ def test_a_damaged_file_of_tokens_lets_nobody_in(tmp_path_factory: pytest.TempPa
     assert tokens.admit(shown(tokens, ""), 0) is None
 
 
-# --- errands, paces, pictures ---
+# --- actions, poll rates, charts ---
 
 
 @pytest.mark.parametrize("body", [b'{"do":"rm","name":"a/b"}', b'{"do":"browse"}\n{"do":"rm","name":"a/b"}', b"\xff"])
-def test_only_one_request_passes_and_only_what_the_page_offers(body: bytes) -> None:
+def test_only_one_allowed_request_is_forwarded(body: bytes) -> None:
     with pytest.raises(ApiError):
         actions.checked(body)
 
 
-def test_a_question_that_costs_more_is_asked_more_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expensive_queries_are_polled_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     slept: list[float] = []
 
     async def sleep(seconds: float) -> None:
         slept.append(seconds)
 
     async def story() -> None:
-        paced = poll_rate.Pace(1.0, clock=iter([0.0, 50.0, 0.0, 0.0]).__next__)
+        paced = poll_rate.PollRate(1.0, clock=iter([0.0, 50.0, 0.0, 0.0]).__next__)
         for _ in range(2):
             paced.hurry()
             async with paced.turn():
@@ -281,7 +281,7 @@ def test_a_question_that_costs_more_is_asked_more_seldom(monkeypatch: pytest.Mon
     assert slept == [0, pytest.approx(50 * poll_rate.HURRIED_REST, rel=0.1)]
 
 
-def test_bars_lie_where_the_axis_says_and_names_stay_text() -> None:
+def test_bars_match_the_axis_and_names_are_escaped() -> None:
     name = "m/<b a='\"&amp;\x1b/"
     rows = [{"prefix": name, "age_seconds": age, "stale": ["b"] * (age == 60)} for age in (0, 60, 1e12)]
     svg = ElementTree.fromstring(charts.ages(rows))
@@ -295,7 +295,7 @@ def test_bars_lie_where_the_axis_says_and_names_stay_text() -> None:
     assert {name.replace("\x1b", "?"), "1 min 0 s, missing on 1"} <= set(texts)
 
 
-def test_age_draws_what_it_prints_and_says_when_it_cannot(agent: Agent, tmp_path: Path) -> None:
+def test_age_plots_its_rows_and_reports_a_write_error(agent: Agent, tmp_path: Path) -> None:
     done = spore("age", "--plot", tmp_path / "age.svg", "--json")
     drawn = {text.text for text in ElementTree.parse(tmp_path / "age.svg").iter(f"{SVG}text")}
     assert set() < {row["prefix"] for row in json.loads(done.stdout)} <= drawn

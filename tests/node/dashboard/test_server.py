@@ -1,4 +1,4 @@
-"""Who gets the page and with which rights, where it listens, and `spore ui`."""
+"""The dashboard's access control and listening socket, and `spore ui`."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def listening(fleet: LocalFleet) -> set[tuple[str, int]]:
     }
 
 
-def test_nothing_listens_until_somebody_asks_then_only_on_loopback_and_not_after_close(fleet: LocalFleet) -> None:
+def test_the_dashboard_listens_only_on_request_on_loopback_and_until_closed(fleet: LocalFleet) -> None:
     fleet.ask("a", "page", close=True)
     assert listening(fleet) == set()
     visitor = Visitor(fleet.ask("a", "page")["url"])
@@ -72,14 +72,14 @@ def test_nothing_listens_until_somebody_asks_then_only_on_loopback_and_not_after
     assert visitor.http("GET", "/api/nodes")[0] == 401
 
 
-def test_an_agent_loads_nothing_of_the_page_but_its_entrance() -> None:
+def test_an_agent_imports_only_the_dashboard_launcher() -> None:
     script = (
         "import sys, node.daemon; print(*sorted(name for name in sys.modules if name.startswith('node.dashboard.')))"
     )
     assert subprocess.check_output([sys.executable, "-c", script], text=True, cwd=ROOT) == "node.dashboard.launcher\n"
 
 
-def test_another_local_user_gets_no_fact_and_cannot_read_the_tokens(fleet: LocalFleet, visitor: Visitor) -> None:
+def test_another_local_user_gets_no_data_and_cannot_read_the_tokens(fleet: LocalFleet, visitor: Visitor) -> None:
     stranger = Visitor(f"http://127.0.0.1:{visitor.port}/#token={'0' * 32}")
     for method, path in API:
         assert stranger.http(method, path, DRAIN)[0] == stranger.http(method, path, DRAIN, Authorization="")[0] == 401
@@ -103,24 +103,24 @@ def test_another_local_user_gets_no_fact_and_cannot_read_the_tokens(fleet: Local
     ],
     ids=str,
 )
-def test_another_site_or_host_name_is_refused_even_with_a_pass(visitor: Visitor, headers: dict[str, str]) -> None:
+def test_another_origin_or_host_is_rejected_even_with_a_credential(visitor: Visitor, headers: dict[str, str]) -> None:
     for method, path in (*API, ("GET", "/"), ("OPTIONS", "/api/ask")):
         with visitor.response(method, path, DRAIN, **headers) as response:
             assert response.status == 403
 
 
-def test_a_tunnel_may_end_on_any_port(visitor: Visitor) -> None:
+def test_a_tunnel_can_use_any_port(visitor: Visitor) -> None:
     assert visitor.http("GET", "/api/nodes", Host="localhost:8080", Origin="http://localhost:8080")[0] == 200
 
 
-def test_a_request_that_is_not_offered_wrong_or_too_long_is_refused(visitor: Visitor) -> None:
+def test_a_disallowed_invalid_or_oversized_request_is_rejected(visitor: Visitor) -> None:
     assert "does not offer token" in visitor.ask(do="token", ttl_seconds=60)["error"]
     assert "between 0 and 1000" in visitor.ask(do="browse", limit=10**6)["error"]
     assert "too long" in visitor.ask(do="browse", glob="*a" * 20)["error"]
     assert visitor.http("POST", "/api/ask", b" " * 70_000)[0] == 413
 
 
-def test_connections_that_say_nothing_take_a_bounded_number_of_descriptors(fleet: LocalFleet, visitor: Visitor) -> None:
+def test_idle_connections_use_a_bounded_number_of_descriptors(fleet: LocalFleet, visitor: Visitor) -> None:
     def is_closed(sock: socket.socket) -> bool:
         with suppress(BlockingIOError), suppress(ConnectionError):
             sock.recv(1, socket.MSG_DONTWAIT)
@@ -131,18 +131,18 @@ def test_connections_that_say_nothing_take_a_bounded_number_of_descriptors(fleet
         address = ("127.0.0.1", visitor.port)
         socks = [stack.enter_context(socket.create_connection(address)) for _ in range(CONNECTIONS_MAX + 30)]
         fleet.until(lambda: all(map(is_closed, socks[CONNECTIONS_MAX:])), "the last are turned away", GENEROUS_SECONDS)
-        assert not is_closed(socks[0])  # so it was not for being idle
+        assert not is_closed(socks[0])  # so the other one was not closed by the idle timeout
     fleet.ask("a", "page", close=True)
 
 
-def test_the_page_is_one_small_answer_and_may_load_nothing_from_elsewhere(visitor: Visitor) -> None:
+def test_the_document_is_one_small_response_and_loads_nothing_external(visitor: Visitor) -> None:
     with visitor.response("GET", "/", Accept_Encoding="gzip") as response:
         packed, policy = response.read(), response.headers["Content-Security-Policy"]
     assert re.match(r"default-src 'none'; script-src 'sha256-[^ ]+'; style-src 'sha256-[^ ]+'; img-src data:;", policy)
     html = gzip.decompress(packed).decode()
     assert re.findall(r' (?:src|href)="(.*?)"', html) == ["data:,"]
     assert [name for name in FILES if (ROOT / "node/dashboard/files" / name).read_text()[-40:] not in html] == []
-    assert len(packed) < 30_000  # the other half of 60 KB is for headers and the first facts
+    assert len(packed) < 30_000  # the other half of 60 KB is for headers and the first data
 
 
 def test_the_files_are_in_the_wheel(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_the_files_are_in_the_wheel(tmp_path: Path) -> None:
         assert {f"node/dashboard/files/{name}" for name in FILES} <= set(wheel.namelist())
 
 
-def test_pages_of_artifacts_have_files_and_folders_in_one_order_each_once(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_artifact_pages_list_files_and_directories_once_in_order(fleet: LocalFleet, tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     for path in ("folder/weights", "file"):
         (tmp_path / path).write_text(path)
@@ -173,7 +173,7 @@ def test_pages_of_artifacts_have_files_and_folders_in_one_order_each_once(fleet:
         assert found == (names if glob in (None, "*") else names[:7])
 
 
-def test_yes_and_no_are_those_of_spore_safe_also_for_a_last_copy() -> None:
+def test_the_verdict_matches_spore_safe_even_for_a_last_copy() -> None:
     with running() as fleet, Visitor(fleet.ask("a", "page")["url"]).stream() as stream:
         written(fleet, "b", "models/best.pth", b"weights")
         assert stream.until("ages", lambda ages: ages["newest"] and len(ages["newest"]["others"]) == 2)
@@ -183,10 +183,10 @@ def test_yes_and_no_are_those_of_spore_safe_also_for_a_last_copy() -> None:
         fleet.kill("c")
         verdict = stream.until("verdict", lambda verdict: verdict["state"] == "no")
         assert verdict["lost"] == fleet.ask("a", "safe", deadline_seconds=30)["lost"] != []
-        assert fleet.ask("a", "status")["at_risk"]["artifacts"] == 0  # which alone would have made it a yes
+        assert fleet.ask("a", "status")["at_risk"]["artifacts"] == 0  # the status alone would suggest yes
 
 
-def test_a_log_that_is_open_is_checked_only_when_a_person_asks() -> None:
+def test_an_open_log_file_is_checked_only_on_request() -> None:
     with running(sections={"kinds": {"log": {"paths": ["logs/**"]}}}) as fleet:
         visitor, path = Visitor(fleet.ask("a", "page")["url"]), fleet.nodes["a"].root / "logs/train.log"
         path.parent.mkdir()
@@ -196,17 +196,17 @@ def test_a_log_that_is_open_is_checked_only_when_a_person_asks() -> None:
             fleet.until(lambda: fleet.ask("a", "status")["watcher"]["open"], "it is seen open", GENEROUS_SECONDS)
             with visitor.stream() as stream:
                 for _ in range(2):
-                    stream.until("ages")  # every three seconds; a check would have come with the first
+                    stream.until("ages")  # sent every three seconds; a check would have run before the first
                     assert stream.last["verdict"]["checked_at"] is None
                 asked = time.time()
                 assert json.loads(visitor.http("POST", "/api/check")[1]) == {"safe": True}
                 assert stream.until("verdict", lambda verdict: verdict["checked_at"])["checked_at"] >= asked
 
 
-# --- entrances in this process ---
+# --- in-process launchers ---
 
 
-def test_a_member_of_the_group_has_the_rights_that_the_socket_gives_him(tmp_path: Path) -> None:
+def test_a_group_member_has_the_same_permissions_as_on_the_socket(tmp_path: Path) -> None:
     async def story(world: api_world.World) -> None:
         await (await world.talk()).ask(id=1, do="page")
         assert world.api.calls == [("page", (False, 1234))]
@@ -222,7 +222,7 @@ def test_a_member_of_the_group_has_the_rights_that_the_socket_gives_him(tmp_path
     api_world.run(tmp_path, story, user_of=lambda _: 1234)
 
 
-def test_agents_of_one_name_get_two_ports_and_tokens_end_where_a_port_was_taken(tmp_path: Path) -> None:
+def test_agents_with_one_name_get_different_ports_and_a_taken_port_revokes_tokens(tmp_path: Path) -> None:
     async def story() -> None:
         reports: list[Report] = []
         api: Any = FakeApi()
@@ -247,7 +247,7 @@ def test_agents_of_one_name_get_two_ports_and_tokens_end_where_a_port_was_taken(
 # --- the command ---
 
 
-def test_over_ssh_the_command_tells_the_tunnel(fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_over_ssh_the_command_prints_a_tunnel(fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SSH_CONNECTION", "192.0.2.1 50000 192.0.2.7 2222")
     monkeypatch.setenv("SUDO_USER", "ada")
     monkeypatch.setenv("DISPLAY", "localhost:10.0")
@@ -258,7 +258,9 @@ def test_over_ssh_the_command_tells_the_tunnel(fleet: LocalFleet, monkeypatch: p
     assert json.loads(visitor.http("GET", "/api/nodes")[1])["count"] == 1
 
 
-def test_the_token_is_on_no_command_line(fleet: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_token_never_appears_on_a_command_line(
+    fleet: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     opened = []
 
     def open_it(address: str) -> bool:
