@@ -21,7 +21,7 @@ NONCE_TAG = '<meta name="life" content="{}">'
 def document(run_nonce: str) -> tuple[bytes, str]:
     """Return the HTML, and a content security policy that allows only its own style and script.
 
-    `run_nonce`, the nonce of this agent run, is not secret: every 401 response includes it. Embedding it saves a round trip.
+    `run_nonce` is not secret: every 401 response includes it. Embedding it saves a round trip.
     """
     ours = (file for file in (files("node.dashboard") / "files").iterdir() if SOURCE_NAME.fullmatch(file.name))
     texts = {file.name: file.read_text("utf-8") for file in ours}

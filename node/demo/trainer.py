@@ -1,4 +1,4 @@
-"""A trainer of the demo: it saves a checkpoint as Hugging Face's Trainer does, a folder file by file."""
+"""The demo's training workload: saves a checkpoint directory file by file, as Hugging Face's Trainer does."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ WEIGHT_BYTES = 4 << 20
 
 
 def save_checkpoint(folder: Path) -> dict[str, bytes]:
-    """What lies in the folder afterwards. Its name ends in the number of the step."""
+    """Write a checkpoint and return its files. The name of `folder` must end in the step number."""
     header = json.dumps({"w": {"dtype": "U8", "shape": [WEIGHT_BYTES], "data_offsets": [0, WEIGHT_BYTES]}}).encode()
     files = {
         "model.safetensors": struct.pack("<Q", len(header)) + header + os.urandom(WEIGHT_BYTES),
@@ -26,5 +26,5 @@ def save_checkpoint(folder: Path) -> dict[str, bytes]:
 
 
 def read_checkpoint(folder: Path) -> dict[str, bytes]:
-    """As `save_checkpoint` returned it; nothing where there is no such folder."""
+    """Return the files of a checkpoint directory, or an empty dict if it does not exist."""
     return {path.name: path.read_bytes() for path in folder.iterdir()} if folder.is_dir() else {}

@@ -1,4 +1,4 @@
-"""Helpers that turn failures into a `CommandError` with the right code and exit code."""
+"""Helpers that turn failures and invalid options into a `CommandError` with the right code and exit code."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

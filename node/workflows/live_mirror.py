@@ -18,7 +18,7 @@ from node.mirror.mirror import Mirror
 from node.mirror.registry import Registered
 from node.render.text import Fields, plain
 from node.workflows.mirror_output import place_of, remarks, summed
-from protocol.errors import Code
+from protocol.errors import Code, with_codes
 
 TICK_SECONDS = 0.5
 NODES_TICKS = 6  # between refreshes of the node list
@@ -56,7 +56,7 @@ def statuses(registered: Registered, take_over: bool) -> Iterator[Fields]:
         status: Fields = {"state": "paused" if paused else "running", "pid": os.getpid(), "notes": list(mirror.notes())}
         status["destinations"] = mirror.facts()
         if status != published:
-            registered.write_status(status)
+            registered.write_status(with_codes(status))
             for message in set(status["notes"]) - set(published["notes"]):
                 _log(message)
             published = status

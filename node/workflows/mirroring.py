@@ -25,12 +25,13 @@ from node.mirror.endpoint.destination import Place
 from node.mirror.endpoint.receiver import Receiver
 from node.mirror.endpoint.sender import Manner, Outcome
 from node.mirror.endpoint.tree import LINK, Tree
+from node.mirror.errors import MirrorError, mirror_reason, skip_reason
 from node.mirror.mirror import Mirror
 from node.mirror.plans import Plan, local_path, source_path
 from node.mirror.registry import Registered, folders_of, register, registered
 from node.render.text import Fields, counted, plain
 from node.workflows.background import agent_at, is_laptop
-from node.workflows.errors import read_limit
+from node.workflows.errors import read_limit, row_code
 from node.workflows.live_mirror import statuses
 from node.workflows.mirror_output import note
 from node.workflows.progress import REDRAW_SECONDS, Position, ProgressLine
@@ -53,9 +54,9 @@ def _command_errors() -> Iterator[None]:
     try:
         yield
     except Refused as error:
-        raise CommandError(plain(error), EXIT_USAGE) from None
+        raise CommandError(plain(error), EXIT_USAGE, code=mirror_reason(error).code) from None
     except Broken as error:
-        raise CommandError(plain(f"{error}; run the command again to resume"), code=Code.TRANSFER_FAILED) from None
+        raise CommandError(plain(f"{error}; run it again to resume"), code=mirror_reason(error).code) from None
     except BrokenPipeError:
         raise
     except OSError as error:
@@ -72,9 +73,9 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
     """Synchronize once, start a mirror in the background, or run one in this process until it is stopped."""
     plan, left = _plan(dry, **options)
     if plan.background and once:
-        raise Refused("--once cannot be combined with --background")
+        raise MirrorError("--once cannot be combined with --background")
     if as_json and not (once or dry or plan.background):
-        raise Refused("--json needs --once, --dry-run or --background; `spore mirrors --json` shows a live mirror")
+        raise MirrorError("--json needs --once, --dry-run or --background; `spore mirrors --json` shows a live mirror")
     once = once or not plan.pairs  # a task may have only outputs
     mirror = Mirror(plan, dry, take_over)
     _require_agent(mirror.addresses, Path(plan.directory))
@@ -113,11 +114,11 @@ def _plan(
 
         hosts = [place.removesuffix(":") for place in places]
         if any(read_address(f"{host}:").path for host in hosts):
-            raise Refused("with --task the paths come from the task; pass only NODE, GLOB or USER@HOST")
+            raise MirrorError("with --task the paths come from the task; pass only NODE, GLOB or USER@HOST")
         pairs, left = sky_pairs(task, hosts, BucketMounts(hosts, directory, dry, note).source)
         note("unlike SkyPilot, spore propagates deletions, and ~ on a node means its workspace")
     elif len(places) < 2:
-        raise Refused("missing destination; use `spore mirror SRC NODE:PATH`")
+        raise MirrorError("missing destination; use `spore mirror SRC NODE:PATH`")
     else:
         pairs = {source_path(places[0]): list(places[1:])}
     plan = Plan(pairs, str(directory.absolute()), ssh=_ssh_command(ssh))
@@ -169,7 +170,8 @@ def _has_started(status: Fields) -> bool:
     """Return whether every destination has been tried. Raises CommandError if all of them reject the mirror."""
     states = {row["state"] for row in status.get("destinations", ())}
     if states == {"refused"}:
-        raise CommandError(plain("{host}: {why}".format(**status["destinations"][0])), EXIT_USAGE)
+        first = status["destinations"][0]
+        raise CommandError(plain("{host}: {why}".format(**first)), EXIT_USAGE, code=row_code(first, Code.PEER_REJECTED))
     return bool(status) and not states & {"connecting", "sending"}
 
 
@@ -185,7 +187,7 @@ def run_mirrors(action: str | None, names: Sequence[str], directory: Path) -> tu
             plain(f"there is no mirror {unknown[0]}; there are: {', '.join(known) or 'none'}"), code=Code.NOT_FOUND
         )
     if action == "stop" and not names and len(known) > 1:
-        raise Refused(f"name the mirror to stop: {', '.join(known)}")
+        raise MirrorError(f"name the mirror to stop: {', '.join(known)}")
     if action == "resume" and is_laptop(directory):
         agent_at(directory)
     for mirror in [known[name] for name in names or known] if action else ():
@@ -238,20 +240,20 @@ def _status(mirror: Registered) -> Fields:
 def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path) -> Fields:
     address = read_address(remote, _ssh_command(ssh))
     if address.is_glob:
-        raise Refused(f"{address.host} may match several nodes; name one")
+        raise MirrorError(f"{address.host} may match several nodes; name one")
     _require_agent([address], directory)
     began = time.monotonic()
     with connect(address, directory) as channel:
         said = channel.open({"do": "send", "path": address.path, "dry": dry})
         if said["name"] not in {"", os.path.basename(address.path)} - {".."}:
-            raise Refused(f"{address.host} offered a different file than the one requested")
+            raise MirrorError(f"{address.host} offered a different file than the one requested")
         shape = {key: said[key] for key in ("source", "name", "file", "mode")}
         place = Place(shape | {"path": local_path(local), "who": address.host, "dry": dry}, of_this_login())
         receiver = Receiver(channel, place)
         with _progress("fetch", lambda: [receiver.burst]):
             end = receiver.serve()
     why = NO_REASON if end["files"] else Reason(Code.FILE_MISSING, "the source is empty")
-    why = next((Reason(Code.TRANSFER_FAILED, f"{path or '.'}: {text}") for path, text in end["left"].items()), why)
+    why = next((skip_reason(text, f"{path or '.'}: ") for path, text in end["left"].items()), why)
     row = {"source": f"{address.host}:{said['source']}", "host": "", "path": place.path}
     facts: Fields = {"state": "behind" if why else "equal", "why": why, "files": end["files"]}
     facts |= {"ignored": end["ignored"], "pending": len(end["left"]), "bytes": channel.moved_bytes}
@@ -279,7 +281,7 @@ def run_send(
     from node.mirror.targets import recipients
 
     if metadata_only and runs_only:
-        raise Refused("--metadata-only cannot be combined with --runs-only")
+        raise MirrorError("--metadata-only cannot be combined with --runs-only")
     targets, loads = recipients(to, directory, Path.cwd(), _ssh_command(ssh)), loads_of(runs, Path.cwd())
     _require_agent([target.address for target in targets], directory)
     way = partial(connect, directory=directory, pace=paced(read_limit(limit or None)))
@@ -366,4 +368,4 @@ def _ssh_command(command: str) -> tuple[str, ...]:
     try:
         return tuple(shlex.split(command)) or ("ssh",)
     except ValueError as error:
-        raise Refused(f"--ssh cannot be parsed: {error}") from None
+        raise MirrorError(f"--ssh cannot be parsed: {error}") from None

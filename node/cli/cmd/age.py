@@ -14,7 +14,7 @@ from node.render.text import in_time, print_json_rows, print_table
 @click.argument("glob", required=False)
 @click.option("--plot", metavar="FILE", type=UserPath(), help="Write a chart of the ages to this SVG file.")
 def age(glob: str | None, plot: Path | None, directory: Path, as_json: bool) -> None:
-    """Show the age of the newest versions, and who lacks them.
+    """Show the age of the newest versions, and where they are missing.
 
     Prints a row for each kind, and for each directory or origin below it. GLOB (quote it) selects among these prefixes.
     """

@@ -19,8 +19,11 @@ def peers(directory: Path, as_json: bool) -> None:
 
 def print_peers(rows: list[dict[str, Any]]) -> None:
     fields = ("node", "state", "role", "provider", "domain", "address", "rtt_ms")
-    headings = [*fields[:-1], "rtt ms", "disk", "accepting", "at risk", "version"]
-    cells = [(*(p[name] for name in fields), _used(p), _accepts(p), _pending(p), p.get("release")) for p in rows]
+    headings = [*fields[:-1], "rtt ms", "disk", "accepting", "at risk"]
+    cells = [(*(p[name] for name in fields), _used(p), _accepts(p), _pending(p)) for p in rows]
+    if any(peer.get("release") for peer in rows):
+        headings.append("version")
+        cells = [(*row, peer.get("release")) for row, peer in zip(cells, rows, strict=True)]
     spare = ["provider", "rtt ms", "role", "address", "domain", "version"]
     print_table(headings, cells, right=["rtt ms", "disk", "at risk"], spare=spare)
     if names := ", ".join(p["node"] for p in rows if p.get("policy") == "differs" and p["state"] == "alive"):

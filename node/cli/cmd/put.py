@@ -108,7 +108,7 @@ class _Display:
     def _ask_progress(self, client: Client, source: Source) -> Position:
         status = client.ask("status")
         if waits_seconds := status.get("wal", {}).get("waits_seconds", 0):
-            return Position(0, why=f"the agent's log is full: waiting {in_time(waits_seconds)} for it to replicate")
+            return Position(0, why=f"the agent's write-ahead log is full: waiting {in_time(waits_seconds)}")
         if not (copies := self._terms.wait_copies):
             return Position(0)
         for name in (f"{source.kind}/{source.name}", f"{source.kind}/{status['node']}/{source.name}"):

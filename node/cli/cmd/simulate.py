@@ -27,7 +27,7 @@ MEASURES = (
     "accepted", "refused", "at_risk", "lost", "violations", "trace_hash", "reproduce",
 )  # fmt: skip
 FIELDS = (*MEASURES, "passed", "losses", "perils", "remedies", "shrunk", "figures")
-REHEARSAL = "rehearsal"
+WHAT_IF = "rehearsal"
 Texts = tuple[str, ...]
 SIMULATED = "simulated seconds"
 LOGGED_SECONDS = 10.0  # between progress lines when stderr is not a terminal
@@ -84,7 +84,7 @@ def simulate(
     requests = tuple(Request(option, text) for option, given in texts for text in given)
     _check_usage(scenario, nodes, hosts, requests)
     case = Case(
-        scenario or (REHEARSAL if requests else "first-light"),
+        scenario or (WHAT_IF if requests else "first-light"),
         seed,
         nodes,
         _fleet(hosts) if hosts is not None else None,
@@ -125,8 +125,8 @@ def _check_usage(scenario: str | None, nodes: int | None, hosts: Path | None, re
         raise CommandError("--hosts determines the number of nodes; omit --nodes", EXIT_USAGE)
     if requests and hosts is None:
         raise CommandError(f"--{requests[0].option} refers to nodes in a hosts file; pass --hosts FILE", EXIT_USAGE)
-    if requests and scenario not in (None, REHEARSAL):
-        raise CommandError(f"--{requests[0].option} needs the scenario {REHEARSAL}; omit {scenario!r}", EXIT_USAGE)
+    if requests and scenario not in (None, WHAT_IF):
+        raise CommandError(f"--{requests[0].option} needs the scenario {WHAT_IF}; omit {scenario!r}", EXIT_USAGE)
 
 
 def _run(case: Case, plot: Path | None) -> Report:

@@ -51,7 +51,7 @@ def _print_status(facts: dict[str, Any]) -> None:
     traits = [facts["role"], *(trait for trait in ("ephemeral", "excluded") if facts.get(trait))]
     print(f"{facts['node']} of {facts['cluster']}: {plain(', '.join(traits))}, up {in_time(facts['uptime_seconds'])}")
     if facts.get("shut_out"):
-        print(f"revoked  {plain(facts['shut_out'])}")
+        print(f"rejected {plain(facts['shut_out'])}")
     if facts.get("release"):
         print(f"version  {plain(facts['release'])}")
     print(f"known    {amount(facts)}")
@@ -111,8 +111,8 @@ def _print_disk(disk: dict[str, Any]) -> None:
 
 
 def _print_root(store: dict[str, Any]) -> None:
-    if store.get("mates"):
-        print(f"root     shared with {plain(', '.join(store['mates']))}: one store, which holds each artifact once")
+    if peers := store.get("mates"):
+        print(f"root     shared with {plain(', '.join(peers))}: one store, which holds each artifact once")
     for message in store.get("contradictions", ()):
         print(f"config   {plain(message)}")
 

@@ -8,11 +8,11 @@ from pathlib import Path
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import Fields, amount, counted, in_bytes, plain
+from protocol.errors import Code
 
 ANSWER_SECONDS = 2.0  # short, because the user may only want the help
 LINES_MAX = 8  # together with the help, this fills a 24-line terminal
 NAMED_MAX = 3  # node names in one line
-CHANGED = "it has changed since"  # its last snapshot: so has every database that is being written, most of the time
 
 
 def health_lines(directory: Path) -> list[str]:
@@ -54,7 +54,7 @@ def _data_at_risk(facts: Fields) -> Iterator[str]:
         yield f"not protected: {counted(left['files'], 'file')}, {in_bytes(left['bytes'])}; `spore risk` says why"
     elif not left.get("complete", True):
         yield "the scan of the root is incomplete; `spore safe` scans it and reports more"
-    if failing := sum(not why.startswith(CHANGED) for why in facts.get("databases", {}).values()):
+    if failing := sum(not _is_only_changed(facts, name) for name in facts.get("databases", {})):
         yield f"no snapshot of {counted(failing, 'database')}; `spore risk` says why"
     if waiting := facts.get("repair", {}).get("waiting"):
         yield f"too few copies of {counted(waiting, 'artifact')}; see `spore risk --cluster`"
@@ -78,7 +78,7 @@ def _faults(facts: Fields) -> Iterator[str]:
     """Report the conditions that keep this node from working normally."""
     disk = facts["disk"]
     if facts.get("shut_out"):
-        yield f"shut out: {facts['shut_out']}"
+        yield f"rejected by the cluster: {facts['shut_out']}"
     if not facts.get("healthy", True) or disk.get("trouble"):
         yield "the disk is failing; see `spore status`"
     elif facts.get("draining"):
@@ -95,3 +95,10 @@ def _faults(facts: Fields) -> Iterator[str]:
         yield "the hosts file is wrong about this root; see `spore status`"
     if blind := facts.get("notices", {}).get("blind"):
         yield f"preemption notices from {', '.join(blind)} cannot be read; see `spore status`"
+
+
+def _is_only_changed(facts: Fields, database: str) -> bool:
+    """Return whether a database has merely changed since its last snapshot, which is normal while it is in use."""
+    if "database_codes" in facts:
+        return bool(facts["database_codes"][database] == Code.FILE_CHANGING)
+    return bool(facts["databases"][database].startswith("it has changed since"))  # agents before 0.2.0 send no codes

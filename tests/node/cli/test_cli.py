@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from node.cli.app import spore as command
+from node.cli.cmd.simulate import WHAT_IF
 from node.ipc.errors import ApiError
 from node.render.text import print_json, print_json_rows
 from protocol.errors import Code, Reason
@@ -107,7 +108,7 @@ def test_an_unsupported_request_says_to_upgrade_whatever_its_text(agent: Agent) 
         (["simulate", "--nodes", "5", "--hosts", "f"], "omit --nodes"),
         (["simulate", "--hosts", "none.yaml"], "cannot be read"),
         (["simulate", "--kill", "a:1"], "pass --hosts FILE"),
-        (["simulate", "crash", "--fill", "a", "--hosts", "f"], "--fill needs the scenario rehearsal"),
+        (["simulate", "crash", "--fill", "a", "--hosts", "f"], "--fill needs the scenario " + WHAT_IF),
         (["simulate", "--faults", "rain"], "there is no fault 'rain'; use none, or some of fuse, power"),
     ],
 )

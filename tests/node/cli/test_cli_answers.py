@@ -14,6 +14,8 @@ from protocol.chunks import digest_of
 from tests.support.command_line import (
     FIELDS,
     Agent,
+    agent_fixture,  # noqa: F401 - fixture
+    directory_fixture,  # noqa: F401 - fixture
     on_a_terminal,
     printed,
     process,
@@ -237,7 +239,7 @@ def test_drain_mentions_files_written_at_the_last_moment(agent: Agent) -> None:
 
     agent.api.drain = drain  # type: ignore[method-assign]
     assert spore("drain").stdout == (
-        "nothing depends on this node; it may be stopped, and then first sends what was written just now "
+        "no data depends on this node; it may be stopped; its final flush will replicate the newest files "
         "(1 artifact, 10 B)\n"
     )
 

@@ -40,7 +40,7 @@ def test_commands_explain_why_no_agent_can_start(tmp_path: Path) -> None:
 def test_init_uses_an_existing_hosts_file(directory: Path) -> None:
     for words, says in (
         (["--node", "node-x"], "has no host node-x"),
-        (["--node", "node-a", "--cluster", "x"], "is of cluster fleet"),
+        (["--node", "node-a", "--cluster", "x"], "is for cluster fleet"),
     ):
         result = spore("init", directory, *words)
         assert result.exit_code == 2

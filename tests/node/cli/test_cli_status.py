@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from node.ipc.errors import EXIT_USAGE, ApiError
-from tests.support.command_line import Agent, agent_fixture, directory_fixture, spore  # noqa: F401 - fixtures
+from protocol.errors import Code
+from tests.support.command_line import Agent, agent_fixture, directory_fixture, printed, spore  # noqa: F401 - fixtures
 
 DISK = {"used_percent": 68.0, "cap_percent": 70.0, "accepting": True, "max_bytes": 5 << 30, "excess_bytes": 0}
 BYTES = {"held_bytes": 3 << 30, "own_bytes": 1 << 20, "other_bytes": 2 << 40}
@@ -34,7 +35,7 @@ def test_status_separates_spore_disk_usage_from_other_files(agent: Agent) -> Non
 def test_status_shows_shared_root_peers_and_config_contradictions(agent: Agent) -> None:
     shown = told(agent, store={"mates": ["node-b"], "contradictions": ["node-c has another root"]})
     assert "root     shared with node-b" in shown
-    assert "wrong    node-c has another root" in shown
+    assert "config   node-c has another root" in shown
 
 
 def test_status_shows_why_preemption_notices_cannot_be_read(agent: Agent) -> None:
@@ -61,7 +62,7 @@ def test_status_shows_the_last_and_the_next_backup(
     attempt = last and {"node": "node-a", "at": time.time(), "files": 4, "bytes": 10, "left": 0, "why": "", **last}
     place = {"host": "backup", "path": "/b", "next_at": time.time() + 3_590, "runner": runner, "last": attempt}
     shown = told(agent, external=[place])
-    assert "outside  backup:/b: " in shown
+    assert "backup   backup:/b: " in shown
     assert [word for word in words if word not in shown] == []
 
 
@@ -133,7 +134,7 @@ def test_risk_shows_the_largest_unprotected_directories_and_json_has_all(agent: 
 
 def test_risk_works_with_an_agent_that_lacks_the_unprotected_request(agent: Agent) -> None:
     async def unknown() -> dict[str, Any]:
-        raise ApiError("there is no command 'unprotected'", EXIT_USAGE)
+        raise ApiError("there is no command 'unprotected'", EXIT_USAGE, code=Code.UNSUPPORTED_REQUEST)
 
     agent.api.unprotected = unknown  # type: ignore[method-assign]
     assert spore("risk").exit_code == 0
@@ -155,3 +156,14 @@ def test_peers_says_why_one_cannot_be_reached(agent: Agent) -> None:
 
     agent.api.peers = peers  # type: ignore[method-assign]
     assert "node-b cannot be reached: 10.0.0.2:7946: nothing listens there" in spore("peers").stdout
+
+
+def test_status_and_peers_show_the_versions_that_the_agent_reports(agent: Agent) -> None:
+    assert "version  0.2.0\n" in told(agent, release="0.2.0")
+    rows = [row | {"release": "0.1.9"} for row in printed("peers")]
+
+    async def peers() -> list[dict[str, Any]]:
+        return rows
+
+    agent.api.peers = peers  # type: ignore[method-assign]
+    assert [line.split()[-1] for line in spore("peers").stdout.splitlines()[:2]] == ["version", "0.1.9"]
