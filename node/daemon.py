@@ -1,7 +1,7 @@
-"""`spore agent`: one process. Lock, log, signals, service manager; everything else is `node.agent.agent`.
+"""The `spore agent` process: takes the lock, sets up logging and signals, notifies systemd, and runs an `Agent`.
 
-Exit codes: 0 when the verdict after the final flush is yes (see `node.agent.shutdown`), 1 when it is no (the log says
-why), 2 when the node cannot start as it is configured. An agent whose core has halted restarts itself.
+It exits with 0 if the verdict after the final flush is yes (see `node.agent.shutdown`), with 1 if it is no (the log
+says why), and with 2 if the node cannot start as configured. An agent whose core has halted restarts itself.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ from storage.manifest.file import ManifestRejectedError
 from storage.mounts import is_on_fuse, network_file_system
 
 EXIT_UNSAFE = 1
-DISK_SECONDS = 2.0  # between looks whether the manifest has been unreadable for too long
-TOGETHER_SECONDS = 1.0  # signals within this are one: a whole process group is signalled, and a parent in it forwards
-END_SHARE, END_SECONDS_MIN, END_SECONDS_MAX = 0.05, 0.25, 1.0  # before the budget is over the process ends regardless
+DISK_SECONDS = 2.0  # between checks whether the manifest has been unreadable for too long
+TOGETHER_SECONDS = 1.0  # signals this close count as one: a parent may forward a process group's signal
+END_SHARE, END_SECONDS_MIN, END_SECONDS_MAX = 0.05, 0.25, 1.0  # the forced exit precedes the deadline by this much
 CLOSE_SECONDS = 3.0  # for a halted agent to close its connections and end its child processes before it restarts
 RECONNECT_SECONDS = 3.0  # between a restart and its final flush, which gives up at once if no peer is connected
 RESTART_SECONDS = 5.0  # with less of the grace period left, a restart would not get to the final flush
@@ -64,7 +64,7 @@ LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNI
 
 
 def run(directory: Path, starting: Starting | None = None) -> int:
-    """Run the agent of a node's folder until a signal ends it. Returns the exit code of the process."""
+    """Run the agent of a data directory until a signal stops it. Returns the exit code of the process."""
     logger = _logger()
     tune()
     try:
@@ -84,19 +84,19 @@ def run(directory: Path, starting: Starting | None = None) -> int:
         print(f"spore agent: {error}", file=sys.stderr)
         return EXIT_USAGE
     except (OSError, sqlite3.Error) as error:
-        print(f"spore agent: {directory} cannot be used: {error}; check the disk and its rights", file=sys.stderr)
+        print(f"spore agent: {directory} cannot be used: {error}; check the disk and its permissions", file=sys.stderr)
         return EXIT_USAGE
 
 
 def _needs_supervisor(directory: Path, host: Host) -> bool:
-    """systemd accepts notifications only from the process that it started, and has a stop timeout of its own."""
+    """Never under systemd: it accepts notifications only from its own child, and has its own stop timeout."""
     return "NOTIFY_SOCKET" not in os.environ and is_on_fuse(root_of(host, directory))
 
 
 def _logger() -> logging.Logger:
-    """One line an event on stderr: time, level, word, sentence. journald and people both read that.
+    """Log one line per event to stderr: time, level, event name and message.
 
-    What libraries warn of goes there in the same form, with its traceback; so does whatever ends a thread.
+    Warnings of libraries and uncaught exceptions of threads are logged in the same format, with their traceback.
     """
     handler = logging.StreamHandler(sys.stderr)
     formatter = logging.Formatter("%(asctime)s.%(msecs)03dZ %(levelname)-7s %(message)s", "%Y-%m-%dT%H:%M:%S")
@@ -119,7 +119,7 @@ def _words_of_thread(ended: threading.ExceptHookArgs) -> str:
 
 
 def unexpected(report: Callable[[Report], None]) -> Callable[[asyncio.AbstractEventLoop, dict[str, Any]], None]:
-    """What the event loop does with an exception that nobody awaits: a fault like any other, and its traceback."""
+    """Return an exception handler for the event loop that reports a fault and logs its traceback."""
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         problem = context.get("exception")
@@ -133,13 +133,13 @@ def unexpected(report: Callable[[Report], None]) -> Callable[[asyncio.AbstractEv
 
 @contextlib.contextmanager
 def _lock(directory: Path) -> Iterator[None]:
-    """One agent for a folder, and a folder on a local disk: SQLite and the WAL trust their locks and syncs."""
+    """Lock the data directory. It must be on a local disk, because SQLite and the WAL rely on locks and syncs."""
     if not directory.is_dir():
-        raise StartupError(f"there is no folder {directory}; make one with `spore init` or `spore join`")
+        raise StartupError(f"there is no directory {directory}; create one with `spore init` or `spore join`")
     network = network_file_system(directory)
     if network is not None:
         raise StartupError(
-            f"{directory} lies on a network file system ({network}); the node's folder must be on a local disk, only "
+            f"{directory} is on a network file system ({network}); the data directory must be on a local disk, only "
             "its root may be shared"
         )
     with open_lock(directory / "lock") as lock:
@@ -188,7 +188,7 @@ async def _serve(
 
 
 class _Process:
-    """Signals and the service manager around one running agent."""
+    """Handles signals and systemd notifications for one running agent."""
 
     def __init__(self, agent: Agent, notifier: Notifier, restarts: Restarts) -> None:
         self.agent = agent
@@ -201,10 +201,10 @@ class _Process:
         self.report = agent.report
         self.stopping = asyncio.Event()
         self.last = LastFlush(agent)
-        self.told = False  # whether the log says what is not safe
+        self.told = False  # whether the unsafe artifacts have been logged
         self.budget_seconds = 0.0
-        self.over_at = 0.0  # by the monotonic clock; 0 while nobody has told this process to end
-        self.signalled_at: float | None = None  # by the same clock: the first SIGTERM or SIGINT
+        self.over_at = 0.0  # the monotonic end of the grace period; 0 until shutdown begins
+        self.signalled_at: float | None = None  # the monotonic time of the first SIGTERM or SIGINT
         try:
             self.announced = Announced(agent, self._stop)
         except ValueError as error:
@@ -288,8 +288,10 @@ class _Process:
         self.restarts.following(self.over_at or self.restarts.over_at).execute(self.agent.directory)
 
     def _signalled(self, loop: asyncio.AbstractEventLoop) -> None:
-        """The first signal begins the final flush, the second means now. The time that is left runs from here, however
-        much the loop has to do before it hears of the signal."""
+        """Begin the final flush on the first signal, and exit at once on the second.
+
+        The grace period starts here, because a busy event loop may learn of the signal much later.
+        """
         self._count_down()
         now = time.monotonic()
         self.signalled_at = now if self.signalled_at is None else self.signalled_at
@@ -303,7 +305,7 @@ class _Process:
         self._end_now()
 
     def _stop(self) -> None:
-        """Begin the final flush: for a signal, or because a notice says that it is time."""
+        """Begin the final flush, after a signal or a preemption notice."""
         self._count_down()
         self.stopping.set()
 
@@ -322,15 +324,15 @@ class _Process:
         end.start()
 
     def _time_is_over(self) -> None:
-        """Seldom: the loop had no time to end by itself. What is not safe is named all the same."""
+        """Log the unsafe artifacts and exit. Runs on a timer thread if the event loop has not finished in time."""
         if not self.told:
-            with contextlib.suppress(Exception):  # the core is at work meanwhile
+            with contextlib.suppress(Exception):  # the event loop changes the core concurrently
                 unsafe = tuple(pending.record for pending in self.agent.core.backlog.own_open())
                 self._tell(Exit(unsafe, self.agent.core.evacuation.farewell()), self.last.verdict())
         self._end_now()
 
     def _end_now(self) -> None:
-        """Whatever still runs: everything accepted is in the log on the disk, and the provider waits for nobody."""
+        """Exit without cleanup. All accepted data is in the WAL, and the provider does not extend its deadline."""
         logging.shutdown()
         os._exit(EXIT_UNSAFE if self._is_unsafe() else 0)
 
@@ -341,37 +343,38 @@ class _Process:
             return True
 
     async def _end_without_disk(self) -> None:
-        """Nothing can be flushed or closed properly where the manifest cannot be read."""
+        """Exit if the manifest stays unreadable, because nothing can be flushed or closed properly without it."""
         while not self.agent.unreadable.too_long():
             await asyncio.sleep(DISK_SECONDS)
             await self.agent.unreadable.look(writes=self.agent.core.acceptance.healthy)
-        then = "start the agent again when it works; all that it accepted is there"
+        then = "start the agent again when the disk works; all accepted data is on it"
         self.report(Report("error", "ended", f"the disk of {self.agent.directory} fails: {then}"))
         logging.shutdown()
         os._exit(EXIT_UNSAFE)
 
     def _reload(self) -> None:
-        """Read the hosts file and the identity again. What the next start would refuse is reported, and those in force
-        stay."""
+        """Reload the hosts file and the identity. If a start would refuse them, log the error and keep the old ones."""
         self.notifier.reloading()
         path = self.agent.directory / HOSTS_FILE_NAME
         try:
             _, fleet = load_node(self.agent.directory)
             if fleet.cluster != self.agent.fleet.cluster:
-                raise StartupError(f"{path} is of cluster {fleet.cluster}, this node is of {self.agent.fleet.cluster}")
-            self.agent.contexts.reload()  # it may have become an issuer
+                raise StartupError(
+                    f"{path} is for cluster {fleet.cluster}, but this node is in {self.agent.fleet.cluster}"
+                )
+            self.agent.contexts.reload()  # this node may have become an issuer
             self.agent.change_fleet(fleet)
         except (ConfigError, StartupError, IdentityError, OSError) as error:
-            self.report(Report("error", "not_reloaded", f"the hosts file in force stays: {error}"))
+            self.report(Report("error", "not_reloaded", f"the previous hosts file stays in force: {error}"))
         else:
             but = ", except for the settings named above" if self.agent.not_applied() else ""
             self.report(Report("info", "reloaded", f"{path} is in force{but}"))
         self.notifier.ready()
 
     async def _leave(self) -> int:
-        self.notifier.stopping("flushing what is at risk")
+        self.notifier.stopping("uploading the data at risk")
         self.notifier.extend_timeout(self.budget_seconds + 5)
-        self.report(Report("info", "leaving", f"pushing what is at risk for at most {self.budget_seconds:g} s"))
+        self.report(Report("info", "leaving", f"uploading the data at risk for at most {self.budget_seconds:g} s"))
         machine_goes = self.agent.fleet.host(self.agent.node).ephemeral or self.announced.ending.end is not None
         result = await self.last.leave(max(0.0, self.over_at - time.monotonic()), machine_goes)
         verdict = self.last.verdict()

@@ -1,4 +1,4 @@
-"""Whether the other nodes let this one in, and the commands that bring it back where they do not."""
+"""Detects that other nodes reject this node's certificate, and says how to rejoin."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def shut_out(context: AgentContext) -> str:
-    """For `spore status`: why nobody talks to this node, and what to do; nothing while it is a member like others."""
+    """Return why the other nodes reject this node, with the remedy, or "" if they accept it."""
     facts, now = context.contexts.identity.facts, time.time()
     refusing = _refusing(context)
     if facts.joined_at <= context.revocations.get(context.node, -1):
@@ -19,17 +19,17 @@ def shut_out(context: AgentContext) -> str:
         why = f"the certificate of {context.node} has expired"
     elif refusing:
         why = (
-            f"{', '.join(refusing)} closed the connection, as nodes do that refuse a certificate: {context.node} was "
-            "revoked, or was away while the cluster's authority was replaced"
+            f"{', '.join(refusing)} closed the connection, probably rejecting the certificate: {context.node} was "
+            "revoked, or was offline while the cluster's CA was rotated"
         )
     else:
         return ""
     join = f"`spore join TOKEN {context.directory} --anew`"
-    return f"{why}. To come back: `spore token` on an issuer; here stop the agent, {join}, and start it again"
+    return f"{why}. To rejoin, run `spore token` on an issuer; then stop this agent, run {join}, and start it again"
 
 
 def _refusing(context: AgentContext) -> list[str]:
-    """Who refuses this node, unless that is their own trouble: the others let it in, or it has the authority's key."""
+    """List the peers that reject this node, but only if it has no session at all, or if issuers reject it."""
     peers, refusing = context.sessions.peers(), context.sessions.unreached.refusing()
     issuers = {name for name, host in context.fleet.hosts.items() if host.issuer}
     by_issuer = not context.contexts.identity.issuer and issuers.intersection(refusing) and issuers.isdisjoint(peers)

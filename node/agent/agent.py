@@ -1,9 +1,7 @@
-"""The agent: one node, composed of its parts, in the order in which they need each other.
+"""Builds the parts of a node in dependency order, and starts and stops them.
 
-`post` (node/runtime/context.py) is the only way to the core; what it decides is performed by `EffectExecutor`, in the
-order given.
-Everything here runs on the event loop and never blocks: disks are reached through executors, bulk bytes through threads
-of their own.
+Events reach the core only through `AgentContext.post`, and `EffectExecutor` performs its effects in order. This code
+runs on the event loop and never blocks: executors do the disk I/O, and bulk transfers have their own threads.
 """
 
 from __future__ import annotations
@@ -69,19 +67,19 @@ from storage.mounts import network_file_system
 from storage.wal.entries import EntryUnreadableError, decode_entry
 from storage.wal.log import Wal
 
-STOP_SECONDS = 2.0  # for threads and connections to end after the last flush
+STOP_SECONDS = 2.0  # for threads and connections to finish after the final flush
 PROBE_SECONDS = 1.0  # between probes of the store
 LOST_PROBES = 3  # in a row before a restart: a recursive removal or a swap of directories may still be running
 
 
 class Agent(AgentContext):
-    """One running node. `start`, then `leave` (or cancel), then `stop`."""
+    """One running node. Call `start`, then `stop`."""
 
     def __init__(
         self, directory: Path, identity: Identity, fleet: Fleet, env: Mapping[str, str], report: ReportSink
     ) -> None:
         self.machine = detect(env)
-        self._told = fleet  # as read; `self.fleet` adds what this machine and its environment say
+        self._told = fleet  # as read from the file; `self.fleet` adds machine and environment settings
         self._laptop = (directory / LAPTOP_MARK).exists()
         here = on_this_machine(fleet, identity.node, env, self.machine, self._laptop)
         super().__init__(directory, identity, here, env, report)
@@ -99,24 +97,24 @@ class Agent(AgentContext):
         self.guessing = SpeculativeUploader(self)
         self.inspect_for_peer: Callable[[bytes], Awaitable[object]] | None = None  # set once the agent has started
 
-    # --- life ---
+    # --- start and stop ---
 
     async def start(self) -> None:
-        """Recover, listen, watch. Raises the one-sentence errors of the layers below; call `stop` after those too."""
+        """Recover from disk, listen, and start watching. The caller must call `stop` even if this raises."""
         await self._open_storage()
         self._make_context()
         self.stage = Stage.CORE
         state = await self.in_thread(self.space.state)
         self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
-        periodic.tell_space(self, state)  # before the first hello: a node that says it accepts nothing is passed over
+        periodic.tell_space(self, state)  # before the first hello: peers skip a node that is not accepting
         await self._open_network()
         self.spawn(self.committer.run(), for_ever="the group committer")
         self.spawn(self._watch_store(), for_ever="the store monitor")
         self.scrubber = Scrubber(self)
         self.spawn(self.scrubber.run(), for_ever="the scrubber")
         for work in periodic.FOR_EVER:
-            self.spawn(self.persist(work, self), for_ever=f"upkeep: {work.__name__}")
-        self.spawn(self.persist(self.external.copy_outside), for_ever="upkeep: copy_outside")
+            self.spawn(self.persist(work, self), for_ever=f"periodic: {work.__name__}")
+        self.spawn(self.persist(self.external.copy_outside), for_ever="periodic: copy_outside")
         self.committer.on_committed = self.external.buckets.on_committed
         self.executor.tables.on_records = self.external.buckets.on_many_records
         self.external.buckets.follow_fleet()
@@ -126,9 +124,9 @@ class Agent(AgentContext):
             self.spawn(self.ask(lambda number: e.Declare(number, name)))
 
     def start_mirrors(self) -> None:
-        """Once the local socket answers, for they go through it."""
-        self.spawn(self.persist(self.tunnels.answer_calls), for_ever="upkeep: answer_calls")
-        self.spawn(self.persist(JobWatcher(self).follow_orders), for_ever="upkeep: follow_orders")
+        """Start mirrors and transfer jobs. They use the local socket, so it must be listening."""
+        self.spawn(self.persist(self.tunnels.answer_calls), for_ever="periodic: answer_calls")
+        self.spawn(self.persist(JobWatcher(self).follow_orders), for_ever="periodic: follow_orders")
         self.deliveries.follow_fleet()
         if (self.directory / "mirrors").is_dir():
             from node.mirror.registry import resume_all
@@ -157,7 +155,7 @@ class Agent(AgentContext):
         self.stage = Stage.WAL
         self.pending = PendingEntries(self.wal)
         self._recovered = await self.in_thread(self._recover)
-        # Nobody waits for seconds at a start where this limits nothing: `upkeep` counts it soon.
+        # The count can take seconds, so without a quota it is left to `periodic.count_held`.
         counted = routing.max_bytes is not None
         self.held_bytes = await self.manifest.queries.held_for_others(self.node) if counted else 0
         self.space = DiskSpace(
@@ -199,7 +197,7 @@ class Agent(AgentContext):
     async def _watch_store(self) -> None:
         """Stop accepting copies while the store is unhealthy, and halt if it was removed or replaced.
 
-        `upkeep.look_at_disk` reports other failures and resumes accepting, but it blocks while the root hangs.
+        `periodic.watch_disk` reports other failures and resumes accepting, but it blocks while the root hangs.
         """
         hung, lost = False, 0
         while True:
@@ -219,11 +217,11 @@ class Agent(AgentContext):
             await asyncio.sleep(PROBE_SECONDS)
 
     def _seems_shared(self, root: Path, files: FileLayer) -> bool:
-        """Where it is mounted from is a hint, and so are marks of others: claims cost little where nobody shares."""
+        """Whether the root is on a network mount or has other nodes' marker files. A false positive costs little."""
         return network_file_system(root) is not None or bool(others(files, root / OWN_FOLDER, self.node))
 
     def _recover(self) -> tuple[f.Entry, ...]:
-        """Entries of the WAL that an earlier life did not release; what cannot be read stays where it is, reported."""
+        """Return the WAL entries that the previous run did not release. Unreadable entries are reported and kept."""
         for message in self.wal.recovered.reports:
             self.report(Report("warning", "wal_recovered", message))
         entries = []
@@ -241,8 +239,11 @@ class Agent(AgentContext):
         return tuple(entries)
 
     def _paths_to_keep(self) -> frozenset[str] | None:
-        """The files of recovered log entries, which the sweep must keep. None (keep all private files) if part of the
-        log was unreadable or the manifest was rebuilt: then a file that nothing names may still be needed."""
+        """Return the files of recovered WAL entries, which the staging cleanup must keep.
+
+        Returns None (keep all private files) if part of the WAL was unreadable or the manifest was rebuilt: then a file
+        that nothing refers to may still be needed.
+        """
         if not self._recovered_all or self.manifest.fact(REBUILT):
             return None
         return frozenset(entry.source.place.path for entry in self._recovered if not isinstance(entry.source, f.Inline))
@@ -344,7 +345,7 @@ class Agent(AgentContext):
         return await self.inspect_for_peer(body)
 
     async def stop(self) -> None:
-        """Close everything in the opposite order of `start`; safe after a start that failed half-way."""
+        """Stop the producers of work, then the threads, then the storage. Safe after a start that failed halfway."""
         self.guessing.stop()
         if self.stage >= Stage.CORE:
             await self.ingestor.stop()
@@ -373,7 +374,7 @@ class Agent(AgentContext):
         if self.stage >= Stage.MANIFEST:
             await self.manifest.close()
 
-    # --- what threads tell ---
+    # --- callbacks from threads ---
 
     def _withdrawn_from_thread(self, place: Place, why: str) -> None:
         unreplicated = self.store.shared and self.pending.protects(place.digest)
@@ -389,10 +390,10 @@ class Agent(AgentContext):
     def _recognised_from_thread(self, place: Place, now: Place) -> None:
         self.post_from_thread(e.Withdrawn(place, f"{place.path} was moved or restored", aside=now))
 
-    # --- what changes while it runs ---
+    # --- reconfiguration ---
 
     def change_fleet(self, fleet: Fleet) -> None:
-        """A new hosts file is in force: limits, kinds and peers follow without a restart."""
+        """Apply a new hosts file. Limits, kinds and peers change without a restart."""
         self.fleet = on_this_machine(fleet, self.node, self.env, self.machine, self._laptop)
         for setting, variable in overridden(self._told, fleet, self.node, self.env).items():
             self.report(
@@ -416,13 +417,13 @@ class Agent(AgentContext):
         await self.ingestor.watch()
 
     def not_applied(self) -> list[str]:
-        """One sentence for each setting of the hosts file that is not in effect, with the remedy."""
+        """List the settings of the hosts file that are not in effect, each with its remedy."""
         waiting = needing_restart(self._started_with, self.fleet, self.node)
         sentences = [f"the change of `{name}` takes effect only when the agent is restarted" for name in waiting]
         return [*sentences, self._root_warning] if self._root_warning else sentences
 
     def found_spot(self, why: str) -> None:
-        """The provider calls this machine a spot one; what the hosts file states for this node itself goes before."""
+        """Treat this machine as ephemeral, as its provider reports, unless the hosts file says otherwise."""
         if not self.machine.ephemeral:
             self.machine = replace(self.machine, ephemeral=why)
             self.change_fleet(self._told)

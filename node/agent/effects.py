@@ -1,7 +1,7 @@
-"""Performing effects: each kind of effect the core can ask for, and the event that answers it.
+"""Performs the core's effects, and posts the events that report their results.
 
-`perform` is called on the loop and returns at once; what takes time runs in a task or a thread. Whatever goes wrong
-there, the answering event is posted: a core that waits for ever for an answer is stuck for ever.
+`perform` runs on the event loop and returns at once; slow work runs in a task or a thread. The result event is posted
+even if the work fails, because the core would otherwise wait forever.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from storage.errors import StoreError
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-PAGES_WAITING_MAX = 4_096  # of fingerprints, 16 kB each: eight million rows; what is dropped is compared again later
-REST_SECONDS_MAX = 0.5  # between two pages of a scan; one takes some 10 ms
-REASON_CHARS_MAX = 400  # of a failure told to a peer: reasons are for people, and messages bound them
+PAGES_WAITING_MAX = 4_096  # fingerprint pages of 16 kB, eight million rows; dropped pages are compared later
+REST_SECONDS_MAX = 0.5  # between two pages of a scan; a page takes about 10 ms
+REASON_CHARS_MAX = 400  # of an error sent to a peer; the wire format bounds the length
 
 
 class EffectExecutor:
-    """The hands of one agent."""
+    """Performs the effects of one agent's core."""
 
     def __init__(self, context: AgentContext) -> None:
         self.context = context
         self.tables = TableWork(context)
         self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._reservations: dict[tuple[NodeId, int], int] = {}  # (peer, transfer) → the depot's number
+        self._reservations: dict[tuple[NodeId, int], int] = {}  # (peer, transfer) → the blob store's number
         self._reservation = 0
         self._streaming: set[NodeId] = set()
         self._pages_waiting = 0
@@ -143,9 +143,9 @@ class EffectExecutor:
             answer = await self.context.in_thread(self.context.blobstore.reserve, number, effect.parcels)
             missing, refused = answer.missing, answer.refused
         except Exception as error:
-            reason = self._reason("reserve room", error)
+            reason = self._reason("reserve disk space", error)
             missing, refused = ((),) * len(effect.parcels), (reason,) * len(effect.parcels)
-        if self._reservations.get((effect.peer, effect.transfer)) != number:  # given back while it was being made
+        if self._reservations.get((effect.peer, effect.transfer)) != number:  # released in the meantime
             await self.context.in_thread(self.context.blobstore.unreserve, number)
         if effect.peer != self.context.node:
             taken = [index for index, why in enumerate(refused) if not why]
@@ -199,7 +199,7 @@ class EffectExecutor:
             await asyncio.to_thread(self.context.blobstore.verify, place)
 
     async def _stream_rows(self, effect: f.StreamRows) -> None:
-        """Committed rows, in pages, as fast as the peer takes them; one stream of every row to a peer at a time."""
+        """Send committed rows as fast as the peer reads them. A peer gets at most one full stream at a time."""
         manifest = self.context.manifest
         if effect.only is not None:
             await self._send_found(effect, manifest.differences.rows_of(effect.only))
@@ -216,7 +216,7 @@ class EffectExecutor:
                 return
 
     async def _send_rows(self, peer: NodeId, rows: Rows, backlog: bool) -> bool:
-        """False when the session is over."""
+        """Returns False if the session has ended."""
         for page in pages(rows):
             if not await self.context.sessions.send_waiting(peer, RowsMessage(page, backlog)):
                 return False
@@ -228,8 +228,10 @@ class EffectExecutor:
                 return
 
     async def _compare_prints(self, peer: NodeId, prints: Prints) -> None:
-        """One page after the other for each peer: it sends them faster than it takes the rows that it lacks, and those
-        of all pages together may be the whole manifest."""
+        """Compare one fingerprint page at a time for each peer.
+
+        A peer sends pages faster than it receives its missing rows, and those of all pages may be the whole manifest.
+        """
         async with self._comparisons.setdefault(peer, asyncio.Lock()):
             self._pages_waiting -= 1
             if peer not in self.context.core.members.sessions:
@@ -241,7 +243,7 @@ class EffectExecutor:
                 await self.context.sessions.send_waiting(peer, Lacking(lacking, backlog=True))
 
     async def _scan(self, effect: f.Scan) -> None:
-        if effect.unhurried:  # others have half of the time, however many records there are
+        if effect.unhurried:  # leave half of the time to other work, however many records there are
             await asyncio.sleep(self._rest_seconds)
         begun = time.monotonic()
         try:
@@ -253,7 +255,7 @@ class EffectExecutor:
         self._rest_seconds = min(time.monotonic() - begun, REST_SECONDS_MAX)
 
     def _reason(self, doing: str, problem: Exception) -> str:
-        """One sentence for the peer or the log; what nobody expected is reported as a fault as well."""
+        """Return an error message for a peer or the log. An unexpected exception is also reported as a fault."""
         if not isinstance(problem, StoreError | OSError):
             self.context.report(Report("error", "fault", f"failed to {doing}: {type(problem).__name__}: {problem}"))
         return f"{problem}"[:REASON_CHARS_MAX] or f"failed to {doing}"

@@ -1,7 +1,4 @@
-"""The agent's metrics, in Prometheus' text form; read from the agent when asked, never pushed.
-
-Every name here is documented in docs/metrics.md; a test fails when one is not.
-"""
+"""Renders the agent's metrics in the Prometheus text format. A test checks that each one is documented."""
 
 from __future__ import annotations
 
@@ -16,34 +13,34 @@ if TYPE_CHECKING:
 
 GAUGES = {
     "spore_at_risk_artifacts": "artifacts accepted here that are not durable elsewhere yet",
-    "spore_lost_artifacts": "artifacts that nobody else has: what would be lost if this node died now",
+    "spore_lost_artifacts": "artifacts without a remote copy, which would be lost if this node died now",
     "spore_lost_bytes": "bytes of those artifacts",
-    "spore_savable_bytes": "bytes of those artifacts that the provider's notice could save, at the uplink seen",
-    "spore_at_risk_bytes": "bytes of what is not durable elsewhere yet",
+    "spore_savable_bytes": "bytes of those artifacts that could be uploaded during a preemption notice",
+    "spore_at_risk_bytes": "bytes of the artifacts that are not durable elsewhere yet",
     "spore_at_risk_oldest_seconds": "how long the oldest of those artifacts has been at risk",
     "spore_unprotected_files": "files in the root that are not protected, as of the last scan",
     "spore_unprotected_bytes": "bytes of those files",
-    "spore_draining": "1 while this node is drained: it takes no copies for others",
-    "spore_certificate_seconds": "seconds until this node's certificate ends",
+    "spore_draining": "1 while this node is drained: it accepts no replicas",
+    "spore_certificate_seconds": "seconds until this node's certificate expires",
     "spore_members_alive": "nodes that this one believes alive, itself included",
     "spore_members_known": "nodes this one knows of, itself included",
     "spore_wal_bytes": "bytes of the write-ahead log on disk",
     "spore_wal_entries": "entries of the write-ahead log that are not released",
-    "spore_wal_waits_seconds": "for how long puts and files have been waiting for room in the write-ahead log",
+    "spore_wal_waits_seconds": "for how long puts and files have been waiting for space in the write-ahead log",
     "spore_commit_groups": "group commits since the start",
     "spore_commit_effects": "durable effects in those groups",
     "spore_session_sent_bytes": "bytes of control messages sent since the start",
     "spore_session_received_bytes": "bytes of control messages received since the start",
     "spore_disk_used_bytes": "used bytes of the file system of the root",
     "spore_disk_capacity_bytes": "used and available bytes of the file system of the root",
-    "spore_accepting": "1 while the disk cap allows bytes for others",
-    "spore_sent_payload_bytes": "payload bytes sent since the start, within the egress budgets",
-    "spore_relayed_artifacts": "artifacts carried since the start for nodes that cannot reach each other",
+    "spore_accepting": "1 while the disk cap allows replicas",
+    "spore_sent_payload_bytes": "payload bytes sent since the start, within the egress limits",
+    "spore_relayed_artifacts": "artifacts relayed since the start for nodes that cannot reach each other",
     "spore_relayed_bytes": "bytes of those artifacts",
-    "spore_not_running": "works of the agent that should never end and have ended",
+    "spore_not_running": "permanent tasks of the agent that have ended",
     "spore_uptime_seconds": "seconds since the agent started",
     "spore_resident_bytes": "memory of the agent's process that is in use",
-    "spore_cpu_seconds": "processor time of the agent's process, user and system, since its start",
+    "spore_cpu_seconds": "CPU time of the agent's process, user and system, since its start",
 }
 
 

@@ -1,7 +1,7 @@
-"""What an agent does every so often while it runs: it looks at the disk, its transfers, leftovers, its certificate.
+"""The agent's periodic tasks: checking the disk, transfers, the WAL and the certificate, and removing leftover files.
 
-Each is a task of the agent that never ends by itself; one that does makes the agent unhealthy (see `Agent.healthy`).
-Where a disk fails it, it is begun anew (see `Agent.persist`).
+A task that ends makes the agent unhealthy (`AgentContext.healthy`). After a disk error, `AgentContext.persist` restarts
+it.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ from storage.manifest.manifest import ManifestFailedError
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-DISK_LOOK_SECONDS = 2.0  # between looks at the disk's room; a transfer's own reservation is exact at any time
-COUNT_SECONDS = 300.0  # between counts of what is held for others: nine seconds of work with a million files
-COUNT_SHARE = 100  # so they take one part in so many of the time at most
-COMMITTED_SECONDS = 20.0  # after its publication a file is in the manifest, or its disk has failed
-WATCH_SECONDS = 2.0  # between looks for transfers that stall: they are given a minute or more
-LOG_FULL_SECONDS = 5.0  # a burst that waits for a moment is what the bound is for
+DISK_LOOK_SECONDS = 2.0  # between disk space checks; each transfer also makes an exact reservation
+COUNT_SECONDS = 300.0  # between counts of the replica bytes, which take 9 s for a million files
+COUNT_SHARE = 100  # counting takes at most 1/100 of the time
+COMMITTED_SECONDS = 20.0  # a published file is in the manifest after this long, unless the disk has failed
+WATCH_SECONDS = 2.0  # between checks for stalled transfers, whose timeouts are a minute or more
+LOG_FULL_SECONDS = 5.0  # shorter waits for WAL space are normal in a burst, and are not logged
 RENEWAL_LOOK_SECONDS = 3600.0  # certificates live 7 or 90 days and are renewed at two thirds
-RENEWAL_RETRY_SECONDS = (2.0, 60.0)  # an issuer may be starting, too: soon at first, then each minute
-PAUSE_SECONDS = 0.1  # between a thousand rows that go and the next thousand
-DELIVERED_SECONDS = 20.0  # between looks for second names that nothing needs: a listing of the private versions
-PUT_NS_MAX = 60_000_000_000  # after its file got its second name, a put is in the log
-LIKENESS_SECONDS = 2.0  # between looks at files of which a scan saw only that they look like ours
-LIKENESS_PAGE = 100  # compared at once: three mebibytes of each
-SWEEP_SECONDS = 3600.0  # between looks for leftovers: what is in the way at once makes room by itself
+RENEWAL_RETRY_SECONDS = (2.0, 60.0)  # first and longest retry delay; an issuer may be starting too
+PAUSE_SECONDS = 0.1  # between deletions of 1,000 rows
+DELIVERED_SECONDS = 20.0  # between checks for unneeded hard links; each lists the private versions
+PUT_NS_MAX = 60_000_000_000  # a put is in the WAL at most this long after its file was hard-linked
+LIKENESS_SECONDS = 2.0  # between revalidations of files that a scan matched only by size and time
+LIKENESS_PAGE = 100  # files compared at once, 3 MiB of each
+SWEEP_SECONDS = 3600.0  # between cleanups; a reservation that needs space frees it itself
 
 
 async def look_at_disk(context: AgentContext) -> None:
-    """Tell the core what room there is, and people when the store fails and when it works again."""
+    """Report the disk space to the core, expire the trash, and log when the store fails or recovers."""
     before = ""
     while True:
         state = await context.in_thread(context.space.state)
@@ -51,7 +51,7 @@ async def look_at_disk(context: AgentContext) -> None:
         if context.blobstore.predecessors.saves:
             await context.in_thread(context.blobstore.predecessors.saves.tidy)
         if state.trouble and not before:
-            why = f"{state.trouble}; nothing is taken for others, and what other nodes have is safe there"
+            why = f"{state.trouble}; this node accepts no replicas; copies on other nodes are not affected"
             context.report(Report("error", "store_failed", why))
         elif before and not state.trouble:
             context.report(Report("info", "store_works", "the store works again"))
@@ -67,7 +67,7 @@ def tell_space(context: AgentContext, state: DiskState, sole_links: tuple[str, .
 
 
 async def end_delivered(context: AgentContext) -> None:
-    """Second names whose files are durable by now, and that a crash has left. One that no record speaks of stays."""
+    """Remove the hard links that a crash left for files that are now durable. A link without a record is kept."""
     while True:
         await asyncio.sleep(DELIVERED_SECONDS)
         for path in await context.in_thread(context.blobstore.held):
@@ -76,7 +76,7 @@ async def end_delivered(context: AgentContext) -> None:
                 place = context.manifest.place(path)
                 await context.in_thread(context.blobstore.let_go, path)
                 if place is not None:
-                    context.post(Withdrawn(place, "it was delivered"))
+                    context.post(Withdrawn(place, "it was replicated"))
 
 
 def _is_delivered(context: AgentContext, digest: Digest) -> bool:
@@ -88,8 +88,11 @@ def _is_delivered(context: AgentContext, digest: Digest) -> bool:
 
 
 async def count_held(context: AgentContext) -> None:
-    """What we hold for others, for `max_bytes`: counted now and then, and in between what is published is added. What
-    is recorded before a count is in it; the rest is counted soon, or its disk has failed by then."""
+    """Recount the bytes of replicas periodically, for `max_bytes`. Between counts, published files are added.
+
+    A count includes the files recorded before it. The others are counted in the next round, which comes sooner; a file
+    that is still unrecorded by then was lost to a disk failure.
+    """
     waiting: frozenset[Digest] = frozenset()
     while True:
         began, uncounted = time.monotonic(), context.space.uncounted()
@@ -109,7 +112,7 @@ async def watch_transfers(context: AgentContext) -> None:
 
 
 async def watch_log(context: AgentContext) -> None:
-    """Say when what is new has to wait for room in the log, and when it has not any more."""
+    """Log when writers have to wait for WAL space, and when they no longer do."""
     told = False
     while True:
         await asyncio.sleep(WATCH_SECONDS)
@@ -117,21 +120,21 @@ async def watch_log(context: AgentContext) -> None:
         if waits_seconds > LOG_FULL_SECONDS and not told:
             entries = context.wal.usage().live_entries
             wait = f"puts and files wait until other nodes have received some of its {entries} undelivered entries"
-            message = f"the write-ahead log is full: {wait} (`spore risk` says what keeps them)"
+            message = f"the write-ahead log is full: {wait} (`spore risk` says why they wait)"
             context.report(Report("warning", "log_full", message))
         elif told and not waits_seconds:
-            context.report(Report("info", "log_has_room", "the write-ahead log has room again"))
+            context.report(Report("info", "log_has_room", "the write-ahead log has space again"))
         told = waits_seconds > LOG_FULL_SECONDS or (told and waits_seconds > 0)
 
 
 async def record_what_made_space(context: AgentContext) -> None:
-    """At a start, before anything is swept or watched: a crash may have come between the new name and its record."""
+    """Record old versions that were renamed just before a crash. Runs at start, before the cleanup and the watcher."""
     try:
         places = await context.in_thread(context.blobstore.unrecorded)
         if places:
             await context.manifest.apply([Batch(places=places)])
-    except (OSError, ManifestFailedError) as error:  # nothing is swept of what was found; the next start records it
-        context.report(Report("warning", "not_recorded", f"older versions that made room are not recorded: {error}"))
+    except (OSError, ManifestFailedError) as error:  # the files are kept; the next start records them
+        context.report(Report("warning", "not_recorded", f"replaced older versions could not be recorded: {error}"))
 
 
 async def sweep(context: AgentContext) -> None:
@@ -144,7 +147,7 @@ async def sweep(context: AgentContext) -> None:
 
 
 async def look_at_likenesses(context: AgentContext) -> None:
-    """A restored backup has other inodes, and a user's own file may have the size and time of ours: compare bytes."""
+    """Compare files that have a new inode: each is a restored backup, or another file of equal size and time."""
     while True:
         if not await context.in_thread(context.blobstore.recognition.look_at_unseen, LIKENESS_PAGE):
             await asyncio.sleep(LIKENESS_SECONDS)

@@ -1,4 +1,4 @@
-"""The end, announced: watches for notices around one running agent, and acts on them."""
+"""Polls for preemption notices, and makes the agent evacuate its data when one arrives."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from protocol.effects import Report
 
 
 class Announced:
-    """Made beside the agent; `start` once it runs, `stop` at its end. `go` begins the last flush.
+    """Connects preemption notices to an agent between `start` and `stop`. `go` begins the final flush.
 
-    Raises ValueError, one sentence, for a variable of the environment that says nothing.
+    Raises ValueError if an environment variable is invalid.
     """
 
     def __init__(self, agent: Agent, go: Callable[[], None]) -> None:
@@ -44,7 +44,7 @@ class Announced:
             self._going.cancel()
 
     def signalled(self) -> None:
-        """SIGUSR1: a batch system says that the job will end."""
+        """Handle SIGUSR1, by which a batch system announces the end of the job."""
         why = f"SIGUSR1: the job ends in about {self.signal_seconds:g} s"
         self.ending.noticed("signal", Coming(time.time() + self.signal_seconds, why))
 
@@ -56,7 +56,7 @@ class Announced:
         try:
             self._agent.loop.call_soon_threadsafe(act, *arguments)
         except RuntimeError:
-            return  # the loop has closed: the agent is gone
+            return  # the event loop has closed
 
     def _begin_plan(self, seconds_left: float, why: str) -> None:
         self._agent.post(e.Notice(self._agent.now_ms() + int(seconds_left * 1000), why))
@@ -69,7 +69,7 @@ class Announced:
         self._agent.post(e.Notice(0, why))
 
     def _go_in(self, seconds: float | None) -> None:
-        """A later word replaces an earlier one; None takes it back."""
+        """Schedule the final flush, replacing an earlier schedule. None cancels it."""
         if self._going is not None:
             self._going.cancel()
         self._going = None if seconds is None else self._agent.loop.call_later(seconds, self._go)

@@ -1,4 +1,4 @@
-"""The egress budgets in force: what hosts file and environment say, and `spore limit` until the agent ends."""
+"""The egress limits in effect: from the hosts file, the environment, and `spore limit`, which lasts until a restart."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from protocol.values import NodeId
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-DEFAULT = "default"  # what `spore limit` takes to go back to the hosts file
+DEFAULT = "default"  # the argument of `spore limit` that restores the configured limit
 DELAY_SECONDS = 2.0  # a limit that made a sender wait this recently is the bottleneck
 
 
 class Limits:
-    """Of one agent; its throttle follows."""
+    """Keeps an agent's throttle and core up to date with its limits."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
-        self.stated: dict[NodeId, Bandwidth] = {}  # by `spore limit`: bounded by the members there are
+        self.stated: dict[NodeId, Bandwidth] = {}  # set by `spore limit`; at most one per known node
 
     def throttle(self) -> Throttle:
         return Throttle(self.budgets(), self._describe)
@@ -40,7 +40,7 @@ class Limits:
         return budgets_of(self._context.fleet, self._context.node, self._context.env, self.stated)
 
     def apply(self) -> None:
-        """What is stated has changed: who sends goes on by it, and the core plans with it."""
+        """Pass the current limits to the throttle, and to the core for its planning."""
         budgets, fleet = self.budgets(), self._context.fleet
         self._context.throttle.set_rate(budgets)
         limit = None if budgets.node is None else int(budgets.node)
@@ -50,14 +50,14 @@ class Limits:
         self._context.post(FleetChanged(replace_host(fleet, own)))
 
     def limit(self, node: NodeId, bandwidth: Bandwidth | None) -> None:
-        """Limit our own egress, or what goes to a peer; None: what the hosts file says again."""
+        """Limit this node's total egress, or its egress to one peer. None restores the configured limit."""
         self.stated = {name: stated for name, stated in self.stated.items() if name != node}
         if bandwidth is not None:
             self.stated[node] = bandwidth
         self.apply()
 
     def asked(self, node: NodeId, rate: str) -> list[JsonObject]:
-        """What `spore limit` asks for; the budgets in force afterwards. Raises ApiError for a bad rate or node."""
+        """Handle `spore limit`, and return the limits in effect afterwards. Raises ApiError for a bad rate or node."""
         if rate:
             try:
                 bandwidth = None if rate == DEFAULT else read_rate(rate)
@@ -78,7 +78,7 @@ class Limits:
         return node in (context.node, *context.core.members.peers, *context.fleet.hosts, *self.stated)
 
     def facts(self) -> list[JsonObject]:
-        """Every budget: what it covers, its bytes per second (null: unlimited), and who says so."""
+        """List each limit with its scope, its bytes per second (None if unlimited), and where it was set."""
         budgets, own = self.budgets(), self._context.node
         rows = [(f"all of {own}", budgets.node, self._source(own))]
         rows += [(f"to {name} together", rate, "hosts file") for name, rate in budgets.providers]
@@ -108,7 +108,7 @@ class Limits:
         )
 
     def _describe(self, peer: NodeId) -> tuple[str, Priority]:
-        """A peer's provider and priority in the hosts file; called from the threads that send."""
+        """Return a peer's provider and configured priority. Sender threads call this."""
         host = self._context.fleet.host(peer)
         member = None if host.provider else self._context.core.members.row(peer)
         return host.provider or (member.provider if member else ""), host.sync_priority

@@ -1,8 +1,8 @@
-"""The scrubber: reads again what is held, file by file, within the period that the hosts file sets.
+"""The scrubber verifies every local copy once within the period that the hosts file sets.
 
-A file that is not what its digest says is set aside by the depot, which tells the core; that fetches it from another
-holder. What only looks like ours, and was compared in part, is read at once: until then it confirms no copy to others.
-The times of all this stay local. Files are read at a bounded rate, past the page cache, in a thread that ends with the
+The blob store quarantines a file that does not match its digest, and the core fetches it from another holder. A file
+that revalidation compared only in part is verified first, because until then it confirms no copy to other nodes. The
+schedule is not replicated. Files are read at a bounded rate, bypassing the page cache, in a thread that stops with the
 agent.
 """
 
@@ -24,31 +24,31 @@ if TYPE_CHECKING:
 
 FACT = "scrub"
 PAGE = 200  # places looked up at once
-SAVE_SECONDS = 60.0  # between notes of how far the round is: a restart reads a minute's files again
-LATER_SECONDS = 10.0  # after the manifest could not be asked
+SAVE_SECONDS = 60.0  # between saves of the position; a restart repeats at most a minute of work
+LATER_SECONDS = 10.0  # before a retry after an error
 
 JsonObject = dict[str, int | float | None]
 
 
 class _StoppedError(SporeError):
-    """The agent stops in the middle of a file."""
+    """Interrupts the read of a file when the agent stops."""
 
     code = Code.CANCELLED
 
 
 class Scrubber:
-    """One round after the other, for as long as the agent runs."""
+    """Runs scrub rounds until it is cancelled."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._round = Round(context.now_ms())
         self._total_bytes = 0
-        self._through_ms: int | None = None  # when the last round of this life was through
+        self._through_ms: int | None = None  # when the last round of this run finished
         self._saved = time.monotonic()
         self._stopping = threading.Event()
 
     def facts(self) -> JsonObject:
-        """For `status`."""
+        """Report the progress of the round, for `status`."""
         return {
             "period_seconds": round(self._period_ms() / 1000, 3),
             "round_seconds": round((self._context.now_ms() - self._round.began_ms) / 1000, 1),
@@ -65,7 +65,9 @@ class Scrubber:
                 try:
                     await self._step()
                 except Exception as error:
-                    self._context.report(Report("warning", "not_scrubbed", f"nothing was read again: {error}"))
+                    self._context.report(
+                        Report("warning", "not_scrubbed", f"the scrub failed and will be retried: {error}")
+                    )
                     await asyncio.sleep(LATER_SECONDS)
         finally:
             self._stopping.set()
@@ -74,7 +76,7 @@ class Scrubber:
         return self._context.fleet.routing_for(self._context.node).scrub_days * DAY_MS
 
     async def _step(self) -> None:
-        """A page of files, each when it is due; after the last one, the wait for the next round."""
+        """Verify one page of files, each when it is due. After the last page, wait for the next round."""
         queries = self._context.manifest.queries
         _, self._total_bytes = await queries.count_places()
         if self._round.through:
@@ -111,7 +113,7 @@ class Scrubber:
             await self._save()
 
     def _pace(self, seconds: float) -> None:
-        """Called from the thread that reads, after each piece."""
+        """Throttle the reading thread, which calls this after each block."""
         if self._stopping.wait(seconds):
             raise _StoppedError
 
@@ -119,7 +121,7 @@ class Scrubber:
         self._through_ms = self._context.now_ms()
         if self._round.done_bytes:
             seconds = (self._through_ms - self._round.began_ms) / 1000
-            message = f"all that is held was read again, {self._round.done_bytes} bytes in {seconds:.0f} s"
+            message = f"all local copies were verified, {self._round.done_bytes} bytes in {seconds:.0f} s"
             self._context.report(Report("info", "scrubbed", message))
         self._round = replace(self._round, after="", through=True)
         await self._save()

@@ -1,4 +1,4 @@
-"""The effects about a shared root: our mark in it, the marks of others, and files that mates have published."""
+"""Performs the effects for a shared root: writes and reads marker files, and indexes files that peers published."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from storage.errors import StoreError
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-INDEX_SECONDS = 3.0  # between looks for a file that a mate has published
-INDEX_LOOKS = 25  # together longer than an NFS client keeps what it knows of a folder
+INDEX_SECONDS = 3.0  # between checks for a file that a shared-root peer has published
+INDEX_LOOKS = 25  # in total longer than an NFS client caches a directory
 
 
 def perform(context: AgentContext, effect: Mark | LookForMark | ClaimFiles | Index) -> None:
@@ -33,7 +33,7 @@ def perform(context: AgentContext, effect: Mark | LookForMark | ClaimFiles | Ind
 async def _mark(context: AgentContext, effect: Mark) -> None:
     try:
         await context.in_thread(context.blobstore.root_peers.mark, effect.nonce)
-    except StoreError as error:  # then mates do not find us, and say so
+    except StoreError as error:  # shared-root peers then fail to find this node, and report that
         context.report(Report("warning", "not_marked", str(error)))
 
 
@@ -45,7 +45,7 @@ async def _look_for_mark(context: AgentContext, effect: LookForMark) -> None:
 
 
 async def _index(context: AgentContext, effect: Index) -> None:
-    """What a mate wrote shows here as soon as our client looks again, within a minute at most."""
+    """Index a file that a shared-root peer published. The NFS client's cache may hide it for up to a minute."""
     place: Place | None = None
     for _ in range(INDEX_LOOKS):
         with suppress(StoreError):

@@ -1,8 +1,8 @@
-"""The end of an agent: take in what training still writes, push what is at risk by the plan, say goodbye.
+"""The final flush: ingests the last writes, uploads the data at risk in the planned order, and leaves the cluster.
 
-Trainers that are told to end at the same moment save a last checkpoint, which takes them a while. Where the machine
-goes too, there is no later: the agent stays for all the time it has, less what the uplink needs for what is there.
-Elsewhere it ends after a quiet moment. What a bucket has is not at risk, and what no peer can take goes there.
+Trainers that are signalled at the same time need a while to save a last checkpoint. If the machine will be destroyed,
+the agent therefore waits for the whole grace period, minus the time needed to upload its backlog. Otherwise it exits
+once writes pause. Data in a bucket is not at risk, and data that no peer can accept is uploaded to a bucket.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ from protocol.verdict import CopyReport, Shortfall, Verdict
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
-EXIT_SHARE, EXIT_SECONDS_MIN, EXIT_SECONDS_MAX = 0.1, 0.3, 3.0  # of the budget, to sync, report and end
-LOOK_SHARE = 0.2  # of the budget goes into the first look below the root at most,
-LAST_LOOK_SHARE, LAST_LOOK_SECONDS_MAX = 0.25, 4.0  # and into the last one, with what it finds to send
-SEND_SHARE = 0.3  # of the latter
+EXIT_SHARE, EXIT_SECONDS_MIN, EXIT_SECONDS_MAX = 0.1, 0.3, 3.0  # reserved to sync, report and exit
+LOOK_SHARE = 0.2  # the largest share of the grace period for the first scan of the root
+LAST_LOOK_SHARE, LAST_LOOK_SECONDS_MAX = 0.25, 4.0  # for the last scan and the upload of its files
+SEND_SHARE = 0.3  # the upload's share of that time
 REPORT_SECONDS = 0.1  # an audit that fails ends this early, so that its reasons are logged
 REASONS_MAX = 1_000  # lines in the log
 NOT_DURABLE = Reason(Code.UNDER_REPLICATED, "is not durable")
-LINGER_SECONDS = 0.05  # between looks whether something was written
+LINGER_SECONDS = 0.05  # between checks for new writes
 
 
 class LastFlush:
-    """`leave` returns within its budget, less what syncing and ending take. `verdict` gives the exit code.
+    """Runs the final flush. `leave` returns in time to sync and exit, and `verdict` determines the exit code.
 
-    If the machine goes, the verdict is that of `spore safe`. Otherwise the disk survives: copies held for others and
-    files that no kind matches are then out of scope.
+    If the machine will be destroyed, the verdict is that of `spore safe`. Otherwise the disk survives: replicas held
+    for other nodes and files that no kind matches are then out of scope.
     """
 
     def __init__(self, agent: Agent) -> None:
@@ -51,7 +51,7 @@ class LastFlush:
         self._machine_goes = True
 
     def verdict(self) -> Verdict:
-        """On the evidence so far. It may be called from another thread, where it can raise RuntimeError."""
+        """Decide on the evidence so far. Another thread may call this, and must then expect RuntimeError."""
         agent, evidence = self._agent, self._inspection.evidence
         copies = evidence.copies if self._machine_goes else CopyReport(complete=True)
         unreplicated = {pending.record.key: pending.record for pending in agent.core.backlog.own_open()}
@@ -63,7 +63,7 @@ class LastFlush:
         return self._inspection.verdict(copies=replace(copies, shortfalls=shortfalls), backed_up=backed_up)
 
     def reasons(self, verdict: Verdict, but: Iterable[Record]) -> list[str]:
-        """Why the verdict is no, for the log. The farewell explains the versions in `but`."""
+        """List the reasons for a negative verdict, for the log. The farewell already explains the versions in `but`."""
         explained, root = {record.name for record in but}, self._agent.store.root
         found = [f"{each.name or root}: {each.why}" for each in verdict.obstacles if each.name not in explained]
         found += [f"{group.example}: {group.why}" for group in self._inspection.files.groups]
@@ -109,7 +109,7 @@ class LastFlush:
         await within(agent, min(deadline, until + seconds), work)
 
     async def _confirm(self, inspection: Inspection, deadline: float) -> None:
-        """If the machine goes, have all copies confirmed. New data has the uplink and the CPU first."""
+        """If the machine will be destroyed, have all copies confirmed. New data gets the uplink and the CPU first."""
         if not self._machine_goes:
             return
         agent = self._agent
@@ -122,7 +122,7 @@ class LastFlush:
         await within(agent, deadline, work)
 
     async def _linger(self, until: float, machine_goes: bool) -> None:
-        """Go on as before while there may be something to come, and time to send it."""
+        """Keep running normally while more writes may come and there is time to upload them."""
         agent, began = self._agent, time.time()
         quiet_seconds = math.inf if machine_goes else agent.fleet.routing_for(agent.node).linger_seconds
         while self._has_takers() and time.time() - max(began, await last_written(agent.ingestor)) < quiet_seconds:
@@ -135,6 +135,6 @@ class LastFlush:
         return bool(self._agent.core.members.sessions) or any(not uploads.refuses for uploads in buckets)
 
     def _backlog_seconds(self) -> float:
-        """What the uplink needs for what is at risk."""
+        """Estimate how long the upload of the data at risk takes."""
         rate = self._agent.core.outbound.uplink_rate()
         return sum(record.size for record in self._outside.at_risk()) / rate if rate else 0.0

@@ -1,7 +1,6 @@
-"""Catching up by the table, performed: pages are read for peers, and those of a peer are committed in groups.
+"""Performs snapshot sync: reads pages of the manifest for peers, and commits a peer's pages in groups.
 
-Which pages, and which of their rows, is decided in `protocol.gossip.snapshot_sync` and
-`protocol.maintenance.snapshot_apply`.
+`protocol.gossip.snapshot_sync` and `protocol.maintenance.snapshot_apply` choose the pages and the rows.
 """
 
 from __future__ import annotations
@@ -23,27 +22,27 @@ from storage.manifest.snapshot_pages import read_page
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-# Digests scatter: a transaction of records writes nearly all of their index, however few they are. But others wait for
-# it, some tenths of a second. The other half of the pages comes meanwhile.
+# Digests are random, so even a small transaction of records rewrites most of their index. A large one blocks other
+# writers for some tenths of a second. The other half of the pages arrives while one group is committed.
 GROUP_PAGES = PAGES_MAX // 2
 GATHER_SECONDS = 0.5  # for a group to fill
 READERS_MAX = 2  # pages being read at once, however many nodes join
-LOOK_SECONDS = 0.005  # between looks whether the committer has caught up
+LOOK_SECONDS = 0.005  # between checks whether the committer has caught up
 
 
 class TableWork:
-    """Of one agent; it has tasks only while there is work."""
+    """Serves and applies snapshot pages for one agent. Its tasks run only while there is work."""
 
     def __init__(self, context: AgentContext) -> None:
         self.context = context
-        self.on_records: Callable[[], None] = lambda: None  # some were committed past the group committer
-        self._wanted: dict[NodeId, TableWanted] = {}  # the last word of each peer that is being served
+        self.on_records: Callable[[], None] = lambda: None  # called when records bypassed the group committer
+        self._wanted: dict[NodeId, TableWanted] = {}  # the latest request of each peer that is being served
         self._readers = asyncio.Semaphore(READERS_MAX)
-        self._waiting: list[TakeRows] = []  # until they are answered
+        self._waiting: list[TakeRows] = []  # pages whose result the core has not received yet
         self._gathered = asyncio.Event()
 
     def hello(self) -> Hello:
-        """It is the driver that serves tables, and so the driver that says so."""
+        """Add the snapshot sync capability to the core's hello, because the agent and not the core serves the pages."""
         return replace(self.context.core.hello(), tables=True)
 
     def serve(self, effect: ServeTable) -> None:
@@ -83,7 +82,7 @@ class TableWork:
     async def _take_group(self, group: list[TableRows]) -> None:
         try:
             sifted = await self.context.manifest.take(group, more=len(self._waiting) > len(group))
-        except Exception as error:  # whatever it is, the core waits for an answer
+        except Exception as error:  # the core waits for a result, whatever the error
             self._waiting.clear()
             self.context.post(RowsTaken(TableRows(), TableRows(), str(error) or type(error).__name__))
             return

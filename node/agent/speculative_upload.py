@@ -1,8 +1,8 @@
-"""Guessing: what a trainer has written of a large file travels ahead, so that little is left at its close.
+"""Uploads the chunks of a large file while a trainer still writes it, so that little remains when it is closed.
 
-This follows the files that grow (`watching.unfinished`), asks the core where each would go (`copies.guesses`), and has
-a lane for each receiver (`bulk.guess_lane`). Nothing depends on it: an artifact is accepted, offered, verified and
-receipted as ever, and its receivers only find that they have most chunks already (`depot.guesses`).
+This module follows growing files, asks the core for their likely receivers, and runs one sender for each receiver
+(`node.bulk.speculative_sender`). Correctness does not depend on it: the artifact is accepted, offered, verified and
+acknowledged as usual, and its receivers find that they already have most chunks.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 SWITCH = "SPORE_GUESSES"
-IDLE_SECONDS, LOOK_SECONDS = 0.25, 0.05  # between looks at open files while none grows, and while one does
-LOOK_SHARE = 20  # looks take one part in so many of the time at most
-GROWING_SECONDS = 2.0  # a file that has not grown for so long is looked at as rarely as any
-GONE_SECONDS = 10.0  # a file that is not seen may have been renamed, and is found again
-STILL_SECONDS = 600.0  # a file that neither grows nor is closed; and hashing 500 GB takes no longer
-FILES_MAX = 32  # guessed at once: the ranks of a large machine, four files each
-PATHS_MAX = 256  # open files, and unfinished folders, that are looked at
-HELD_CHUNKS_MAX = 1 << 17  # remembered to be left out: 128 GiB of artifacts in 12 MB
+IDLE_SECONDS, LOOK_SECONDS = 0.25, 0.05  # between polls of open files, while none grows and while one does
+LOOK_SHARE = 20  # polling takes at most 1/20 of the time
+GROWING_SECONDS = 2.0  # a file that has not grown for this long is polled at the idle rate
+GONE_SECONDS = 10.0  # a missing file may have been renamed, and may be found again within this time
+STILL_SECONDS = 600.0  # a file that neither grows nor is closed is dropped; hashing 500 GB takes no longer
+FILES_MAX = 32  # uploaded at once: four files for each rank of a large machine
+PATHS_MAX = 256  # open files, and unfinished directories, that are polled
+HELD_CHUNKS_MAX = 1 << 17  # stored chunks to skip: 128 GiB of artifacts in 12 MB of memory
 
 
 def is_switched_on(env: Mapping[str, str]) -> bool:
-    """Raises ConfigError."""
+    """Whether the environment enables speculative upload. Raises ConfigError."""
     said = env.get(SWITCH, "").strip().lower()
     if said not in ("", "true", "yes", "on", "1", "false", "no", "off", "0"):
         findings = Findings()
@@ -56,8 +56,11 @@ def is_switched_on(env: Mapping[str, str]) -> bool:
 
 
 def _series_of(file: Unfinished) -> str:
-    """In a thread: what the saves of one file have in common, their path but for its numbers. In a folder, numbers in a
-    file's name tell shards apart, and a temporary name is another each time."""
+    """Return the key that successive saves of a file share: its path without numbers. Runs in a thread.
+
+    Inside a checkpoint directory, the numbers in a file name identify the shard and are kept. A temp file has a new
+    name each time, so its header is used instead.
+    """
     folder, _, own = file.seen.path.rpartition("/")
     if own.startswith(".") and is_temp_file(own):
         own = file.heading()
@@ -67,7 +70,7 @@ def _series_of(file: Unfinished) -> str:
 
 
 class SpeculativeUploader:
-    """Of one agent; all methods but `_take` run on the event loop."""
+    """Runs speculative uploads for one agent. All methods except `_take` run on the event loop."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -75,17 +78,17 @@ class SpeculativeUploader:
         self.files: dict[int, Unfinished] = {}
         self._lanes: dict[NodeId, Lane] = {}
         self._connections: Connections | None = None
-        self._seen: dict[Identity, Sighting] = {}  # at the last look
-        self._tops: set[str] = set()  # the files and folders that it looked at
-        self._samples: dict[str, bytes] = {}  # of the last saves, 16 KiB each
+        self._seen: dict[Identity, Sighting] = {}  # found by the last poll
+        self._tops: set[str] = set()  # the files and directories that the last poll covered
+        self._samples: dict[str, bytes] = {}  # 16 KiB of each previous save
         self._waste = Waste()
-        self._taken: set[str] = set()  # the kinds of which guesses were begun here
+        self._taken: set[str] = set()  # the kinds for which this node has accepted speculative uploads
 
     def start(self) -> None:
         if self._on:
             self._context.bulk.guesses = SpeculativeReceiver(self._context.blobstore, self._take).answer
             self._context.ingestor.stand_in = self._finished
-            self._context.spawn(self._context.persist(self._follow), for_ever="upkeep: guessing")
+            self._context.spawn(self._context.persist(self._follow), for_ever="periodic: speculative upload")
 
     def stop(self) -> None:
         for lane in self._lanes.values():
@@ -94,12 +97,12 @@ class SpeculativeUploader:
             self._connections.close()
 
     def _take(self, origin: NodeId, number: int, kind_name: str) -> None:
-        """Begin another node's guess here. Not on a shared root: there a mate could not have its room back."""
+        """Accept a speculative upload, except on a shared root, where peers could not reclaim its space."""
         context, kind = self._context, self._context.fleet.kind(kind_name)
         barred = context.core.inbound.stopping or context.store.shared
         if not barred and kind is not None and context.core.policy.receives(kind_name):
             context.blobstore.guesses.begin(origin, number, spare=not wanted_by_role(kind, context.core.ctx.host.role))
-            with suppress(RuntimeError):  # the loop has ended
+            with suppress(RuntimeError):  # the event loop has closed
                 context.loop.call_soon_threadsafe(self._watch, kind_name)
 
     def _watch(self, kind_name: str) -> None:
@@ -107,7 +110,7 @@ class SpeculativeUploader:
         self._context.ingestor.writing.set()
 
     async def _tidy(self) -> None:
-        """Drop the guesses whose lease is over, and all once one is of a kind that this node has come to refuse."""
+        """Drop received uploads whose lease has expired. Drop all of them if this node now refuses the kind of any."""
         guesses = self._context.blobstore.guesses
         if not all(map(self._context.core.policy.receives, self._taken)):
             self._taken.clear()
@@ -132,7 +135,10 @@ class SpeculativeUploader:
                 await context.ingestor.writing.wait()
 
     def _being_written(self) -> tuple[dict[str, str], dict[str, str]]:
-        """Files and folders, with their kinds. On a shared root it is not known which member will accept them."""
+        """Map the open files and unfinished directories to their kinds.
+
+        Both maps are empty on a shared root, because it is unknown which node will ingest them.
+        """
         ingestor, fleet = self._context.ingestor, self._context.fleet
         if ingestor.watcher is None or self._context.store.shared:
             return {}, {}
@@ -148,12 +154,12 @@ class SpeculativeUploader:
         return files, dict(islice(ingestor.folders.being_written(), PATHS_MAX))
 
     async def heed(self, found: list[Sighting], kinds: Mapping[str, str]) -> None:
-        """Follow what a look found. `kinds`: of the files and folders that it looked at."""
+        """Update the followed files from one poll. `kinds` has the kind of each polled file and directory."""
         now = time.monotonic()
         for seen in found:
             file = self._followed(seen, kinds[seen.top])
             if file is not None and seen.size_bytes < file.seen.size_bytes:
-                self._give_up(file)  # it was begun anew
+                self._give_up(file)  # it was truncated
             elif file is not None:
                 file.follow(seen, now)
             elif self._has_grown(seen):
@@ -167,12 +173,12 @@ class SpeculativeUploader:
                 self._give_up(file)
 
     def _followed(self, seen: Sighting, kind_name: str) -> Unfinished | None:
-        """Not under another kind, which others receive: it was renamed, or has the inode of a file that was removed."""
+        """Find the followed file with this inode. The kind must match too, since it determines the receivers."""
         unfinished = (file for file in self.files.values() if not file.finished and file.kind.name == kind_name)
         return next((file for file in unfinished if file.seen.identity == seen.identity), None)
 
     def _has_grown(self, seen: Sighting) -> bool:
-        """Since the last look; then it may have been small, or not in its folder yet."""
+        """Whether a file has grown since the last poll, at which it may have been small or not yet in its directory."""
         before = self._seen.get(seen.identity)
         return seen.is_beyond(before) if before else seen.top in self._tops and seen.filled_bytes >= SIZE_BYTES_MIN
 
@@ -183,7 +189,7 @@ class SpeculativeUploader:
         with suppress(InvalidNameError):
             name = name_of(kind.name, seen.top, context.node, kind.namespace == "node")
             if seen.path != seen.top and context.manifest.versions(name := folder_name(name)):
-                return  # only what changed in it will travel
+                return  # only its changes will be transferred
             held = next((file.held for file in self.files.values() if not file.finished), None)
             if held is None:
                 held = await asyncio.to_thread(context.blobstore.some_chunks, HELD_CHUNKS_MAX)
@@ -194,7 +200,7 @@ class SpeculativeUploader:
             self.files[number] = file
 
     def _is_like_the_last(self, key: str, sample: bytes) -> bool:
-        """Whether a file is much like the save before it, of which the receivers will fetch the difference."""
+        """Whether a file resembles the previous save, in which case its receivers fetch a delta instead."""
         before = self._samples.pop(key, b"")
         self._samples[key] = sample
         if len(self._samples) > PATHS_MAX:
@@ -210,8 +216,11 @@ class SpeculativeUploader:
             self._waste.add(file.account()[1], time.monotonic())
 
     def _finished(self, name: str, digest: Digest, leaves: Sequence[Digest]) -> Meta:
-        """An artifact is being put: the field of its record that ranks its stores, if some of it was guessed. So it is
-        if it is much like the save before: only the stores of that one can make use of a difference."""
+        """Finish the speculative uploads of an ingested artifact, and return the meta field that keeps their receivers.
+
+        The field is also set if the artifact resembles the previous save, because only that save's holders can use a
+        delta.
+        """
         final = set(leaves) if self.files else set()
         ranked_by, ahead_bytes = "", 0
         for file in self.files.values() if len(final) > 1 else ():
@@ -227,7 +236,7 @@ class SpeculativeUploader:
         return ((STAND_IN, ranked_by),) if ranked_by else ()
 
     def _steer(self) -> None:
-        """Tell each lane what is for its receiver now."""
+        """Give each receiver's sender its current list of files."""
         context, wanted = self._context, dict[NodeId, list[Unfinished]]()
         for file in () if context.core.outbound.held else self.files.values():
             kind = context.fleet.kind(file.kind.name)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Phases:
-    """Where the start of an agent is, told from what it has made so far. Asked by the thread of `Starting`."""
+    """Derives the phase and its progress from the agent's `stage`. The thread of `Starting` calls it."""
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
@@ -29,17 +29,17 @@ class Phases:
         if agent.stage < Stage.SESSIONS:
             entries = agent.wal.usage().live_entries
             share = min(1.0, len(agent.core.backlog.open) / entries) if entries else None
-            return f"taking up {entries} artifacts that are at risk", share
+            return f"recovering {entries} artifacts that are at risk", share
         return "opening its port", None
 
     def _reading(self, what: str, files: Iterable[Path], times: int) -> Phase:
-        """By what this process has read since: each file is read so many times."""
+        """Estimate progress from the bytes read since the phase began. Each file is read `times` times."""
         size = times * sum(file.stat().st_size for file in files)
         read = _bytes_read()
         return what, min(0.99, (read - self._read_before.setdefault(what, read)) / max(1, size))
 
 
 def _bytes_read() -> int:
-    """By this process, from disks and from the page cache; see proc_pid_io(5)."""
+    """Return the bytes that this process has read, including from the page cache; see proc_pid_io(5)."""
     fields = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
     return int(fields["rchar"])

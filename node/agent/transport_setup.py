@@ -1,4 +1,4 @@
-"""How an agent's bytes travel, composed: the transports it fetches by, what it carries and lends for others."""
+"""Builds an agent's transports: failover for downloads, the relay server, and the rsync exporter."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from protocol.values import Digest, NodeId, Record, State
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-SCRATCH = -1  # the number under which room for what programs write is reserved: the core's transfers count from 1
+SCRATCH = -1  # the reservation number for the files of external programs; the core's transfers start at 1
 
 
 class TransportSetup:
-    """Of one agent."""
+    """Connects the transports to one agent."""
 
     def __init__(self, context: AgentContext, connections: Connections) -> None:
         self._context = context
@@ -55,7 +55,7 @@ class TransportSetup:
         return self._context.fleet.routing_for(self._context.node).max_relays
 
     def _relays(self) -> tuple[NodeId, ...]:
-        """Nodes that may carry for us: a session stands, so they are there now, and they can be dialled."""
+        """List the possible relays: the nodes that have a session with this node and can be dialled."""
         return tuple(node for node in list(self._context.core.members.sessions) if self._context.address_of(node))
 
     def _refused(self, node: NodeId) -> str:
@@ -68,11 +68,11 @@ class TransportSetup:
         return asyncio.run_coroutine_threadsafe(self._brought(digest), self._context.loop)
 
     async def _brought(self, digest: Digest) -> Record:
-        """Fetch what somebody wants carried into staging; on the loop. Raises ApiError."""
+        """Fetch an artifact into staging for a relay request. Runs on the event loop. Raises ApiError."""
         context = self._context
         record = next((r for r in context.core.ctx.catalog.sharers(digest) if r.state is State.LIVE), None)
         if record is None:
-            raise ApiError(f"{context.node} knows no artifact with these bytes", code=Code.NOT_FOUND)
+            raise ApiError(f"{context.node} knows no artifact with this digest", code=Code.NOT_FOUND)
         if context.core.ctx.holds(digest):
             return record
         answer = await context.ask(lambda number: Want(number, record, direct=True))

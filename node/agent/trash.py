@@ -62,7 +62,7 @@ def selects(pattern: str, name: str) -> bool:
 
 
 async def local_page(context: AgentContext, pattern: str, after: str) -> tuple[list[Trashed], str]:
-    """One page of this node's trash, and the next cursor.
+    """Return one page of this node's trash, and the next cursor.
 
     The first page includes deleted versions that are not in the trash yet, so `undelete` works right after `rm`.
     """
@@ -92,7 +92,7 @@ async def answer(context: AgentContext, body: bytes) -> dict[str, object]:
 
 
 async def search(context: AgentContext, pattern: str) -> tuple[list[Found], dict[NodeId, Reason]]:
-    """The selected versions in the trash of all nodes, and the reason for each node that could not be asked."""
+    """Find the selected versions in the trash of all nodes. Also returns why each unreachable node was not asked."""
     check_glob(pattern)
     found: dict[tuple[str, Digest], Found] = {}
     not_asked: dict[NodeId, Reason] = {}

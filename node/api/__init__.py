@@ -1,5 +1,5 @@
-"""The local socket, `DIR/agent.sock`: what the command line, scripts and training code ask of a running agent.
+"""Serves the local socket `DIR/agent.sock`, through which the command line and programs use a running agent.
 
-`server` and `connection` read requests and check them (`requests`); `door` says what can be asked; `service` answers,
-and the `*_answers` beside it do so for one subject each.
+`server` accepts clients, and `connection` reads their requests. `service` routes each request to one of the `handlers`
+according to `node.ipc.requests.ROUTES`. `responses` has the types of the results.
 """

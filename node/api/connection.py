@@ -1,7 +1,7 @@
-"""One client of the local socket: its requests read ahead, performed side by side, answered as they end.
+"""Serves one client of the local socket: reads requests ahead, runs them concurrently, and responds as each finishes.
 
-Nothing here grows with what a client sends: requests in flight, content in memory and answers not yet read are
-bounded, and a client that goes beyond is simply not read from. A client that leaves takes its requests with it.
+Requests in flight, buffered content and unread responses are bounded: at a bound, the connection stops reading. When
+the client disconnects, its requests are cancelled.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from protocol.errors import Code, Reason, code_of, reason_of, with_codes
 from protocol.names import InvalidNameError
 from storage.manifest.queries import InvalidQueryError
 
-REQUESTS_MAX = 1024  # in flight: with receipts 0.3 s away that still is 3,000 puts a second
-CONTENT_BYTES_MAX = 16 << 20  # of small contents in flight: 1,024 puts of 16 KiB; large ones have four blocks each
-READ_BUFFER_BYTES = 256 << 10  # asyncio receives at most this much at once, and keeps twice this
-UNREAD_BYTES_MAX = 1 << 20  # of answers; beyond it no further request is read
-ROWS_BETWEEN_TURNS = 200  # rows written before others get their turn on the event loop
-LINE_SECONDS = 1.5  # for the rest of a line that has begun; granted twice, because this process may have been paused
-GONE_LOOK_SECONDS = 0.25  # between looks whether a client that stopped sending has left altogether
+REQUESTS_MAX = 1024  # in flight; allows 3,000 puts per second if receipts take 0.3 s
+CONTENT_BYTES_MAX = 16 << 20  # for small puts in flight, 1,024 of 16 KiB; a large put buffers four blocks
+READ_BUFFER_BYTES = 256 << 10  # asyncio receives at most this much at once, and buffers twice as much
+UNREAD_BYTES_MAX = 1 << 20  # with more unread response bytes, no further request is read
+ROWS_BETWEEN_TURNS = 200  # rows sent before yielding to the event loop
+LINE_SECONDS = 1.5  # for the rest of a partial line; granted twice, because this process may have been paused
+GONE_LOOK_SECONDS = 0.25  # between checks whether a client that stopped sending has disconnected
 
-_ENCODE = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode  # `json.dumps` makes one at each call
+_ENCODE = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode  # `json.dumps` builds one per call
 _LOGGER = logging.getLogger("spore")
 
 
 class Connection:
-    """Serves one client until it leaves. `user` is 0 for root and the agent's, who may also destroy."""
+    """Serves one client. `user` is 0 for root and the agent's user, who may send destructive requests."""
 
     def __init__(
         self,
@@ -55,10 +55,10 @@ class Connection:
         self._tasks: set[asyncio.Task[None]] = set()
         self._contents: set[Content] = set()
         self._content_bytes = 0
-        self._ended = asyncio.Event()  # some request ended
+        self._ended = asyncio.Event()  # set whenever a request finishes
         self._outgoing: list[bytes] = []
         self._flushing = False
-        self._draining = asyncio.Lock()  # StreamWriter.drain is for one at a time
+        self._draining = asyncio.Lock()  # StreamWriter.drain allows only one caller at a time
 
     async def serve(self) -> None:
         try:
@@ -66,16 +66,16 @@ class Connection:
                 await self._take(line)
             await self._until(lambda: not self._tasks)
         except (ConnectionError, asyncio.IncompleteReadError):
-            pass  # the client left, perhaps in the middle of a content
+            pass  # the client disconnected, possibly in the middle of a put
         except asyncio.CancelledError:
-            self._writer.transport.abort()  # the agent stops: a client that reads nothing must not hold it up
+            self._writer.transport.abort()  # a client that reads nothing must not delay the agent's shutdown
             raise
         finally:
             await self._close()
 
     async def _close(self) -> None:
         for content in self._contents:
-            content.cut("the client left before all bytes had come")
+            content.cut("the client left before it had sent all bytes")
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -85,7 +85,7 @@ class Connection:
     # --- reading ---
 
     async def _line(self) -> bytes | None:
-        """The next line; None at the end. A client may be idle between lines, but not in the middle of one."""
+        """Return the next line, or None at the end. A client may be idle between lines, but not within one."""
         first = await self._reader.read(1)
         if first in (b"", b"\n"):
             return first or None
@@ -101,7 +101,7 @@ class Connection:
                 await self._drop_long_line()
                 return b""
         self._refuse(
-            None, BadRequestError(f"a request has at most {LINE_BYTES_MAX} bytes and a line end; none arrived")
+            None, BadRequestError(f"a request has at most {LINE_BYTES_MAX} bytes and ends with a newline; none arrived")
         )
         return None
 
@@ -118,7 +118,7 @@ class Connection:
                 await self._reader.readexactly(overrun.consumed)
 
     async def _take(self, line: bytes) -> None:
-        """Read one request, with its content, and begin it."""
+        """Read one request with its content, and start it."""
         if not line.strip():
             return
         try:
@@ -131,7 +131,7 @@ class Connection:
         except BadRequestError as error:
             self._refuse(error.request_id, error)
             if error.skip_bytes is None:
-                raise ConnectionResetError("where the next line begins is unknown") from None
+                raise ConnectionResetError("the start of the next line is unknown") from None
             await self._skip(error.skip_bytes)
             await self._drain()
             return
@@ -146,7 +146,7 @@ class Connection:
             self._begin(self._perform(request), 0)
 
     async def _hand_over(self, request: Request) -> None:
-        """The last request of a connection: what the client says after its answer is for a mirror or a transfer."""
+        """Run the connection's last request, which hands the socket over to a mirror or a transfer."""
         await self._until(lambda: not self._tasks)
         cast(asyncio.Transport, self._writer.transport).pause_reading()
         with self._answering(request.id):
@@ -178,7 +178,7 @@ class Connection:
                 await content.feed(block)
             content.end()
         except BaseException:
-            content.cut("the client left before all bytes had come")
+            content.cut("the client left before it had sent all bytes")
             raise
         finally:
             self._contents.discard(content)
@@ -210,7 +210,7 @@ class Connection:
             self._answer(request_id, await self._api.route("put")(put, content))
 
     async def _perform(self, request: Request) -> None:
-        await asyncio.sleep(0)  # a small put that was sent before waits one turn for others, and is not to be overtaken
+        await asyncio.sleep(0)  # do not overtake an earlier small put, which waits one loop iteration
         with self._answering(request.id):
             command, arguments = request.command, self._arguments(request)
             # `rm` resolves the name itself, and the name of a `take` does not include the kind.
@@ -231,7 +231,7 @@ class Connection:
         await self._stream_out(request_id, facts, _checked(facts, blocks) if check else blocks)
 
     async def _rows(self, request_id: Id, rows: AsyncIterator[JsonObject]) -> None:
-        """Each row a line with `more`, and a last line without a row."""
+        """Send each row in a line with `more`, then a final line without a row."""
         count = 0
         try:
             async for row in rows:
@@ -247,7 +247,7 @@ class Connection:
             await _close(rows)
 
     async def _stream_out(self, request_id: Id, facts: JsonObject, blocks: AsyncIterator[bytes]) -> None:
-        """The facts, then blocks, each behind a line that tells its bytes, and a last line."""
+        """Send the metadata, then each block after a line with its size, then a final line."""
         try:
             self._send({"id": request_id, "more": True, "answer": facts})
             async for block in blocks:
@@ -257,14 +257,14 @@ class Connection:
         finally:
             await _close(blocks)
 
-    # --- answering ---
+    # --- responding ---
 
     def _answer(self, request_id: Id, answer: JsonObject | list[JsonObject]) -> None:
         self._require_running()
         self._send({"id": request_id, "answer": answer})
 
     def _require_running(self) -> None:
-        """An answer that was computed from the state of a halted core may be wrong, so it is never sent."""
+        """Raise ApiError if the core has halted, because a response computed from its state may be wrong."""
         if why := self._halted():
             raise ApiError(why)
 
@@ -283,12 +283,12 @@ class Connection:
         except (InvalidNameError, InvalidQueryError) as error:
             self._refuse(request_id, ApiError(reason_of(error), EXIT_USAGE))
         except Exception as error:
-            _LOGGER.error("admin: a request failed: %r", error, exc_info=error)
-            message = f"the agent failed at this ({type(error).__name__}: {error}); its log has more"
+            _LOGGER.error("api: a request failed: %r", error, exc_info=error)
+            message = f"the request failed in the agent ({type(error).__name__}: {error}); see the agent's log"
             self._refuse(request_id, ApiError(message, code=code_of(error)))
 
     def _send(self, line: JsonObject, block: bytes = b"") -> None:
-        """Queue a line. Those of one turn of the event loop leave together: one system call for many puts."""
+        """Queue a line. The lines of one loop iteration are written together, with one system call."""
         encoded = _ENCODE(line)
         if '"why":' in encoded or names_folder(encoded):  # most lines need neither change, and are not copied
             line = with_codes(line)
@@ -324,12 +324,12 @@ class Connection:
                 raise ConnectionResetError
 
     def _gone(self) -> bool:
-        """Whether the client closed altogether. One that only stopped sending (`nc -N`) still gets its answers."""
+        """Whether the client has disconnected. A client that only stopped sending (`nc -N`) still gets responses."""
         sock = self._writer.get_extra_info("socket")
         if sock is None or sock.fileno() < 0:
             return True
         poll = select.poll()
-        poll.register(sock.fileno(), 0)  # the kernel tells of a hang-up unasked
+        poll.register(sock.fileno(), 0)  # poll always reports a hang-up
         return bool(poll.poll(0))
 
 
@@ -338,7 +338,7 @@ def error_line(request_id: Id, error: CommandError) -> JsonObject:
 
 
 async def close_writer(writer: asyncio.StreamWriter) -> None:
-    """Close a connection once its client has read what was written; at once when the caller is cancelled."""
+    """Close a connection after its client has read all output, or immediately if the caller is cancelled."""
     writer.close()
     try:
         await asyncio.shield(writer.wait_closed())
@@ -350,7 +350,7 @@ async def close_writer(writer: asyncio.StreamWriter) -> None:
 
 
 async def _checked(facts: JsonObject, blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """The bytes of a get, for a client that cannot hash them. Raises ApiError after the last if they are wrong."""
+    """Hash the blocks of a get for a client that cannot. Raises ApiError after the last block on a mismatch."""
     hasher = blake3()
     try:
         async for block in blocks:
@@ -360,13 +360,13 @@ async def _checked(facts: JsonObject, blocks: AsyncIterator[bytes]) -> AsyncIter
         await _close(blocks)
     if hasher.hexdigest() != facts["blake3"]:
         raise ApiError(
-            f"the bytes of {facts['name']} came wrong; nothing was kept, run `spore verify`",
+            f"the bytes of {facts['name']} came wrong (checksum mismatch); run `spore verify`",
             code=Code.CHECKSUM_MISMATCH,
         )
 
 
 async def _close(iterator: AsyncIterator[Any]) -> None:
-    """End an iterator that was left half-way: a generator holds files and pages open."""
+    """Close an unfinished generator, which may hold files and query pages open."""
     close = getattr(iterator, "aclose", None)
     if close is not None:
         await close()

@@ -1,4 +1,4 @@
-"""The content of one large put, on its way from the socket to the door: a few blocks, never the whole of it."""
+"""Buffers a few blocks of a large put between the socket and its handler."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from collections import deque
 from node.ipc.errors import ApiError
 from protocol.errors import Code
 
-BLOCKS_MAX = 4  # one being written, one hashed, and two to hide the wake-ups between
+BLOCKS_MAX = 4  # one being written, one being hashed, and two to hide wake-up latency
 
 
 class Content:
-    """An asynchronous iterator fed by the connection. The reader's slowness stops the feeding, and so the client."""
+    """An asynchronous iterator that the connection feeds. A slow reader applies back-pressure to the client."""
 
     def __init__(self) -> None:
         self._blocks: deque[bytes] = deque()
@@ -22,7 +22,7 @@ class Content:
         self._abandoned = False
 
     async def feed(self, block: bytes) -> None:
-        """Hand over a block; returns when there is room for the next, or nobody wants more."""
+        """Queue a block, then wait until the queue has space or the reader has stopped."""
         if self._abandoned:
             return
         self._blocks.append(block)
@@ -35,13 +35,13 @@ class Content:
         self._changed.set()
 
     def cut(self, why: str) -> None:
-        """The rest never comes: the reader gets an error, also one that is blocked in another thread."""
+        """Abort the stream. The reader gets an error, even if it is blocked in another thread."""
         self._cut = why
         self._blocks.clear()
         self._changed.set()
 
     def abandon(self) -> None:
-        """The reader is gone; what still comes is dropped."""
+        """Discard the queued blocks and all later ones, because the reader has stopped."""
         self._abandoned = True
         self._blocks.clear()
         self._changed.set()

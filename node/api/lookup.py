@@ -30,13 +30,13 @@ from storage.blobstore.trash import Reason as TrashReason
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
-NAMED_MAX = 10  # versions that a refusal names; `spore versions` lists all
-TYPED_CHARACTERS = 12  # of a digest, as the tables of the command line show it
-NEWEST_TRIED = 100  # artifacts that match, until one is found whose bytes are left
+NAMED_MAX = 10  # versions listed in an error message; `spore versions` lists all
+TYPED_CHARACTERS = 12  # of a digest, as the command line's tables show it
+NEWEST_TRIED = 100  # matches that are tried until one has a reachable copy
 
 
 async def ask_core(agent: Agent, event: Callable[[int], e.Event]) -> f.Answer:
-    """The core's answer to an event, which gets the number of the request. Raises ApiError when it was refused."""
+    """Post the event that `event(request_number)` builds, and return the core's answer. Raises ApiError."""
     answer = await agent.ask(event)
     if answer.error:
         raise ApiError(answer.error)
@@ -48,7 +48,7 @@ def deadline_ms(agent: Agent, seconds: float) -> int:
 
 
 def newest_version(agent: Agent, name: str) -> Record:
-    """The newest version of a name. Raises ApiError when there is no live one."""
+    """Return the newest version of a name. Raises ApiError if the name is unknown or deleted."""
     record = next(iter(agent.manifest.versions(name)), None)
     if record is None or record.state is not State.LIVE or agent.fleet.kind_of(name) is None:
         raise not_found(name)
@@ -60,8 +60,10 @@ def live_versions(agent: Agent, name: str) -> list[Record]:
 
 
 async def kept_versions(agent: Agent, name: str) -> list[Record]:
-    """All versions that are kept, the newest first, each once: one that has a name of its own under that, for it
-    stays there. Raises ApiError when there is none."""
+    """Return all retained versions, newest first. Raises ApiError if there is none.
+
+    A version that has a conflict copy appears once, under the copy's name, because it is retained under that name.
+    """
     siblings = await agent.manifest.queries.beginning(f"{name}~")
     apart = [v for sibling in siblings for v in live_versions(agent, sibling.name) if v.conflict_of == name]
     own = live_versions(agent, name) if agent.fleet.kind_of(name) else []
@@ -72,7 +74,7 @@ async def kept_versions(agent: Agent, name: str) -> list[Record]:
 
 
 async def version_by_digest(agent: Agent, name: str, beginning: str) -> Record:
-    """The one version of a name whose digest begins so. Raises ApiError, which says what there is."""
+    """Return the only version whose digest has this prefix. Raises ApiError, which lists the choices."""
     kept = await kept_versions(agent, name)
     meant = [record for record in kept if record.digest.hex().startswith(beginning.lower())]
     if len({record.digest for record in meant}) == 1:
@@ -88,7 +90,7 @@ async def version_by_digest(agent: Agent, name: str, beginning: str) -> Record:
 
 
 async def conflict_copies(agent: Agent, name: str) -> list[r.ConflictCopy]:
-    """The versions of a name that stay under names of their own."""
+    """List the conflict copies of a name."""
     found = await agent.manifest.queries.beginning(f"{name}~")
     return [
         {"name": record.name, "size": record.size, "origin": record.origin}
@@ -98,27 +100,29 @@ async def conflict_copies(agent: Agent, name: str) -> list[r.ConflictCopy]:
 
 
 async def newest_matching(agent: Agent, glob: str) -> str:
-    """The name of the folder that was written last among those that match, else of the file; with a "/" at the end
-    of the glob no file counts. What was set apart, or was never completed, is none of them, nor is what died with
-    its machine, unless there is nothing else. Raises ApiError."""
+    """Return the name of the last written match. Raises ApiError if nothing matches.
+
+    Directories rank above files, and a trailing "/" excludes files. Conflict copies and incomplete checkpoints never
+    match. An artifact that no live node has is returned only if no other match is reachable.
+    """
     newest: list[Record] = []
     async for page in agent.manifest.queries.all_artifacts(glob.rstrip("/")):
         fit = (listed.record for listed in page if _is_whole(listed.record))
         among = (record for record in fit if is_folder(record.name) or not glob.endswith("/"))
         newest = nlargest(NEWEST_TRIED, [*newest, *among], key=_rank)
     if not newest:
-        raise ApiError(f"no artifact matches {glob}; `spore ls` shows what there is", code=Code.NOT_FOUND)
+        raise ApiError(f"no artifact matches {glob}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)
     return next(filter(partial(_is_within_reach, agent), newest), newest[0]).name
 
 
 def _is_within_reach(agent: Agent, record: Record) -> bool:
-    """Whether a node that is alive has its bytes, or wrote them."""
+    """Whether a live node holds this version or is its origin."""
     holders = (held.node for held in agent.manifest.holdings(record.digest) if held.present)
     return any(map(agent.core.members.is_alive, (record.origin, *holders)))
 
 
 def _rank(record: Record) -> tuple[bool, object, object]:
-    """Logs that lie beside checkpoints are written after them."""
+    """Rank directories above files, because the logs next to a checkpoint are written after it."""
     return is_folder(record.name), save_order(record), record.order
 
 
@@ -134,4 +138,4 @@ async def trash_logged(agent: Agent, versions: Iterable[Record], reason: TrashRe
 
 
 def not_found(name: str) -> ApiError:
-    return ApiError(f"there is no artifact {name}; `spore ls` shows what there is", code=Code.NOT_FOUND)
+    return ApiError(f"there is no artifact {name}; `spore ls` lists the artifacts", code=Code.NOT_FOUND)

@@ -1,4 +1,4 @@
-"""Whose files are handed to whom. The agent can read all that lies below its root, and not each of its clients can."""
+"""Checks whether a client may read an artifact. The agent can read files below its root that a client cannot."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ from protocol.values import LINK_MARK, Digest, Record
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
-CLOSED = 0o077  # a file with none of these bits is for its owner alone
+CLOSED = 0o077  # a file with none of these bits is private to its owner
 
 
 async def require_readable(agent: Agent, record: Record, user: int, path: str = "") -> None:
-    """Raises ApiError where an artifact, or the file at `path` in one that is a folder, lies here as another user's
-    file that is closed to all others. What the agent wrote itself, as for `spore put`, has no owner that it knows."""
+    """Raise ApiError if the artifact, or the file at `path` inside it, is another user's private file on this node.
+
+    Files that the agent wrote itself, for example for `spore put`, have no known owner and are always allowed.
+    """
     root = agent.blobstore.store.root
-    newest = agent.manifest.versions(record.name)[:1]  # of an older one our copy alone is left
+    newest = agent.manifest.versions(record.name)[:1]  # an older version survives only as the agent's copy
     places = _own_files(agent, record.digest) or [each for v in newest for each in _own_files(agent, v.digest)]
     linked = _linked_folder(agent, record)
     paths = [f"{root}/{place}{path}" for place in linked or places]
@@ -54,7 +56,7 @@ def _are_closed(paths: list[str], user: int, follow_links: bool) -> bool:
 
 def _is_closed(path: str, user: int, follow_links: bool) -> bool:
     for each in _all_in(path):
-        with suppress(OSError):  # of what has just gone nobody can say whose it was
+        with suppress(OSError):  # the owner of a file that just disappeared is unknown
             status = os.stat(each, follow_symlinks=follow_links)
             if status.st_uid not in (user, os.geteuid()) and not status.st_mode & CLOSED:
                 return True

@@ -28,15 +28,15 @@ from storage.archive.tree import read_tree
 from storage.blobstore.access import CLOSED_META, real_root, umask_meta
 
 SOURCE_FIELD = "source"
-DIGEST_DIGITS = 12  # as the tables of the command line show a digest
+DIGEST_DIGITS = 12  # as the command line's tables show a digest
 
 
 def stated_meta(request: PutRequest) -> Meta:
-    """What the client of a put says: when its file was last modified, and whether it is rotated. Raises ApiError."""
+    """Return the meta fields for the modification time and rotation that the client states. Raises ApiError."""
     try:
         stated = as_meta(json.loads(request.meta or "[]"))
     except (ValueError, RecursionError) as error:
-        raise ApiError(f"put: 'meta' is no list of fields: {error}", EXIT_USAGE) from error
+        raise ApiError(f"put: 'meta' is not a list of fields: {error}", EXIT_USAGE) from error
     modified = number_in(stated, MODIFIED)
     times = () if modified is None else ((MODIFIED, modified), *save_time_meta(modified, modified))
     numbers, directory = text_in(stated, ON_DISK), directory_hash(stated_source(request))
@@ -62,7 +62,7 @@ def put_meta(root: Path, source: Path, name: str, per_node: bool) -> Meta:
 
 
 def stated_source(request: PutRequest) -> Path | None:
-    """The source path of a put whose `meta` is valid. A very long path arrives as its end, and is not absolute."""
+    """Return the source path of a put whose `meta` is valid. A very long path is truncated, and then not absolute."""
     stated = unquote_to_bytes(text_in(as_meta(json.loads(request.meta or "[]")), SOURCE_FIELD))
     return Path(os.fsdecode(stated)) if stated and b"\0" not in stated else None
 
@@ -92,7 +92,7 @@ def came_from_watched_file(previous: Record, source: Path | None, watched: Path)
 
 
 def notice(previous: Record) -> r.Replaced:
-    """The field `replaced` in the answer to a put."""
+    """Build the field `replaced` of a put's response."""
     recorded = text_in(previous.meta, SOURCE_FIELD)
     name, version = called(previous.name), previous.digest.hex()[:DIGEST_DIGITS]
     origin = "came from a different source path" if recorded else "is not known to come from this path"

@@ -23,17 +23,17 @@ from storage.blobstore.blobs import Blob, FileBlob
 from storage.blobstore.folder_blob import FolderBlob
 from storage.errors import BlobChangedError, StoreError
 
-PUBLISHED_LOOKS, PUBLISHED_LOOK_SECONDS = 100, 0.1  # a folder of many files takes seconds
-OTHER_COPIES_MAX = 4  # each may be given up while it is read
+PUBLISHED_LOOKS, PUBLISHED_LOOK_SECONDS = 100, 0.1  # publishing a directory of many files takes seconds
+OTHER_COPIES_MAX = 4  # each copy may be evicted while it is read
 
 
 async def open_copy(agent: Agent, record: Record) -> Copy:
-    """The bytes of an artifact, fetched if need be."""
+    """Open an artifact for reading, fetching it if necessary. Raises ApiError."""
     return Copy(agent, record, *await open_blob(agent, record))
 
 
 async def open_blob(agent: Agent, record: Record) -> tuple[Blob, bool]:
-    """For a `Copy`: the bytes, and whether they stand in staging for this alone."""
+    """Open an artifact's blob. The flag says whether it was fetched into staging only for this request."""
     blobstore = agent.blobstore
     try:
         for _ in range(PUBLISHED_LOOKS):
@@ -42,21 +42,23 @@ async def open_blob(agent: Agent, record: Record) -> tuple[Blob, bool]:
             await ask_core(agent, partial(e.Want, record=record))
             if (blob := await asyncio.to_thread(blobstore.open_staged, record)) is not None:
                 return blob, True
-            await asyncio.sleep(PUBLISHED_LOOK_SECONDS)  # we are to hold it as well, and it is being published
+            await asyncio.sleep(PUBLISHED_LOOK_SECONDS)  # this node is a holder, and is still publishing it
     except StoreError as error:
         raise ApiError(reason_of(error)) from error
-    raise ApiError(f"the bytes of {called(record.name)} came and went again; try once more", code=Code.UNAVAILABLE)
+    raise ApiError(
+        f"{called(record.name)} was fetched but removed before it was read; try again", code=Code.UNAVAILABLE
+    )
 
 
 def release_blob(agent: Agent, record: Record, blob: Blob, staged: bool) -> None:
-    """What `blob_of` gave is read, or an answer was broken off, which can wait for nothing."""
+    """Close a blob from `open_blob` and delete its staged file. Returns at once, so a cancelled request can call it."""
     agent.close_later(blob.close)
     if staged:
         agent.spawn(_forget_staged(agent, record))
 
 
 async def _forget_staged(agent: Agent, record: Record) -> None:
-    with suppress(StoreError):  # what cannot be removed now is swept within a week
+    with suppress(StoreError):  # the staging cleanup removes it within a week
         await asyncio.to_thread(agent.blobstore.forget_staged, record)
 
 
@@ -68,10 +70,10 @@ def other_holders(agent: Agent, record: Record) -> Elsewhere:
 
 
 class Copy:
-    """This node's bytes of an artifact, for one answer. Reading never returns wrong bytes.
+    """This node's copy of an artifact, opened for one request. Reading never returns wrong bytes.
 
-    If the copy is deleted or changed meanwhile, another takes its place. Chunks that are damaged or unreadable come
-    from other holders, and the agent then verifies the copy, which withdraws it and starts a repair.
+    If the copy is deleted or changed meanwhile, another one replaces it. Chunks that are damaged or unreadable come
+    from other holders, and the agent then verifies the copy, which retracts it and starts a repair.
     """
 
     def __init__(self, agent: Agent, record: Record, blob: Blob, staged: bool) -> None:
@@ -108,7 +110,7 @@ class Copy:
                 self._elsewhere = self._elsewhere or other_holders(self._agent, self._record)
                 with suppress(SourceFailed, StoreError):
                     return await asyncio.to_thread(self._elsewhere.read, CHUNK_BYTES, index * CHUNK_BYTES)
-                await self._verify(self.blob)  # once it is withdrawn, holders that cannot be dialled upload theirs
+                await self._verify(self.blob)  # once it is retracted, holders that cannot be dialled upload theirs
                 name = called(self._record.name)
                 text = f"the bytes of {name} came wrong ({error}), and no other holder sent them; see `spore where`"
                 why = Reason(Code.CHECKSUM_MISMATCH, text)

@@ -352,3 +352,25 @@ class VerifyResult(TypedDict):
     checked: int
     bytes: int
     damaged: list[dict[str, str]]
+
+
+# --- nodes ---
+
+
+class Peer(TypedDict):
+    node: str
+    address: str
+    state: str
+    role: str
+    provider: str
+    domain: str
+    rtt_ms: float | None
+    ephemeral: bool
+    accepting: bool
+    at_risk_artifacts: int
+    at_risk_bytes: int
+    used_bytes: int
+    capacity_bytes: int
+    unreachable: str
+    authorities: str
+    policy: str

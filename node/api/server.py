@@ -1,8 +1,7 @@
-"""The agent's end of the local socket: `DIR/agent.sock`, for the command line, scripts and training code.
+"""Listens on the local socket `DIR/agent.sock`. docs/reference/socket-api.md describes the protocol.
 
-One JSON object per line in, one or more out, content as raw bytes after its line; docs/local-socket.md has
-the whole of it. The kernel says who is at the other end: the socket is open to the agent's user and group, and what
-destroys is for the agent's user and root alone.
+The agent's user and group may connect. The kernel identifies the client, and only the agent's user and root may send
+destructive requests.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ from node.ipc.errors import ApiError
 from node.ipc.interface import AgentApi
 from protocol.errors import Code, SporeError
 
-CONNECTIONS_MAX = 64  # people, scripts and one per training process of a node; each may hold 16 MiB of contents
-SOCKET_MODE = 0o660  # the group of the agent's user may use the node, nobody else
-ACCEPT_AGAIN_SECONDS = 1.0  # without a free descriptor; trying at once again would only spin
+CONNECTIONS_MAX = 64  # for people, scripts and one per training process; each may buffer 16 MiB
+SOCKET_MODE = 0o660  # only the agent's user and group may connect
+ACCEPT_AGAIN_SECONDS = 1.0  # when no file descriptor is free; an immediate retry would spin
 ROOT = 0
-NOBODY = -1  # the kernel does not say who it is
+NOBODY = -1  # the kernel did not identify the client
 
 
 class SocketBindError(SporeError, OSError):
-    """The socket cannot be had; one sentence says why and what to do."""
+    """The socket cannot be created. The message gives the cause and the remedy."""
 
     code = Code.STARTUP_FAILED
 
 
 class AdminServer:
-    """Serves a `AgentApi` on a UNIX socket. `start`, then `stop`."""
+    """Serves an `AgentApi` on a UNIX socket between `start` and `stop`."""
 
     def __init__(
         self,
@@ -53,10 +52,10 @@ class AdminServer:
         self._owner = os.geteuid() if owner is None else owner
         self._listening: socket.socket | None = None
         self._serving: dict[asyncio.Task[None], socket.socket] = {}
-        self._identity: tuple[int, int] | None = None  # of the socket file, to remove no other
+        self._identity: tuple[int, int] | None = None  # device and inode, so that `stop` removes only this socket
 
     async def start(self) -> None:
-        """Listen. Raises SocketBindError when another agent answers there, or the path holds something else."""
+        """Start listening. Raises SocketBindError if another agent listens at the path, or the path is not a socket."""
         _clear(self._path)
         self._listening = _bind(self._path)
         found = self._path.stat()
@@ -64,7 +63,7 @@ class AdminServer:
         self._accept_from(self._listening)
 
     async def stop(self) -> None:
-        """Cancel what runs, close every connection, remove the socket. Safe to call twice."""
+        """Cancel all requests, close all connections, and remove the socket. Safe to call twice."""
         if self._listening is None:
             return
         listening, self._listening = self._listening, None
@@ -74,15 +73,15 @@ class AdminServer:
         for task in serving:
             task.cancel()
         await asyncio.gather(*serving, return_exceptions=True)
-        await asyncio.sleep(0)  # the turn in which aborted connections let go of their sockets
+        await asyncio.sleep(0)  # aborted connections release their sockets in this loop iteration
         for sock in serving.values():
-            sock.close()  # of a task that was cancelled before it began; of others, again
+            sock.close()  # needed for a task that was cancelled before it started
         with suppress(FileNotFoundError):
             found = self._path.lstat()
             if (found.st_dev, found.st_ino) == self._identity:
                 self._path.unlink()
 
-    # An `asyncio.Server` loses connections that it accepts in the very turn in which it is closed (CPython 3.11).
+    # `asyncio.Server` is not used: in CPython 3.11 it leaks connections accepted in the iteration in which it closes.
 
     def _accept_from(self, listening: socket.socket) -> None:
         if listening is self._listening:
@@ -94,7 +93,7 @@ class AdminServer:
             sock, _ = listening.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
-        except OSError:  # no descriptor is free: the connection waits in the kernel until one is
+        except OSError:  # no descriptor is free; the connection waits in the kernel's backlog
             loop.remove_reader(listening)
             loop.call_later(ACCEPT_AGAIN_SECONDS, self._accept_from, listening)
             return
@@ -111,7 +110,7 @@ class AdminServer:
             await Connection(reader, writer, self._api, user=self._user(sock), halted=self._halted).serve()
 
     def _user(self, sock: socket.socket) -> int:
-        """Who connects; the agent's own user may do what root may."""
+        """Return the client's user id, or `ROOT` for the agent's own user."""
         try:
             user = self._user_of(sock)
         except OSError:
@@ -129,14 +128,14 @@ async def _turn_away(writer: asyncio.StreamWriter) -> None:
 
 
 def _clear(path: Path) -> None:
-    """Remove a socket that nobody answers at: what a killed agent left. Anything else is left alone."""
+    """Remove the stale socket of a killed agent. Raises SocketBindError if the path is in use."""
     try:
         if not stat.S_ISSOCK(path.lstat().st_mode):
-            raise SocketBindError(f"{path} is no socket; move it away and start the agent again")
+            raise SocketBindError(f"{path} is not a socket; move it away and start the agent again")
     except FileNotFoundError:
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, address_of(path) as address:
-        probe.setblocking(False)  # a listening agent accepts at once or is too busy; either way it lives
+        probe.setblocking(False)  # a live agent either accepts at once or has a full backlog
         try:
             probe.connect(address)
         except (ConnectionRefusedError, FileNotFoundError):
@@ -148,7 +147,7 @@ def _clear(path: Path) -> None:
 
 
 def _bind(path: Path) -> socket.socket:
-    """A listening socket that was never open to others, not for a moment, whatever the umask."""
+    """Create the listening socket so that other users never have access to it, whatever the umask."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         os.fchmod(sock.fileno(), SOCKET_MODE)  # Linux gives the file the mode of the socket, less the umask
@@ -160,6 +159,6 @@ def _bind(path: Path) -> socket.socket:
     except OSError as error:
         sock.close()
         raise SocketBindError(
-            f"the socket {path} cannot be made ({error.strerror or error}); check the folder"
+            f"the socket {path} cannot be created ({error.strerror or error}); check the directory"
         ) from error
     return sock

@@ -25,7 +25,7 @@ class VerifiedChunks:
         count = self._blob.read_into(memoryview(chunk), index * CHUNK_BYTES)
         self._blob.check()
         if count < len(chunk):
-            raise BlobChangedError("the file ended early; it is being checked, try once more")
+            raise BlobChangedError("the file ended early; it is being checked, try again")
         if not self._is_right(index, chunk_digest(chunk)):
             raise WrongBytesError("this node's copy is damaged")
         return chunk

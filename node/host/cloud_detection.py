@@ -1,4 +1,4 @@
-"""Where this machine is, from what lies on it: DMI data of the firmware, and the environment. No network is touched.
+"""Detects the cloud provider from the firmware's DMI data and the environment, without using the network.
 
 | sign | provider |
 |---|---|
@@ -21,36 +21,36 @@ from protocol.fleet import PROVIDER_FLUSH_SECONDS
 
 DMI_FOLDER = Path("/sys/class/dmi/id")
 DMI_BYTES_MAX = 200
-AZURE_CHASSIS_TAG = "7783-7084-3265-9085-8269-3286-77"  # the same on every machine of Azure, as cloud-init knows it
-POD_FLUSH_SECONDS = 25.0  # of the 30 s that are the default of terminationGracePeriodSeconds
+AZURE_CHASSIS_TAG = "7783-7084-3265-9085-8269-3286-77"  # the same on every Azure machine; cloud-init uses it too
+POD_FLUSH_SECONDS = 25.0  # terminationGracePeriodSeconds is 30 by default
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What the machine says of itself. "" and None: nothing. Made at start, read for the node's own host entry."""
+    """The detected defaults for this node's entry in the hosts file. "" and None mean unknown."""
 
     provider: str = ""
-    ephemeral: str = ""  # the sentence why
+    ephemeral: str = ""  # why the machine is ephemeral
     flush_seconds: float | None = None
     why: str = ""
 
 
 def detect(environment: Mapping[str, str], dmi: Path = DMI_FOLDER) -> Machine:
-    """Look at the environment first: a container's says more of its end than the host's firmware."""
+    """Detect the machine. The environment takes precedence: it says more about a container's lifetime than firmware."""
     pod = "KUBERNETES_SERVICE_HOST" in environment
     if environment.get("RUNPOD_POD_ID"):
-        why = "RUNPOD_POD_ID is set: a pod of RunPod"
+        why = "RUNPOD_POD_ID is set: a RunPod pod"
         return Machine("runpod", why, PROVIDER_FLUSH_SECONDS["runpod"], why)
     if any(name == "VAST_CONTAINERLABEL" or name.startswith("VAST_TCP_PORT_") for name in environment):
-        why = "a variable VAST_… is set: an instance of Vast.ai"
+        why = "a VAST_… variable is set: a Vast.ai instance"
         return Machine("vast", why, None, why)
     found = _of_firmware(dmi)
     if found.provider == "gcp" and pod:
-        found = Machine("gke", "", PROVIDER_FLUSH_SECONDS["gke"], "firmware of Google, and a pod of Kubernetes")
+        found = Machine("gke", "", PROVIDER_FLUSH_SECONDS["gke"], "Google firmware and a Kubernetes pod")
     if environment.get("SLURM_JOB_ID"):
-        return Machine(found.provider, "SLURM_JOB_ID is set: the node of a job, which ends", None, found.why)
+        return Machine(found.provider, "SLURM_JOB_ID is set: the node is released when the job ends", None, found.why)
     if pod and found.provider != "gke":
-        return Machine(found.provider, "", POD_FLUSH_SECONDS, found.why or "a pod of Kubernetes")
+        return Machine(found.provider, "", POD_FLUSH_SECONDS, found.why or "a Kubernetes pod")
     return found
 
 

@@ -9,6 +9,6 @@ _PACKAGES = str(Path(__file__).parents[2])
 
 
 def python_running(module: str, *options: str) -> list[str]:
-    """The command that runs `main` of a module of this very release, in whatever folder it is started."""
+    """Return the command that runs a module's `main` from this installation, whatever the working directory."""
     code = f"import sys; sys.path.insert(0, {_PACKAGES!r}); from {module} import main; main()"
     return [sys.executable, "-P", *options, "-c", code]

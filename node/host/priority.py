@@ -1,4 +1,4 @@
-"""Going before everything else on a machine that will be taken away: what runs there has no future, its results do."""
+"""Raises the agent's CPU priority during shutdown: saving results then matters more than computing new ones."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ NICE = -10
 
 
 def go_first() -> None:
-    """Raise the priority of every thread of this process, where that is allowed; threads begun later inherit it."""
+    """Raise the priority of every thread of this process, if permitted. New threads inherit it."""
     with suppress(OSError):
         for thread in os.listdir("/proc/self/task"):
             os.setpriority(os.PRIO_PROCESS, int(thread), NICE)

@@ -48,11 +48,11 @@ class Restarts:
             return cls()
 
     def pause_seconds(self) -> float:
-        """No pause before the first restart; then 2, 4, 8 ... seconds."""
+        """Return 0 for the first restart, then 2, 4, 8 ... seconds."""
         return min(PAUSE_SECONDS_MAX, 2.0 ** min(self.count - 1, 10)) if self.count > 1 else 0.0
 
     def following(self, over_at: float) -> Restarts:
-        """The state that the next process image inherits."""
+        """Return the state that the next process image inherits."""
         return Restarts(1 if time.monotonic() - self._began > STABLE_SECONDS else self.count + 1, over_at)
 
     def pause(self, grace_seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""How the interpreter, the memory allocator and the limit of open files are set: once, before an agent's threads."""
+"""Tunes the interpreter, the memory allocator and the open file limit. Call it once, before starting any thread."""
 
 from __future__ import annotations
 
@@ -9,20 +9,21 @@ import resource
 import sys
 from contextlib import suppress
 
-SWITCH_SECONDS = 0.0005  # the loop gives up the interpreter at each look-up; threads must not keep it for 5 ms each
-YOUNG_OBJECTS_MAX = 20_000  # between looks for cycles: a burst makes 50 values an artifact, and no cycle of them
-ARENAS_MAX = 2  # of glibc, else one for each thread: what one has freed no other uses, some 20 MiB after bursts
+SWITCH_SECONDS = 0.0005  # the event loop releases the GIL at each lookup; a thread must not keep it for 5 ms
+YOUNG_OBJECTS_MAX = 20_000  # between garbage collections: a burst creates 50 objects per artifact, and no cycles
+ARENAS_MAX = 2  # by default glibc has one arena per thread, which wastes about 20 MiB after bursts
 M_ARENA_MAX = -8  # glibc's malloc.h
-OPEN_FILES = 65_536  # as in the unit for systemd. A shell gives 1,024; each shard of an arriving checkpoint takes one
+OPEN_FILES = 65_536  # as in the systemd unit; a shell allows 1,024, and each arriving shard needs one
 
 
 def tune() -> None:
     sys.setswitchinterval(SWITCH_SECONDS)
-    # Else numpy starts a thread for each core, and we use none. Not in `os.environ`, which users' commands are given.
+    # Keep numpy from starting an unused thread per core. `os.environ` stays unchanged, since users' commands inherit
+    # it.
     os.putenv("OPENBLAS_NUM_THREADS", "1")
-    gc.freeze()  # what was imported stays; it is not looked through again and again
+    gc.freeze()  # imported objects are permanent, so the collector can skip them
     gc.set_threshold(YOUNG_OBJECTS_MAX, 20, 50)
-    with suppress(AttributeError):  # another C library
+    with suppress(AttributeError):  # not glibc
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, ARENAS_MAX)
     allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(OSError, ValueError):

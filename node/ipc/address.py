@@ -1,6 +1,6 @@
-"""The address of the local socket, `DIR/agent.sock`: how both ends name it, and who is at the other end.
+"""The address and the size limits of the local socket `DIR/agent.sock`, and the identity of its peer.
 
-Standard library alone: the command line imports this at every start.
+The command line imports this at every start, and the Python client ships it: use only Python 3.9's standard library.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from pathlib import Path
 FOLDER_VARIABLE = "SPORE_DIR"
 
 SOCKET_NAME = "agent.sock"
-LAPTOP_MARK = "laptop"  # a file beside it: this node holds no copies and only dials out
-ADDRESS_BYTES_MAX = 107  # sun_path of unix(7) has 108 bytes with its final zero
-LINE_BYTES_MAX = 64 << 10  # a request or a header: names have 1 KiB at most, a row of `status` some KiB
-INLINE_BYTES_MAX = 64 << 10  # contents up to this size are handed over whole, as the WAL takes them whole
-BLOCK_BYTES = 1 << 20  # contents above it travel in blocks: large enough to make their header and wake-up vanish
-CLUSTER_RISKS_MAX = 10_000  # rows of `risk` for a cluster: people read no more
+LAPTOP_MARK = "laptop"  # if this file is next to the socket, the node holds no replicas and only dials out
+ADDRESS_BYTES_MAX = 107  # sun_path of unix(7) has 108 bytes, including the final NUL
+LINE_BYTES_MAX = 64 << 10  # for a request or a header; a name has at most 1 KiB, a `status` row a few KiB
+INLINE_BYTES_MAX = 64 << 10  # content up to this size is passed in one piece, and stored inline in the WAL
+BLOCK_BYTES = 1 << 20  # larger content is sent in blocks; at this size their overhead is negligible
+CLUSTER_RISKS_MAX = 10_000  # rows of `risk --cluster`; nobody reads more
 
 
 @contextmanager
 def address_of(path: Path) -> Iterator[str]:
-    """The address to bind or connect to. A path too long for a socket is reached through its opened folder."""
+    """Yield the address to bind or connect to. A path that is too long is reached through a directory descriptor."""
     if len(os.fsencode(path)) <= ADDRESS_BYTES_MAX:
         yield os.fspath(path)
         return
@@ -38,7 +38,7 @@ def address_of(path: Path) -> Iterator[str]:
 
 
 def peer_user(sock: socket.socket) -> int:
-    """The user id of whoever connected, from the kernel (SO_PEERCRED)."""
+    """Return the user id of the socket's peer, from the kernel (SO_PEERCRED)."""
     credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return int(struct.unpack("3i", credentials)[1])
 

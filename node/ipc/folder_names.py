@@ -1,5 +1,4 @@
-"""What users call a folder: `<kind>/<path>`, as if it were a file. Its record has a word before that, `spore-folder`,
-which no answer shows and nobody has to type."""
+"""Converts between a directory's record name, `spore-folder/<kind>/<path>`, and its visible name, `<kind>/<path>`."""
 
 from __future__ import annotations
 
@@ -10,18 +9,21 @@ from protocol.names import FOLDER_KIND, folder_name
 from protocol.values import Record, State
 from storage.manifest.manifest import Manifest
 
-# At the beginning of a name, not inside one: a user may have a folder called so.
+# Matches only at the start of a name, because a user's directory may be called `spore-folder` too.
 _MARK = re.compile(rf"(?<![\w./~-]){FOLDER_KIND}/(?=[a-z])")
 
 
 def record_name(manifest: Manifest, name: str) -> str:
-    """The name of the record that somebody means who types `name`: the newest artifact called so."""
+    """Return the record name of the newest artifact that users call `name`."""
     return record_names(manifest, name)[0]
 
 
 def record_names(manifest: Manifest, name: str) -> list[str]:
-    """Of all artifacts called `name`, the newest first: a file and a folder can be called the same, and only the folder
-    is meant by a "/" at the end. Deleted ones count where nothing else is; `name` itself where nothing ever was."""
+    """Return the record names of the file and the directory that users call `name`, newest first.
+
+    A trailing "/" prefers the directory. Deleted artifacts count only if none is live. An unknown name is returned as
+    is.
+    """
     plain = name.rstrip("/")
     folder = _newest(manifest, folder_name(plain))
     file = None if folder is not None and name.endswith("/") else _newest(manifest, plain)
@@ -35,7 +37,7 @@ def _newest(manifest: Manifest, name: str) -> Record | None:
 
 
 def shown(answer: Any) -> Any:
-    """An answer as users read it: with every name as they call it, also inside a sentence."""
+    """Strip the directory prefix from every name in a JSON value, including names inside messages."""
     match answer:
         case str():
             return _MARK.sub("", answer)
@@ -47,5 +49,5 @@ def shown(answer: Any) -> Any:
 
 
 def names_folder(text: str) -> bool:
-    """Whether an encoded answer may name one: most do not, and pass as they are."""
+    """Whether an encoded response may contain the directory prefix. Most do not, and need no conversion."""
     return f"{FOLDER_KIND}/" in text

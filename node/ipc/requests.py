@@ -1,7 +1,4 @@
-"""What may be asked on the local socket: each command, its arguments and their bounds; and the reading of one line.
-
-`docs/local-socket.md` is this table in words.
-"""
+"""The routing table of the local socket, with each command's handler, arguments and bounds, and the request parser."""
 
 from __future__ import annotations
 
@@ -16,17 +13,17 @@ from node.ipc.errors import EXIT_USAGE, ApiError
 from protocol.clock import HLC_MAX
 from protocol.errors import Code, Reason
 
-ID_CHARACTERS_MAX = 100  # an id is echoed in every line of its answer
+ID_CHARACTERS_MAX = 100  # an id is echoed in every line of the response
 COPIES_MAX = 10_000  # no fleet is larger
-SECONDS_MAX = 10 * 365 * 86_400.0  # a wait beyond it is a wait for ever, written 0
-SIZE_MAX = (1 << 63) - 1  # of a file, and of an integer in SQLite
+SECONDS_MAX = 10 * 365 * 86_400.0  # a client that wants to wait longer passes 0, which means no timeout
+SIZE_MAX = (1 << 63) - 1  # the largest file size, and the largest integer in SQLite
 PUT_BYTES_MAX = 1 << 50  # 1 PiB; a larger size is a client's mistake, and the agent does not wait for its bytes
 Id = int | str | None
 
 
 @dataclass(frozen=True, slots=True)
 class Argument:
-    """One argument of a command. `default` is ... when it must be given."""
+    """One argument of a command. `default` is `...` if the argument is required."""
 
     type: type
     default: Any = ...
@@ -154,7 +151,7 @@ OWNERS_ONLY = frozenset(command for command, route in ROUTES.items() if route.ow
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One request, checked. Made here, performed by a connection."""
+    """A validated request, with defaults filled in."""
 
     id: Id
     command: str
@@ -166,7 +163,7 @@ class Request:
 
 
 class BadRequestError(ApiError):
-    """A line that is no request; one sentence. `skip_bytes` of content follow it, None when nobody can know."""
+    """A line is not a valid request. `skip_bytes` is the size of the content that follows it, or None if unknown."""
 
     def __init__(self, message: str, request_id: Id = None, skip_bytes: int | None = 0) -> None:
         super().__init__(message, EXIT_USAGE)
@@ -175,18 +172,18 @@ class BadRequestError(ApiError):
 
 
 def read_request(line: bytes) -> Request:
-    """The request in one line. Raises BadRequestError."""
+    """Parse and validate one line. Raises BadRequestError."""
     if len(line) > LINE_BYTES_MAX:
         raise BadRequestError(f"a request has at most {LINE_BYTES_MAX} bytes in its line; send content after the line")
     try:
         fields = json.loads(line)
     except (ValueError, RecursionError):
-        raise BadRequestError("this line is no JSON; send one JSON object per line") from None
+        raise BadRequestError("this line is not JSON; send one JSON object per line") from None
     if not isinstance(fields, dict):
-        raise BadRequestError('this line is no JSON object; send one like {"id": 1, "do": "status"}')
+        raise BadRequestError('this line is not a JSON object; send one like {"id": 1, "do": "status"}')
     request_id = fields.get("id")
     if not _usable_id(request_id):
-        message = f"an id is a number or a text of at most {ID_CHARACTERS_MAX} characters"
+        message = f"an id must be a number or a string of at most {ID_CHARACTERS_MAX} characters"
         raise BadRequestError(message, None, _content_bytes(fields))
     try:
         return Request(request_id, *_command(fields))
@@ -200,7 +197,7 @@ def _usable_id(request_id: Any) -> bool:
 
 
 def _content_bytes(fields: dict[str, Any]) -> int | None:
-    """How many bytes follow the line, whatever else is wrong with it."""
+    """Return the size of the content that follows the line, even if the request is otherwise invalid."""
     if fields.get("do") != "put":
         return 0
     size = fields.get("size")
@@ -208,7 +205,7 @@ def _content_bytes(fields: dict[str, Any]) -> int | None:
 
 
 def _command(fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    """The command and its arguments, complete. Raises ValueError with the sentence."""
+    """Return the command and all of its arguments. Raises ValueError with a message for the client."""
     command = fields.get("do")
     arguments = COMMANDS.get(command) if isinstance(command, str) else None
     if arguments is None:
@@ -221,11 +218,11 @@ def _command(fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
 
 
 def _read(command: Any, value: Any, name: str, argument: Argument) -> Any:
-    """One argument's value, checked."""
+    """Validate one argument and return its value."""
     expected: Any = argument.type
     if value is None:
         if argument.default is ...:
-            raise ValueError(f"{command}: {name!r} is missing; give it")
+            raise ValueError(f"{command}: {name!r} is missing")
         return argument.default
     if expected is float and type(value) is int:
         value = float(value) if abs(value) <= argument.maximum else math.inf
@@ -236,4 +233,4 @@ def _read(command: Any, value: Any, name: str, argument: Argument) -> Any:
     return value
 
 
-_WORDS = {list: "a list", str: "a text", int: "a whole number", float: "a number", bool: "true or false"}
+_WORDS = {list: "a list", str: "a string", int: "an integer", float: "a number", bool: "true or false"}

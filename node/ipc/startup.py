@@ -1,9 +1,9 @@
-"""What an agent that does not answer yet says of itself, in `DIR/starting`, and how the command line reads it.
+"""Writes and reads `DIR/starting`, the progress file of an agent that does not listen yet.
 
-A long log or a large manifest take minutes, in which the event loop may have no time: so a thread writes the note, and
-needs nothing but the interpreter. The note is locked while it is true. What a killed agent left is not locked.
+Loading a long WAL or a large manifest can block the event loop for minutes, so a thread writes the file. The agent
+keeps the file locked while it starts; the file of a killed agent is not locked.
 
-Standard library alone: the command line imports this, and the agent does before everything else.
+Use only the standard library: the command line imports this module, and the agent imports it first.
 """
 
 from __future__ import annotations
@@ -20,15 +20,14 @@ from types import TracebackType
 from typing import Self
 
 NAME = "starting"
-WRITE_SECONDS = 0.5  # between two notes
-NOTE_BYTES = 200  # always as many, so that a reader meets no half of one
-LOCK_TRIES, LOCK_SECONDS = 20, 0.01  # a reader holds the lock for a moment
-Phase = tuple[str, float | None]  # what the agent is doing, and the share of it that is done, where that is known
+WRITE_SECONDS = 0.5  # between updates
+NOTE_BYTES = 200  # a fixed size, so that a reader never sees a partial update
+LOCK_TRIES, LOCK_SECONDS = 20, 0.01  # a reader holds the lock briefly
+Phase = tuple[str, float | None]  # the current activity, and the completed fraction if it is known
 
 
 class Starting:
-    """The note of one start, from the first moment until `end`. Where none can be written, the agent starts all the
-    same."""
+    """Updates the progress file until `end`. If the file cannot be written, the agent starts without it."""
 
     def __init__(self, directory: Path) -> None:
         self.phase: Callable[[], Phase] = lambda: ("loading the program", None)
@@ -48,7 +47,7 @@ class Starting:
         self.end()
 
     def end(self) -> None:
-        """The agent answers by itself, or has given up. Safe to call twice."""
+        """Remove the file, because the agent listens now or has failed. Safe to call twice."""
         if self._file is None:
             return
         self._ended.set()
@@ -68,7 +67,7 @@ class Starting:
 
 
 def _locked(path: Path) -> int | None:
-    """The note, opened and ours; None where another agent starts already, or nothing can be written."""
+    """Open and lock the file. Returns None if another agent is starting, or the file cannot be written."""
     try:
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     except OSError:
@@ -83,7 +82,7 @@ def _locked(path: Path) -> int | None:
 
 
 def starting_at(directory: Path) -> str:
-    """What an agent that starts at this folder is doing, in words; nothing where none does."""
+    """Describe the progress of the agent that is starting in this directory, or return "" if none is."""
     try:
         file = os.open(directory / NAME, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

@@ -1,7 +1,6 @@
-"""What every part of a running agent works with: the core and its events, time, threads, tasks, and the other parts.
+"""The state that all parts of an agent share: the core and its event queue, the clock, threads, tasks and services.
 
-`Agent` makes the parts in the order in which they need each other; a part takes a `AgentContext` and knows nothing
-of `Agent`.
+`Agent` builds the services in dependency order. Each part receives an `AgentContext` and does not import `Agent`.
 """
 
 from __future__ import annotations
@@ -51,10 +50,10 @@ from storage.errors import StoreError
 from storage.manifest.manifest import Manifest, ManifestFailedError
 from storage.wal.log import Wal
 
-DISK_THREADS = 4  # publishing, reserving and accepting at once; they wait for the disk, not for a core
-MAY_PASS = (StoreError, ManifestFailedError, sqlite3.Error, OSError)  # a disk may fail for a moment only
-AGAIN_SECONDS = 10.0  # after such a failure
-TICK_SECONDS_MAX = 60.0  # the core ticks each second; a minute without one is a hang, not a busy machine
+DISK_THREADS = 4  # for concurrent publishing, reserving and ingesting; they wait for the disk, not the CPU
+MAY_PASS = (StoreError, ManifestFailedError, sqlite3.Error, OSError)  # disk errors, which may be transient
+AGAIN_SECONDS = 10.0  # before a task is restarted after such an error
+TICK_SECONDS_MAX = 60.0  # the core ticks every second; a minute without a tick is a hang, not load
 INTERNAL_ERROR = Reason(
     Code.INTERNAL_ERROR,
     "the agent is restarting after an internal error; its log has the traceback. Try again in a moment",
@@ -78,8 +77,7 @@ class Stage(IntEnum):
 
 
 class AgentContext:
-    """What `Agent` and its parts share; the core that decides is `replica`. What is only declared here exists once
-    `Agent.start` has made it."""
+    """The base class of `Agent`. The attributes that are only declared here exist once `Agent.start` has built them."""
 
     manifest: Manifest
     store: Store
@@ -109,7 +107,7 @@ class AgentContext:
         self.env = env
         self.fleet = fleet
         self.loop = asyncio.get_running_loop()
-        self.journal = Journal(report)  # recent reports, not the journal of durable effects (protocol/context.py)
+        self.journal = Journal(report)
         self.report = self.journal.report
         self.unreadable = Unreadable(directory, self.report)
         self.token_book = TokenStore(identity.folder / BOOK_FILE)
@@ -120,7 +118,7 @@ class AgentContext:
         self.refusals = RefusalLog(self.report_from_thread, clock=time.monotonic)
         self.threads = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="disk")
         self.guards = CircuitBreakers()
-        self.damaged = 0  # files set aside in this life
+        self.damaged = 0  # files quarantined in this run
         self.exit_report: f.Exit | None = None
         self.exited = asyncio.Event()
         self.halted = NO_REASON  # why the state in memory is no longer trusted; see `halt`
@@ -131,16 +129,16 @@ class AgentContext:
         self._events: deque[e.Event] = deque()
         self._handling = False
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._dead: list[str] = []  # tasks that should run for ever and do not
+        self._dead: list[str] = []  # the names of permanent tasks that have ended
 
     # --- events and answers ---
 
     def now_ms(self) -> int:
-        """Milliseconds since 1970 as of the start, then steady: a wall clock that jumps moves no deadline of ours."""
+        """Return milliseconds since 1970. The value advances monotonically, so clock jumps move no deadline."""
         return self._wall_ms + int(time.monotonic() * 1000)
 
     def post(self, event: e.Event) -> None:
-        """Give the core an event and perform what follows. Events that follow from effects wait their turn."""
+        """Pass an event to the core and perform its effects. Events that those effects post are queued."""
         if self.halted:
             self._refuse(getattr(event, "request", 0))
             return
@@ -181,7 +179,7 @@ class AgentContext:
                 return
 
     def halt(self, why: Reason) -> None:
-        """Stop the core for good and fail every pending request with `why`. `node.daemon` then restarts the agent.
+        """Stop the core permanently and fail every pending request with `why`. `node.daemon` then restarts the agent.
 
         The core handles no further event, so the effects that a failed event left in it are never performed.
         """
@@ -189,7 +187,7 @@ class AgentContext:
             return
         self.halted = why
         self._events.clear()
-        for task in self._tasks:  # some of them delete files on the strength of the core's state
+        for task in self._tasks:  # some of them delete files based on the core's state
             task.cancel()
         self.on_halt()
         for request in list(self.answers):
@@ -205,7 +203,7 @@ class AgentContext:
         logging.getLogger("spore").error("traceback: %s", what, exc_info=problem)
 
     def post_from_thread(self, event: e.Event) -> None:
-        with suppress(RuntimeError):  # the loop has closed: the agent is gone
+        with suppress(RuntimeError):  # the event loop has closed
             self.loop.call_soon_threadsafe(self.post, event)
 
     def report_from_thread(self, report: Report) -> None:
@@ -213,14 +211,14 @@ class AgentContext:
             self.loop.call_soon_threadsafe(self.report, report)
 
     def request(self) -> tuple[int, asyncio.Future[f.Answer]]:
-        """A new request number, and the future that its `Answer` resolves."""
+        """Return a new request number, and the future that its `Answer` resolves."""
         self._requests += 1
         future: asyncio.Future[f.Answer] = self.loop.create_future()
         self.answers[self._requests] = future
         return self._requests, future
 
     async def ask(self, event: Callable[[int], e.Event]) -> f.Answer:
-        """Post an event that the core answers, by a request number of its own."""
+        """Post the event that `event(request_number)` builds, and wait for the core's answer."""
         number, future = self.request()
         self.post(event(number))
         try:
@@ -229,14 +227,14 @@ class AgentContext:
             self.forget(number)
 
     def forget(self, request: int) -> None:
-        """Whoever asked is gone."""
+        """Cancel a request whose caller no longer waits for the answer."""
         if self.answers.pop(request, None) is not None:
             self.post(e.Cancel(request))
 
     # --- the store ---
 
     def store_trouble(self) -> Reason:
-        """Why the store cannot be relied on, by the latest probe; "" if it is healthy. Never blocks."""
+        """Return why the store is unusable according to the latest probe, or "" if it is healthy. Never blocks."""
         return self.halted or self.store_monitor.health().trouble
 
     async def probe_store(self, seconds: float) -> Reason:
@@ -245,12 +243,12 @@ class AgentContext:
         return self.halted or health.trouble
 
     async def space_state(self) -> DiskState:
-        """The disk space now; the last known figures if the root hangs."""
+        """Measure the disk space, or return the last known figures if the root hangs."""
         state = await self.store_monitor.unless_hanging(lambda: asyncio.to_thread(self.space.state), None)
         return state or self.last_space_state()
 
     def last_space_state(self) -> DiskState:
-        """The disk space as the core last heard it, for a store that cannot be measured."""
+        """Return the disk space that the core last received, for a store that cannot be measured."""
         own, routing = self.core.members.own, self.core.ctx.routing
         return DiskState(
             accepting=False,
@@ -268,11 +266,11 @@ class AgentContext:
     # --- threads and tasks ---
 
     def healthy(self) -> bool:
-        """What the watchdog asks: the loop turns, the core ticks, groups are committed, files are taken in."""
+        """Whether the core ticks and all permanent tasks are running. The systemd watchdog depends on this."""
         return time.monotonic() - self.ticked < TICK_SECONDS_MAX and not self.not_running()
 
     def not_running(self) -> list[str]:
-        """Works that go on for as long as the agent does, and have ended: what nobody would notice for days."""
+        """List the permanent tasks that have ended. Such a failure could otherwise go unnoticed for days."""
         return [*self._dead, *self.ingestor.ended(), *self.sessions.ended(), *self.listener.ended()]
 
     async def in_thread(self, function: Callable[..., T], *arguments: object) -> T:
@@ -283,13 +281,13 @@ class AgentContext:
         self.spawn(asyncio.to_thread(close))
 
     async def persist(self, work: Callable[..., Coroutine[Any, Any, None]], *arguments: object) -> None:
-        """Do a work, anew whenever the disk has failed it. A fault of ours ends it."""
+        """Run `work`, and restart it after each disk error. Any other exception propagates."""
         while True:
             try:
                 await work(*arguments)
                 return
             except MAY_PASS as error:
-                why = f"{work.__name__} failed ({error}) and is begun anew in {AGAIN_SECONDS:g} s"
+                why = f"{work.__name__} failed ({error}) and is restarted in {AGAIN_SECONDS:g} s"
                 self.report(Report("warning", "tried_again", why))
             await asyncio.sleep(AGAIN_SECONDS)
 
@@ -314,12 +312,12 @@ class AgentContext:
         self.report_from_thread(Report("error", "wrong_bytes", f"{peer}: {message} ({digest.hex()[:12]})"))
 
     def address_of(self, peer: NodeId) -> str | None:
-        """Where a peer can be dialled: what it says of itself now, else the hosts file."""
+        """Return a peer's address: the one that it currently announces, or else the one in the hosts file."""
         member = self.core.members.alive.get(peer)
         return (member.address if member else "") or self.fleet.host(peer).dial_address
 
     async def renew(self) -> Reason:
-        """Renew our certificate from any issuer; "" or why it was not renewed. Connections go on with the old one."""
+        """Renew the certificate from any issuer, and return the error or "". Open connections keep the old one."""
         issuers = [(name, host.dial_address) for name, host in sorted(self.fleet.hosts.items()) if host.issuer]
         known = [(name, address) for name, address in issuers if address and name != self.node]
         try:
@@ -335,7 +333,7 @@ class AgentContext:
         return NO_REASON
 
     async def load_revocations(self) -> None:
-        """Revocations are replicated records under our own kind; TLS reads this mapping at every handshake."""
+        """Load the revocations from their control records. TLS consults them at every handshake."""
         prefix = f"{RESERVED_KIND}/revoked/"
         async for page in self.manifest.queries.all_artifacts(prefix + "*"):
             for listed in page:

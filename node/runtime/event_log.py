@@ -1,4 +1,4 @@
-"""What the agent reported lately, kept in memory for `spore events`: the same sentences that go to the log."""
+"""Keeps the agent's recent log events in memory for `spore events`."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from node.ipc.folder_names import shown
 from node.ipc.interface import JsonObject
 from protocol.effects import Report
 
-KEPT_MAX = 1_000  # reports: a day of an agent at rest, minutes of one in trouble; the log has the rest
-WAITING_MAX = 10_000  # reports a follower has not read yet; a slower one loses the oldest
+KEPT_MAX = 1_000  # a day of an idle agent, or minutes of a failing one; the log has the rest
+WAITING_MAX = 10_000  # unread events of one follower; a slower follower loses the oldest
 
 
 class Journal:
-    """Keeps reports, and gives them to whoever follows. Use it on the event loop."""
+    """Stores recent events and streams them to followers. Use it on the event loop."""
 
     def __init__(self, sink: Callable[[Report], None]) -> None:
         self._sink = sink
@@ -26,7 +26,7 @@ class Journal:
         self._count = 0
 
     def report(self, report: Report) -> None:
-        """To the log, and into memory, with every name as users know it."""
+        """Log and store an event, with its record names converted to the names that users see."""
         report = replace(report, message=shown(report.message))
         self._sink(report)
         facts = {"at": time.time(), "level": report.level, "event": report.event, "message": report.message}
@@ -36,7 +36,7 @@ class Journal:
             wake.set()
 
     async def events(self, follow: bool) -> AsyncIterator[JsonObject]:
-        """What is kept, oldest first; with `follow`, then what comes, until nobody listens."""
+        """Yield the stored events, oldest first. With `follow`, continue with new events until the caller stops."""
         for facts in list(self._kept):
             yield facts
         if not follow:

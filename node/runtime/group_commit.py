@@ -1,9 +1,8 @@
 """Group commit: the durable effects of any number of events become one WAL sync and one manifest transaction.
 
-`Log` and `Commit` only queue. One task takes all that is queued, appends and syncs the WAL entries in a thread, then
-applies the batches in one transaction, then reports `Durable(upto)`; what arrives meanwhile makes the next group. So
-the slower the disk, the larger the groups. Within a group the WAL comes first: a manifest row of ours never stands
-without the entry that protects it.
+`Log` and `Commit` effects are only queued. One task takes the queue, appends and syncs the WAL entries in a thread,
+applies the batches in one transaction, and posts `Durable(upto)`. Effects that arrive meanwhile form the next group, so
+a slower disk gets larger groups. The WAL is written first: this node's manifest rows never exist without their entries.
 """
 
 from __future__ import annotations
@@ -24,17 +23,17 @@ from storage.manifest.manifest import Manifest
 from storage.wal.entries import encode_entry
 from storage.wal.log import Wal
 
-PROMISED = WORKERS * TOGETHER_MAX + 6  # entries told that there is room and not queued yet: of the intake, of puts
+PROMISED = WORKERS * TOGETHER_MAX + 6  # entries of ingests and puts that passed `space` and are not queued yet
 PROMISED_BYTES = WORKERS * TOGETHER_BYTES + 6 * INLINE_BYTES_MAX
-RECORD_BYTES = 512  # of an entry beside its content: a name of 100 characters makes 300; PROMISED covers longer ones
+RECORD_BYTES = 512  # per entry, without content; a 100-character name needs 300, and PROMISED covers longer ones
 ASKED_AGAIN_SECONDS = 2.0  # a waiting writer polls five times a second; after this long, no writer is waiting
-ROWS_UNDER_WAY_MAX = 5_000  # above, nobody is listened to: a quarter of a second of SQLite
-LOOK_SECONDS = 0.005  # between looks whether a group has ended: about what one takes
-GROUP_MAX = 2_000  # effects in one group: a few ms of SQLite, so that the first one does not wait for all the rest
+ROWS_UNDER_WAY_MAX = 5_000  # a quarter of a second of SQLite; above it, the agent stops reading from peers
+LOOK_SECONDS = 0.005  # between checks whether a group is committed; about the duration of one
+GROUP_MAX = 2_000  # effects per group: a few ms of SQLite, so that the first one does not wait too long
 
 
 class GroupCommitter:
-    """Joins durable effects; owns all writing to the WAL and the manifest."""
+    """Commits durable effects in groups. It owns all writes to the WAL and the manifest."""
 
     def __init__(
         self,
@@ -52,14 +51,14 @@ class GroupCommitter:
         self.report = report
         self._writer = writer
         self._queue: list[Log | Commit] = []
-        self._added = self._ended = 0  # effects
+        self._added = self._ended = 0  # counts of effects
         self._released: list[int] = []
-        self._under_way = self._under_way_bytes = 0  # entries, from `add` until they are in the WAL or failed
-        self._rows = 0  # of the manifest, likewise
-        self._short = False  # somebody was told that there is no room: the log is to make some, whatever else comes
+        self._under_way = self._under_way_bytes = 0  # WAL entries that are queued or being written
+        self._rows = 0  # manifest rows that are queued or being written
+        self._short = False  # `space` returned False, so the WAL is compacted even if nothing is queued
         self._refused_at = self._waiting_since = float("-inf")
         self._wake = asyncio.Event()
-        self.on_committed: Callable[[list[Batch]], None] = lambda batches: None  # after the core has heard of them
+        self.on_committed: Callable[[list[Batch]], None] = lambda batches: None  # called after the core's `Durable`
         self.groups = 0
         self.effects = 0
 
@@ -74,20 +73,20 @@ class GroupCommitter:
         self._wake.set()
 
     async def committed(self) -> None:
-        """Wait until all that was added so far is durable, or has failed."""
+        """Wait until all effects added so far are durable or have failed."""
         added = self._added
         while self._ended < added:  # noqa: ASYNC110 - rarely asked: an event would cost every group
             await asyncio.sleep(LOOK_SECONDS)
 
     def behind(self) -> bool:
-        """Whether so many rows wait for the disk that peers with more of them should wait, too."""
+        """Whether so many rows are waiting for the disk that the agent should stop reading more from peers."""
         return self._rows > ROWS_UNDER_WAY_MAX
 
     def space(self) -> bool:
-        """Whether the WAL takes one more entry of any size, beside those on their way to it.
+        """Whether the WAL has space for one more entry of any size, in addition to those already queued.
 
-        Whoever accepts asks this first and waits: a log that is full is back-pressure, not a disk that fails. Asking in
-        vain makes the log look for what is dead in it: while all wait, nothing else would.
+        Writers poll this before they accept data, so a full WAL causes back-pressure and not a disk error. A negative
+        result triggers compaction, which nothing else would do while all writers wait.
         """
         if self._fits():
             return True
@@ -100,7 +99,7 @@ class GroupCommitter:
         return False
 
     def waits_seconds(self) -> float:
-        """For how long somebody has been waiting for room; 0 while nobody does."""
+        """Return how long writers have been waiting for WAL space, or 0 if none is waiting."""
         now = time.monotonic()
         return now - self._waiting_since if now - self._refused_at <= ASKED_AGAIN_SECONDS else 0.0
 
@@ -109,13 +108,16 @@ class GroupCommitter:
         return self.wal.space(INLINE_BYTES_MAX, others, others_bytes)
 
     def release(self, records: Iterable[Record]) -> None:
-        """Let the WAL entries of these records go. The next group writes that down before its rows, upon which their
-        private copies are removed: a start that finds an entry without its bytes reports a loss."""
+        """Release the WAL entries of these records.
+
+        The next group writes the release before the rows that cause their private copies to be deleted. Otherwise a
+        restart could find an entry without its bytes, and report a loss.
+        """
         self._released += self.pending.forget(records)
         self._wake.set()
 
     async def run(self) -> None:
-        """Commit groups until cancelled. What is queued at that moment was told to nobody."""
+        """Commit groups until cancelled. Effects that are still queued then were never acknowledged."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -137,7 +139,7 @@ class GroupCommitter:
                 refused = (await self.manifest.apply(batches)).quarantined
         except asyncio.CancelledError:
             raise
-        except Exception as error:  # whatever it is: nothing of this group is durable, and the next one is tried
+        except Exception as error:  # nothing of this group is durable; continue with the next group
             self._fail(group, logs, ids, error)
             return
         finally:
@@ -154,7 +156,7 @@ class GroupCommitter:
             self.on_committed(batches)
 
     def _write_logs(self, logs: list[Log], released: list[int]) -> list[int]:
-        """In the writer thread: let go of what was released (it makes room), then append and sync."""
+        """Release entries to free space, then append and sync the new ones. Runs in the writer thread."""
         self._let_go(released)
         ids: list[int] = []
         if logs:
@@ -165,7 +167,7 @@ class GroupCommitter:
         return ids
 
     def _let_go(self, released: list[int]) -> None:
-        """Releases and compaction promise nothing to anybody: when they fail, the next sync tries again."""
+        """Release entries and compact the WAL. No guarantee depends on either, and the next sync retries a failure."""
         with suppress(OSError):
             if released:
                 self.wal.release(released)
@@ -174,7 +176,7 @@ class GroupCommitter:
                 more = self.wal.compact()
 
     def _fail(self, group: list[Log | Commit], logs: list[Log], ids: list[int], problem: Exception) -> None:
-        """Nothing of this group was told. Entries that did reach the WAL protect nothing: they are released."""
+        """Report a failed group. It was never acknowledged, so its entries that reached the WAL are released."""
         if ids:
             self.release([effect.entry.record for effect in logs])
         if group:

@@ -1,7 +1,7 @@
-"""An agent whose manifest cannot be read any more can decide nothing: it says so once, and ends when that lasts.
+"""Detects an unreadable manifest. The agent logs the failure once, and exits if it persists.
 
-While it lived on, the others would count its copies and wait for its answers. All that it accepted is in the log on
-that disk, or with other nodes; a start is refused in a sentence until the disk works.
+If the agent kept running, other nodes would count its copies and wait for its responses. All accepted data is in the
+WAL on that disk, or on other nodes. The agent refuses to start until the disk works again.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from pathlib import Path
 from protocol.effects import Report
 from storage.manifest.lookups import ManifestReader, connect_reader
 
-PATIENCE_SECONDS = 30.0  # a controller that resets, or a path that fails over, takes less
-QUIET_SECONDS = 10.0  # without a failure: while there are any, `look` reads every few seconds
-LOOK_SECONDS_MAX = 5.0  # a disk that does not answer at all fails too; below `QUIET_SECONDS`
+PATIENCE_SECONDS = 30.0  # a controller reset or a path failover takes less
+QUIET_SECONDS = 10.0  # without a failure, the outage is over; during one, the manifest is read every few seconds
+LOOK_SECONDS_MAX = 5.0  # a read that takes longer counts as a failure; less than `QUIET_SECONDS`
 
 
 @dataclass(slots=True)
 class Unreadable:
-    """Told of each failure with the steady time; asked now and then whether it has lasted too long."""
+    """Tracks the first and the last read failure of an outage, in monotonic time."""
 
     folder: Path
     report: Callable[[Report], None]
@@ -40,8 +40,10 @@ class Unreadable:
         self.last = now
 
     async def look(self, writes: bool = True) -> None:
-        """After a failure to read, or to write (not `writes`), read on purpose: the core may not need to for minutes,
-        or be answered from memory."""
+        """Try to read the manifest if a read failed recently, or if writes fail (`writes` is False).
+
+        The core may not read from the disk for minutes, so its failures alone do not show whether an outage continues.
+        """
         if writes and time.monotonic() - self.last > QUIET_SECONDS:
             return
         try:
@@ -61,6 +63,6 @@ class Unreadable:
 
 
 def _read(manifest: Path) -> None:
-    """Over a connection of its own: one that is open may answer from memory."""
+    """Read through a new connection, because an open one may answer from its cache."""
     with closing(connect_reader(manifest)) as connection:
         ManifestReader(connection).members()

@@ -36,11 +36,11 @@ class StoreMonitor:
         return self._running is not None and time.monotonic() - self._began >= HANG_SECONDS
 
     def health(self) -> Health:
-        """The result of the latest probe, or a hang if the running probe is overdue."""
+        """Return the result of the latest probe, or a hang if the running probe is overdue."""
         return self._hang() if self.hangs() else self._health
 
     async def probe(self, seconds: float) -> Health:
-        """The result of a probe that began after this call. Reports a hang if there is none within `seconds`."""
+        """Return the result of a probe that began after this call, or a hang if there is none within `seconds`."""
         if self.hangs():
             return self._hang()
         try:
@@ -53,7 +53,7 @@ class StoreMonitor:
         return self._health
 
     async def unless_hanging(self, work: Callable[[], Awaitable[T]], fallback: T) -> T:
-        """The result of `work`, which reads the root; `fallback` as soon as the root is found to hang."""
+        """Return the result of `work`, which reads the root, or `fallback` as soon as the root is found to hang."""
         if self.hangs():
             return fallback
         task = asyncio.ensure_future(work())

@@ -1,7 +1,7 @@
-"""Which WAL entry protects which artifact: from the append until its release. Read from any thread.
+"""Maps artifacts to their WAL entries, from append to release. Any thread may read it.
 
-What was accepted first also stays in memory until it is released, since most is sent within a second. What memory has
-no room for is read from the log, many entries at a time where they are sent in the order in which they came.
+The contents of the oldest entries are cached until their release, because most are uploaded within a second. The others
+are read from the WAL, with read-ahead if they are requested in order.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from storage.errors import StorageFailedError
 from storage.wal.entries import EntryUnreadableError, decode_entry, inline_bytes
 from storage.wal.log import Wal, WalDamagedError, WalEntryNotLiveError
 
-RECENT_BYTES_MAX = 8 << 20  # 800 artifacts of 10 KiB: more than is sent at a time. Above, the log is read
-RUN_BYTES = 256 << 10  # of the log, read at once
-BESIDE = 2  # a run is read where at least every second entry is asked for
-AHEAD_BYTES_MAX = 4 << 20  # of what such reads brought along: one run for each of a dozen uploads
-LATEST_MAX = 64  # uploads that go on at the same time, and some
+RECENT_BYTES_MAX = 8 << 20  # 800 artifacts of 10 KiB, more than are uploaded at once
+RUN_BYTES = 256 << 10  # the size of one read-ahead
+BESIDE = 2  # read ahead if at least every second entry is requested
+AHEAD_BYTES_MAX = 4 << 20  # the read-ahead cache: one run for each of a dozen uploads
+LATEST_MAX = 64  # somewhat more than the number of concurrent uploads
 
 
 class PendingEntries:
-    """Record key → WAL entry id, and digest → entry id for those whose bytes stand inline."""
+    """Maps record keys to WAL entry ids, and digests to the entries that have their content inline."""
 
     def __init__(self, wal: Wal) -> None:
         self.wal = wal
         self._lock = threading.Lock()
         self._ids: dict[RecordKey, int] = {}
         self._protected: Counter[Digest] = Counter()
-        self._inline: Multimap[Digest, int] = Multimap()  # names may share bytes: any live entry will do
+        self._inline: Multimap[Digest, int] = Multimap()  # names may share content; any live entry will do
         self._recent: dict[Digest, bytes] = {}
         self._recent_bytes = 0
-        self._ahead: dict[Digest, bytes] = {}  # the latest reads; the oldest goes first
+        self._ahead: dict[Digest, bytes] = {}  # the read-ahead cache, evicted oldest first
         self._ahead_bytes = 0
-        self._latest: deque[int] = deque(maxlen=LATEST_MAX)  # entries that were read, of a run the last one
+        self._latest: deque[int] = deque(maxlen=LATEST_MAX)  # recently read entries; for a run, its last one
 
     def add(self, entry: Entry, entry_id: int) -> None:
         with self._lock:
@@ -48,7 +48,7 @@ class PendingEntries:
                 self._keep(entry.record.digest, entry.source.content)
 
     def forget(self, records: Iterable[Record]) -> list[int]:
-        """Forget these records; returns the ids of their entries."""
+        """Remove these records from the index, and return the ids of their entries."""
         ids = []
         with self._lock:
             for record in records:
@@ -62,12 +62,12 @@ class PendingEntries:
         return ids
 
     def protects(self, digest: Digest) -> bool:
-        """Whether an entry is live for these bytes."""
+        """Whether a live entry exists for this digest."""
         with self._lock:
             return digest in self._protected
 
     def content(self, digest: Digest) -> bytes | None:
-        """The bytes of an artifact that stand in the WAL, or None. Raises StorageFailedError when it cannot be read."""
+        """Return an artifact's inline content, or None. Raises StorageFailedError if the WAL cannot be read."""
         with self._lock:
             kept = self._recent.get(digest, self._ahead.get(digest))
             ids = self._inline.get(digest) if kept is None else ()
@@ -77,7 +77,7 @@ class PendingEntries:
                 found = self._read(entry_id)
                 source = decode_entry(found[0]).source
             except WalEntryNotLiveError:
-                continue  # released since
+                continue  # released in the meantime
             except (WalDamagedError, EntryUnreadableError, OSError) as error:
                 trouble = str(error)
                 continue
@@ -90,15 +90,14 @@ class PendingEntries:
         return kept
 
     def _read(self, entry_id: int) -> list[bytes]:
-        """An entry, and those behind it where the last ones asked for lay beside it too: else of a run that costs ten
-        times as much nobody would want the rest."""
+        """Read an entry. Read ahead only if access is sequential, because a run costs ten times as much."""
         with self._lock:
             in_order = any(0 < entry_id - latest <= BESIDE for latest in self._latest)
             self._latest.append(entry_id)
         return self.wal.read_run(entry_id, RUN_BYTES) if in_order else [self.wal.read(entry_id)]
 
     def _remember(self, contents: list[tuple[Digest, bytes]]) -> None:
-        """What a read of several has brought: the next ones ask for it, and other receivers for all of it."""
+        """Cache the contents of a read-ahead for the next requests and for other receivers."""
         with self._lock:
             for digest, content in contents:
                 if digest in self._inline and digest not in self._recent and digest not in self._ahead:
@@ -115,7 +114,7 @@ class PendingEntries:
             self._ahead_bytes -= len(self._ahead.pop(digest, b""))
 
     def _keep(self, digest: Digest, content: bytes) -> None:
-        """Those that came first are sent first: when memory is full, it is the newcomer that is read from the log."""
+        """Cache a new entry's content unless the cache is full. Older entries stay, because they are uploaded first."""
         if digest not in self._recent and self._recent_bytes + len(content) <= RECENT_BYTES_MAX:
             self._recent[digest] = content
             self._recent_bytes += len(content)

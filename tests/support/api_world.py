@@ -1,4 +1,4 @@
-"""The agent's end of the local socket in a test: a real server, a real socket, a fake door."""
+"""Runs the real socket server on a real socket, with `FakeApi` in place of the agent."""
 
 import asyncio
 import json
@@ -37,7 +37,7 @@ class Talk:
 
 
 class World:
-    """A server over a fake door, and the clients of a test."""
+    """A server with a `FakeApi`, and the clients of one test."""
 
     def __init__(self, path: Path, api: FakeApi) -> None:
         self.path, self.api = path, api

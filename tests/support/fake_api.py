@@ -1,4 +1,4 @@
-"""A door for tests of the local socket: artifacts in a dictionary, and switches for everything that can go wrong."""
+"""A fake agent for tests of the local socket: artifacts in a dictionary, and switches that inject failures."""
 
 import asyncio
 import fnmatch
@@ -12,7 +12,7 @@ from protocol.errors import Code, Reason
 from storage.archive.layout import read_listing
 
 NODE = "node-a"
-BLOCK_BYTES = 100_000  # of a `get`; not the size of any buffer on the way
+BLOCK_BYTES = 100_000  # the block size of a `get`; differs from every buffer size on purpose
 
 
 class WaitRequest(NamedTuple):
@@ -29,20 +29,20 @@ class FakeApi:
         self.held: dict[str, bytes] = {}
         self.modes: dict[str, int] = {}
         self.copies: dict[str, int] = {}
-        self.folders: set[str] = set()  # of what is held
-        self.set_apart: dict[str, str] = {}  # the names that went on without these
+        self.folders: set[str] = set()  # the names in `held` that are directories
+        self.set_apart: dict[str, str] = {}  # the original name of each conflict copy
         self.puts: list[PutRequest] = []
         self.calls: list[tuple[str, Any]] = []
         self.cancelled: list[str] = []
-        self.gate = asyncio.Event()  # closed, puts and waits stay in flight
+        self.gate = asyncio.Event()  # while it is clear, puts and waits stay in flight
         self.gate.set()
         self.in_flight = self.in_flight_max = 0
-        self.reads: int | None = None  # how many blocks of a large put are taken before the gate
+        self.reads: int | None = None  # blocks of a large put that are read before waiting at the gate
         self.get_breaks_after: int | None = None  # bytes of a `get` after which the file changes
         self.wrong_bytes = False
         self.drained = True  # whether a drain succeeds
-        self.delivered = 0  # how often a broadcast was looked at: at the second time all have it
-        self.fault: Exception | None = None  # raised by whatever is asked next
+        self.delivered = 0  # calls of `delivery`; the second one reports completion
+        self.fault: Exception | None = None  # raised by the next request
         self.unprotected_groups: list[JsonObject] = []
         self.looked_at_all = True
         self.verify_rows: list[JsonObject] = [

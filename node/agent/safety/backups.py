@@ -1,4 +1,4 @@
-"""Has buckets confirm, or take, the versions whose copies in the fleet are not enough."""
+"""Uploads under-replicated versions to buckets, or verifies that the buckets have them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def verify(
         missing = [fate for fate in await buckets.bring(lacking, until, patient) if not fate.url]
         asked = await buckets.bring(again, max(until, time.monotonic() + AGAIN_SECONDS_MIN), patient=False)
         if distrusts == sum(each.distrusts for each in wanted):
-            refusing = {each.storage.url for each in wanted if each.refuses or each.refused}  # perhaps it was removed
+            refusing = {each.storage.url for each in wanted if each.refuses or each.refused}  # it may be deleted
             failed = [fate for fate in asked if not fate.url]
             missing += [fate for fate in failed if fate.bucket in refusing]
             return missing, [fate for fate in failed if fate.bucket not in refusing]
@@ -45,15 +45,15 @@ async def verify(
 async def back_up(
     buckets: Buckets, shortfalls: Sequence[Shortfall], until: float
 ) -> tuple[set[RecordKey], dict[RecordKey, Reason]]:
-    """Returns the versions that a bucket has confirmed during this call, and why others were not.
+    """Return the versions that a bucket has confirmed during this call, and why the others were not confirmed.
 
-    A bucket with a schedule receives only the versions that have no other persistent place.
+    A bucket with a schedule receives only the versions that have no other persistent copy.
     """
     wanted = {
         each: [s.record for s in shortfalls if _applies(buckets, each, s)] for each in tuple(buckets.each.values())
     }
     missing, unanswered = await verify(buckets, wanted, until, patient=False)
-    silent = {fate.bucket: fate.why for fate in unanswered}  # only a sample was asked for: none of its objects counts
+    silent = {fate.bucket: fate.why for fate in unanswered}  # only a sample was checked, so none of its objects counts
     absent = {(fate.bucket, fate.record.name): fate.why for fate in missing}
     confirmed, troubles = set(), {}
     for each, records in wanted.items():

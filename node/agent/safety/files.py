@@ -22,7 +22,7 @@ from protocol.values import NO_DIGEST, Digest, Place, Record, State
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
-SHARED_ROOT_SECONDS = 0.2  # between checks for files that another node on our root is ingesting
+SHARED_ROOT_SECONDS = 0.2  # between checks for files that a shared-root peer is ingesting
 NOT_COMMITTED = Reason(
     Code.IO_ERROR, "the disk has not recorded it; free some space or repair the disk, then ask again"
 )
@@ -38,13 +38,13 @@ class FileCheck:
         self.pending: dict[str, Reason] = {}
         self.groups: list[Group] = []
         self.sizes: dict[str, int] = {}  # the sizes of pending files, where known
-        self.represented: list[Digest] = []  # contents that stand for files here, and may not be stored here
+        self.represented: list[Digest] = []  # the recorded contents of local files; may be stored only remotely
         self.complete = False
-        self.directories: list[str] = []  # that the check covers
+        self.directories: list[str] = []  # the directories that the check covers
         self._failed: dict[str, Reason] = {}
 
     def recount(self, until: float) -> None:
-        """Have scans ignore what they remember of directories, until a monotonic time."""
+        """Make scans bypass their directory cache until a monotonic time."""
         if (watcher := self._agent.ingestor.watcher) is not None:
             watcher.unprotected.recount(until)
 
@@ -72,7 +72,7 @@ class FileCheck:
         ]
 
     async def _copied(self) -> list[Digest]:
-        """The latest versions written here of the open logs and linked checkpoints, which are ingested as copies."""
+        """Return this node's latest digests of the open logs and linked checkpoints, which are ingested as copies."""
         places = await self._agent.manifest.queries.places_of(NO_DIGEST)
         node, found = self._agent.node, []
         for place in places:
@@ -112,7 +112,7 @@ class FileCheck:
             return None
 
     async def _unrecorded(self) -> list[Group]:
-        """Users' files that the manifest knows although no version refers to them, as after a node has rejoined."""
+        """List users' files that are in the manifest but have no version, as after a node has rejoined."""
         agent = self._agent
         places = [place for place in await agent.manifest.queries.unrecorded_places() if self._was_forgotten(place)]
         missing = set(await agent.in_thread(agent.blobstore.missing, places) if places else ())
@@ -125,7 +125,7 @@ class FileCheck:
         return not self._versions_at(place) and (matching is None or matching.expire_after_seconds is None)
 
     def _versions_at(self, place: Place) -> list[Record]:
-        """The versions of the name that a path stands for, newest first."""
+        """Return the versions of the name that belongs to a path, newest first."""
         agent, path = self._agent, place.path.removesuffix("/")
         for kind in agent.fleet.kinds:
             with suppress(InvalidNameError):

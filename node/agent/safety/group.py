@@ -22,13 +22,13 @@ from protocol.verdict import MemberVerdict
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
-SECONDS_MAX = 86_400.0  # of one inspection; nobody works on for a caller that has long gone
+SECONDS_MAX = 86_400.0  # bounds one inspection, whose caller may have disconnected long ago
 RESPONSE_BYTES_MAX = 1 << 16  # one reason, which may contain a name and a path
 ASK_EACH = "run `spore safe --with … --local` on each node of the group instead"
 
 
 def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
-    """The other nodes that match, except those that never joined, were removed, or left with nothing at risk."""
+    """List the other matching nodes, except those that never joined, were removed, or left with nothing at risk."""
     members = agent.core.members
     rows = (members.row(node) for node in sorted(members.peers) if matches_any(tuple(patterns), node))
     present = (row for row in rows if row is not None and row.node not in members.removed)
@@ -38,7 +38,7 @@ def members_of(agent: Agent, patterns: Sequence[str]) -> list[NodeId]:
 async def ask_members(
     agent: Agent, ending: Sequence[str], ignore: Sequence[str], until: float
 ) -> dict[NodeId, MemberVerdict]:
-    """The verdict of each other node of the group, by a monotonic time."""
+    """Collect the verdict of each other node of the group, until a monotonic time."""
     seconds = min(SECONDS_MAX, max(0.0, until - time.monotonic()))
     body = json.dumps({"seconds": seconds, "ending": [*ending, agent.node], "ignore": list(ignore)}).encode()
     nodes = members_of(agent, ending)

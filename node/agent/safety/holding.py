@@ -1,4 +1,4 @@
-"""Performs `CheckHeld`: another node is about to rely on our copies."""
+"""Performs `CheckHeld`: verifies this node's copies before another node relies on them."""
 
 from __future__ import annotations
 
@@ -32,8 +32,11 @@ async def check_held(context: AgentContext, effect: CheckHeld) -> None:
 
 
 def _intact(context: AgentContext, digests: Sequence[Digest]) -> tuple[Digest, ...]:
-    """Runs in a thread. One `lstat` settles a file that nobody has touched. Directories and changed files get the
-    slower full check, which also withdraws what is gone."""
+    """Return the digests whose files are intact. Runs in a thread.
+
+    One `lstat` confirms an unchanged file. Directories and changed files get the slower full check, which also retracts
+    missing copies.
+    """
     unchanged = set()
     root = os.open(context.store.root, os.O_RDONLY | os.O_DIRECTORY)
     try:

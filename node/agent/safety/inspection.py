@@ -60,7 +60,7 @@ class Inspection:
         return not trouble
 
     async def audit(self, until: float) -> None:
-        """Have the fleet and the buckets confirm the copies, whichever is first."""
+        """Have the copies confirmed by other nodes or by buckets, whichever responds first."""
         buckets = self._agent.external.buckets
         report = await self.ask_fleet(min(until, time.monotonic() + FLEET_FIRST_SECONDS) if buckets.each else until)
         if not buckets.each or (report.complete and not report.shortfalls):
@@ -86,7 +86,7 @@ class Inspection:
     async def _ask_buckets(
         self, report: CopyReport, until: float, unless: asyncio.Task[CopyReport] | None = None
     ) -> None:
-        """Stops early if `unless` finishes first."""
+        """Ask the buckets to confirm the report's shortfalls. Stops early if `unless` finishes first."""
         lacking = [each for each in report.shortfalls if each.record.key not in self.evidence.backed_up]
         asking = asyncio.create_task(back_up(self._agent.external.buckets, lacking, until))
         try:

@@ -1,4 +1,4 @@
-"""The answers about buckets: whether a version is verified there, and which of all that was written here is not."""
+"""Uploads versions to this node's buckets and verifies them there, for `outside` and `safe --outside`."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from protocol.errors import Code, Reason, code_in
 from protocol.names import called
 from protocol.values import OPEN_MARK, Record
 
-MISSING_MAX = 10_000  # named; the count tells the rest
+MISSING_MAX = 10_000  # rows in a response; `missing_count` includes the rest
 FOUND_LATE = Reason(
     Code.CONFLICT,
-    "another run's object keeps that name, for this file was here before the agent's first start; "
-    "it lies below .spore/versions/: rename it, or choose another prefix",
+    "another run's object keeps that name, because this file predates the agent's first start; "
+    "this version is stored below .spore/versions/: rename it, or choose another prefix",
 )
 HINT = "name one in `allowed_external_storage` of the hosts file, as {url: s3://BUCKET/PREFIX, schedule: live}"
 
 
 async def back_up_version(agent: Agent, record: Record, timeout_seconds: float) -> r.BackedUp:
-    """Every bucket that takes this version is asked, whatever was seen there before. Raises ApiError."""
+    """Verify a version in every bucket that takes it, even if it was verified there earlier. Raises ApiError."""
     buckets = agent.external.buckets
     if not (taking := buckets.taking(record)):
         raise ApiError(f"no bucket of this node takes {called(record.name)}; {HINT}", EXIT_USAGE)
@@ -45,7 +45,7 @@ def require_bucket(agent: Agent) -> None:
 
 
 async def back_up_all(agent: Agent, until: float) -> r.Backups:
-    """Bring all that was written here to the buckets that take it, until a monotonic time."""
+    """Upload and verify all that was written on this node, until a monotonic time. Returns what is still missing."""
     buckets, written = agent.external.buckets, await _written(agent)
     taken = {each: [record for record in written if _is_due(agent, each, record)] for each in buckets.each.values()}
     missing, unconfirmed = await verify(buckets, taken, until, patient=True)
@@ -69,7 +69,7 @@ async def back_up_all(agent: Agent, until: float) -> r.Backups:
 
 
 def _is_due(agent: Agent, uploads: Uploads, record: Record) -> bool:
-    """A bucket with a schedule gets older versions only where nobody else has them."""
+    """Whether a bucket must have this version. A scheduled bucket gets an older version only while it is at risk."""
     if uploads.path_of(record) is None:
         return False
     older_too = OPEN_MARK not in record.meta and (uploads.live or record.key in agent.core.backlog.open)
@@ -77,8 +77,7 @@ def _is_due(agent: Agent, uploads: Uploads, record: Record) -> bool:
 
 
 async def _written(agent: Agent) -> list[Record]:
-    """What this node or a mate of it has accepted, and what its users have here under another's record. Not what is
-    lost already."""
+    """List the versions that this node or a shared-root peer accepted, or that are a user's file here, unless lost."""
     ctx = agent.core.ctx
     writers = {agent.node, *(node for node in agent.fleet.hosts if ctx.writer(node) == ctx.writer(agent.node))}
     writers |= {node for node, root_peer in agent.core.root_peers.root_peers.items() if root_peer.seen}

@@ -1,4 +1,4 @@
-"""The answers about broadcasts: declaring one, and how far each node is with it."""
+"""Starts a broadcast, and reports each receiver's progress."""
 
 from __future__ import annotations
 
@@ -30,18 +30,19 @@ class BroadcastHandler:
     policy: PolicyHandler
 
     async def broadcast(self, name: str) -> r.Delivery:
-        """Every eligible node is to hold the newest version of this name, from now on."""
+        """Declare that every eligible node must hold the newest version of this name."""
         record = newest_version(self.agent, name)
         await ask_core(self.agent, lambda number: e.Declare(number, broadcast_name(name), version_meta(record)))
         return await self.delivery(name)
 
     async def delivery(self, name: str) -> r.Delivery:
-        """Where the newest version of a name has arrived, is on its way, or does not go, and why not."""
+        """Report which nodes have the newest version of a name, which are fetching it, and why others are skipped."""
         record = newest_version(self.agent, name)
         kind = self.agent.fleet.kind_of(name)
         if kind is None:
             raise ApiError(
-                f"the hosts file of this node has no kind {record.kind}, so {name} goes nowhere", code=Code.UNKNOWN_KIND
+                f"the hosts file of this node has no kind {record.kind}, so {name} is not replicated",
+                code=Code.UNKNOWN_KIND,
             )
         plan = self.policy.plan_of(record, replace(kind, strategy="broadcast"))
         began_ms = self._began_ms(record, kind)
@@ -77,7 +78,7 @@ class BroadcastHandler:
         }
 
     def _downlinks(self, rows: list[r.Receiver]) -> dict[NodeId, int]:
-        """Of the receivers whose entry states one."""
+        """Return the download rates of the receivers for which the hosts file sets one."""
         stated = {row["node"]: self.agent.fleet.host(row["node"]).downlink for row in rows}
         return {node: rate.bytes_per_second for node, rate in stated.items() if rate and rate.bytes_per_second}
 
@@ -89,11 +90,13 @@ class BroadcastHandler:
         done = swarms.bytes_of(record.digest, node, record.size)
         fetching = node in swarms.audiences.get(record.digest, {})
         state = "fetching" if fetching else "waiting"
-        why = NO_REASON if fetching else Reason(Code.QUEUED, "it has not begun, or tells others")
+        why = (
+            NO_REASON if fetching else Reason(Code.QUEUED, "it has not started, or reports its progress to other nodes")
+        )
         return {"node": node, "state": state, "bytes_done": done, "seconds": None, "why": why}
 
     def _began_ms(self, record: Record, kind: Kind) -> int:
-        """When every node was to have it: from the beginning, or since it was asked for."""
+        """Return when the broadcast was requested, or when the version was created if its kind always broadcasts."""
         declared = next(iter(self.agent.manifest.versions(broadcast_name(record.name))), None)
         asked = declared is not None and dict(declared.meta) == dict(version_meta(record))
         stamp = declared.hlc if declared is not None and asked and kind.strategy != "broadcast" else record.hlc

@@ -1,5 +1,4 @@
-"""What `status`, `where`, `rm` and `get --here` say of versions that others went on without, and of users' own files
-that have the path of a newer version."""
+"""Reports conflict copies and outdated user files, and replaces such a file by the newest version (`get --here`)."""
 
 from __future__ import annotations
 
@@ -28,8 +27,8 @@ from storage.blobstore.leases import OpenState
 from storage.blobstore.safe_paths import same_file, stamp_of
 from storage.errors import StoreError
 
-LISTED_MAX = 20  # paths that `status` names; of the others it says how many
-LOOKED_AT_MAX = 1_000  # files below `peers/` of each kind: a look-up and a stat each
+LISTED_MAX = 20  # paths that `status` lists; the others are only counted
+LOOKED_AT_MAX = 1_000  # files checked below `peers/` for each kind; each costs a lookup and a stat
 
 
 @dataclass(frozen=True)
@@ -39,7 +38,7 @@ class ConflictHandler:
     agent: Agent
 
     async def sibling_facts(self) -> JsonObject:
-        """For `status`: how much is kept so in the cluster, and which paths here are behind."""
+        """Return the totals of conflict copies in the cluster and this node's outdated paths, for `status`."""
         count, size_bytes = await self.agent.manifest.queries.siblings()
         behind = await self._behind()
         return {
@@ -48,7 +47,7 @@ class ConflictHandler:
         }
 
     async def _behind(self) -> list[str]:
-        """Paths where a user's own file lies, while the newest version of that name lies below `peers/`."""
+        """List the paths that a user's own file occupies, so that the newest version is stored below `peers/`."""
         kinds = [kind.name for kind in self.agent.fleet.kinds if kind.namespace == "cluster"]
         behind: list[str] = []
         for kind in kinds:
@@ -61,19 +60,19 @@ class ConflictHandler:
         return behind
 
     def _taken(self, folder: str, places: list[Place]) -> list[str]:
-        """In a thread, since there may be a thousand."""
+        """Return the normal paths of these places that another file occupies. Runs in a thread."""
         paths = [place.path.removeprefix(folder) for place in places if self._is_newest(place)]
         return [path for path in paths if not is_hidden(path) and os.path.lexists(self.agent.store.root / path)]
 
     def _is_newest(self, place: Place) -> bool:
-        """Whether what lies below `peers/` is the newest version of its name, and its path shows another."""
+        """Whether a file below `peers/` is the newest version of its name, and its normal path has other content."""
         name = place.path.removeprefix(f"{PEERS_FOLDER}/")
-        known = self.agent.manifest.thread_catalog  # for threads
+        known = self.agent.manifest.thread_catalog
         newest, shown = next(iter(known.versions(name)), None), known.place(name.partition("/")[2])
         return newest is not None and newest.digest == place.digest != (shown.digest if shown else b"")
 
     async def here(self, name: str) -> r.Here:
-        """Put the newest version under the path of its name; what its user has there is set aside first."""
+        """Publish the newest version at the path of its name. A user's file there first becomes a conflict copy."""
         record = newest_version(self.agent, name)
         path = self.agent.core.policy.wished_path(record)
         if path is None or self.agent.core.ctx.excluded:
@@ -88,7 +87,7 @@ class ConflictHandler:
         return {**version_of(record), "path": str(self.agent.store.root / path), "set_aside": aside}
 
     async def _set_aside(self, record: Record, path: str) -> str:
-        """Accept what lies at a path under a name of its own, unless it has one; that name, "" where nothing lies."""
+        """Keep the file at `path` as a conflict copy. Returns its name, or "" if no copy is needed."""
         place = self.agent.manifest.place(path)
         status = await asyncio.to_thread(_status, self.agent.store.root / path)
         if status is None or (place is not None and place.digest == record.digest):
@@ -96,11 +95,11 @@ class ConflictHandler:
         folder = is_folder_path(path)
         if not folder and await asyncio.to_thread(_is_in_use, self.agent.store.root / path):
             raise ApiError(
-                f"a program has {path} open, or left a log beside it: end it, or close the database, first",
+                f"a program has {path} open, or left a journal next to it; stop it or close the database first",
                 code=Code.FILE_IN_USE,
             )
         apart = name_apart(record.name, self.agent.core.ctx.writer(self.agent.node))
-        kept = next(iter(self.agent.manifest.versions(apart)), None)  # or its delete
+        kept = next(iter(self.agent.manifest.versions(apart)), None)  # may be a tombstone
         known = place if place is not None and not folder and same_file(place, stamp_of(status)) else None
         if known is not None and kept is not None and kept.digest == known.digest:
             return apart
@@ -109,7 +108,7 @@ class ConflictHandler:
             accepted = await self.agent.in_thread(accept, path)
         except StoreError as error:
             raise ApiError(
-                f"your own file stays where it is, since it cannot be set aside: {error}", code=error.code
+                f"your file was not replaced, because it cannot be saved as a conflict copy: {error}", code=error.code
             ) from error
         same = accepted.digest == record.digest
         put = (accepted.digest, accepted.blake3, accepted.size, accepted.mode, accepted.source, accepted.place)
@@ -126,7 +125,7 @@ def _is_in_use(path: Path) -> bool:
     try:
         return look(str(path))[1] is OpenState.PRESENT or has_log(str(path))
     except OSError:
-        return False  # a link, or not ours to read: accepting it says so
+        return False  # a symlink, or unreadable; ingesting it reports the error
 
 
 def _status(path: Path) -> os.stat_result | None:

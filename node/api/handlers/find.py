@@ -1,4 +1,4 @@
-"""What `find` and `counts` say: which databases are meant, and what a search made of them."""
+"""Searches replicated SQLite databases for a key, and counts their rows."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from protocol.errors import NO_REASON, Code, Reason
 from protocol.names import called, is_folder, kind_in
 from protocol.values import Record
 
-PAGE = 500  # databases in memory at a time; their holders are looked up in one turn of the event loop
-LISTED_MAX = 1_000  # of those that have the key, and of those that were not searched; the others are counted
+PAGE = 500  # databases in memory at once; their holders are looked up in one loop iteration
+LISTED_MAX = 1_000  # for matching and for unsearched databases each; the others are only counted
 
 
 @dataclass(slots=True)
 class _Sums:
-    """Of one `find`, page by page."""
+    """Accumulates the results of one `find` over all pages."""
 
     found: list[Database] = field(default_factory=list)
     found_count: int = 0
@@ -35,7 +35,7 @@ class _Sums:
     unsearched: list[r.NameReason] = field(default_factory=list)
     unsearched_count: int = 0
     skipped_count: int = 0
-    skipped_why: str = ""  # of one of them
+    skipped_why: str = ""  # the reason for one of the skipped databases
 
     def add(self, page: list[Database]) -> None:
         found = [database for database in page if database.looked and database.looked.has_key]
@@ -65,10 +65,10 @@ class FindHandler:
         self, key: str, glob: str | None, rows: str, fetch: bool, timeout_seconds: float, user: int
     ) -> r.Find:
         if not is_usable(key):
-            raise ApiError(f"an id has 1 to {KEY_CHARACTERS_MAX} characters, all of them text", EXIT_USAGE)
+            raise ApiError(f"an id has 1 to {KEY_CHARACTERS_MAX} characters and must be valid text", EXIT_USAGE)
         search, sums = self._search(fetch, timeout_seconds), _Sums()
         questions = self._questions(rows, key)
-        new = await self._without_version(questions, glob)  # first: one that gets its snapshot meanwhile is not missed
+        new = await self._without_version(questions, glob)  # first, so that a new snapshot is not missed
         async for page in self._searched(search, questions, glob, user):
             sums.add(page)
         sums.leave_out(new)
@@ -100,12 +100,12 @@ class FindHandler:
         return Search(self.agent, self.agent.copies, timeout_seconds, self._fetch if fetch else None)
 
     def _questions(self, rows: str, key: str | None) -> dict[str, Question]:
-        """By kind. Raises ApiError where nothing says which table and column are meant."""
+        """Return the query for each kind. Raises ApiError if no table and column are configured or given."""
         kinds = self.agent.fleet.kinds
         named = {kind.name: rows or kind.rows or "" for kind in kinds if kind.rows or (rows and kind.snapshot)}
         if not named:
             raise ApiError(
-                "no kind says where the ids of its databases stand; add `game: {rows: games.id}` below `kinds:` in the "
+                "no kind says which column holds the ids; add `game: {rows: games.id}` below `kinds:` in the "
                 "hosts file, with your table and column, or give --rows games.id",
                 EXIT_USAGE,
             )
@@ -114,7 +114,7 @@ class FindHandler:
     async def _searched(
         self, search: Search, questions: dict[str, Question], glob: str | None, user: int
     ) -> AsyncIterator[list[Database]]:
-        """The databases that are meant, by name, a page at a time, after each was looked into."""
+        """Search the selected databases, and yield them a page at a time in name order."""
         for pattern in [glob] if glob else [f"{kind}/*" for kind in questions]:
             async for listed in self.agent.manifest.queries.all_artifacts(pattern, PAGE):
                 page = [Database(e.record, questions[e.record.kind]) for e in listed if e.record.kind in questions]
@@ -122,7 +122,7 @@ class FindHandler:
                 yield page
 
     async def _without_version(self, questions: dict[str, Question], glob: str | None) -> list[r.NameReason]:
-        """This node's databases that are meant and have never had a snapshot; of those on others nothing is known."""
+        """List this node's selected databases that have no snapshot yet. Such databases on other nodes are unknown."""
         return [
             {"name": name, "why": why}
             for name, why in sorted((await self.agent.ingestor.databases.unsaved()).items())
@@ -130,12 +130,10 @@ class FindHandler:
         ]
 
     async def _may_read(self, database: Database, user: int) -> bool:
-        """Whoever may not get a database is not told what is in it."""
+        """Whether the database is a single file that the user may `get`. Otherwise sets `database.why`."""
         try:
             if is_folder(database.record.name):
-                database.why = Reason(
-                    Code.UNSUPPORTED_FILE, "it is a folder, and only single databases are looked into"
-                )
+                database.why = Reason(Code.UNSUPPORTED_FILE, "it is a directory, and only single files are searched")
             elif user:
                 await require_readable(self.agent, database.record, user)
         except ApiError:

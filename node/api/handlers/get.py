@@ -64,10 +64,10 @@ class GetHandler:
         return facts, _pieces(copy, record.size, 0)
 
     async def contents(self, name: str) -> AsyncIterator[JsonObject]:
-        """Each entry of a folder, by path."""
+        """List the entries of a directory artifact, sorted by path."""
         record = newest_version(self.agent, name)
         if not is_folder(record.name):
-            raise ApiError(f"{name} is a file; `spore where` tells of it", code=Code.INVALID_REQUEST)
+            raise ApiError(f"{name} is a file, not a directory; see `spore where`", code=Code.INVALID_REQUEST)
         away = await self._away(record)
         if away is not None:
             layout, _ = away
@@ -81,7 +81,7 @@ class GetHandler:
             yield {field: getattr(entry, field) for field in ("path", "size", "mode", "type", "target")}
 
     def _folder_around(self, name: str) -> tuple[Record, str] | None:
-        """The folder that has a file of this name in it, and the file's path there."""
+        """Return the directory artifact that would contain this name, and the path inside it."""
         parts = name.split("/")
         for count in range(len(parts) - 1, 1, -1):
             known = self.agent.manifest.versions(folder_name("/".join(parts[:count])))
@@ -90,7 +90,7 @@ class GetHandler:
         return None
 
     async def _get_from_folder(self, record: Record, path: str) -> tuple[r.Get, AsyncIterator[bytes]]:
-        """One file of a folder: its facts, and its bytes."""
+        """Return the metadata and the content of one file in a directory artifact."""
         if (away := await self._away(record)) is not None:
             entry, offset = _file_in(away[0], record, path)
             brought = await asyncio.to_thread(self._bring, away[1], entry.size, offset)
@@ -104,8 +104,10 @@ class GetHandler:
         return await self._file_facts(record, entry, copy, offset)
 
     async def _away(self, record: Record) -> tuple[Layout, Elsewhere] | None:
-        """Of a folder that lies on other nodes only: its listing, and what reads parts of it there. None where it is
-        small, or those nodes cannot be dialled: then all of it is fetched."""
+        """Return the listing of a directory that only other nodes hold, and a reader for its ranges.
+
+        Returns None if the directory is small or its holders cannot be dialled. The caller then fetches all of it.
+        """
         if record.size <= CHUNK_BYTES or self.agent.core.ctx.holds(record.digest):
             return None
         elsewhere = other_holders(self.agent, record)
@@ -115,7 +117,7 @@ class GetHandler:
             return None
 
     def _bring(self, elsewhere: Elsewhere, size: int, offset: int) -> Brought:
-        """In a thread: one file of a folder, into one that has no name here. Raises ApiError."""
+        """Download one file of a directory into an unlinked temp file. Runs in a thread. Raises ApiError."""
         try:
             temp_file = self.agent.blobstore.temp_file(size)
             brought = Brought(temp_file.open("x+b"))
@@ -154,7 +156,7 @@ class GetHandler:
 
 @dataclass(frozen=True, slots=True)
 class Brought:
-    """What one `get` fetched of a folder. It goes when it is closed."""
+    """An unlinked temp file with one file that `get` downloaded from a directory artifact."""
 
     file: BinaryIO
 
@@ -166,7 +168,7 @@ class Brought:
 
 
 def _file_in(layout: Layout, record: Record, path: str) -> tuple[Entry, int]:
-    """A file of a folder, and where it begins in the archive. Raises ApiError."""
+    """Return a file's entry and its offset in the archive. Raises ApiError."""
     for index, entry in enumerate(layout.listing.entries):
         if entry.path == path and entry.type == "file":
             return entry, layout.contents[index]
@@ -187,7 +189,7 @@ def _layout(blob: Blob) -> Layout:
 
 
 async def _blocks(source: Copy | Brought, size: int, offset: int) -> AsyncIterator[memoryview]:
-    """So many bytes in pieces, each of which stands until the next is asked for."""
+    """Yield a range in blocks. Each block is valid only until the next one is requested."""
     buffer, done = memoryview(bytearray(min(CHUNK_BYTES, size))), 0
     while done < size:
         count = await source.read_into(buffer[: size - done], offset + done)
@@ -196,7 +198,7 @@ async def _blocks(source: Copy | Brought, size: int, offset: int) -> AsyncIterat
 
 
 async def _pieces(source: Copy | Brought, size: int, offset: int) -> AsyncIterator[bytes]:
-    """What an answer streams, to the end of its source."""
+    """Yield a range for the response, then close the source."""
     try:
         async for piece in _blocks(source, size, offset):
             yield bytes(piece)

@@ -92,8 +92,7 @@ class ListingHandler:
 
 
 async def listed_after(queries: Queries, glob: str | None, after: str, limit: int) -> list[Listed]:
-    """The first `limit` names behind `after`; a file and a folder of one name come together. Raises
-    InvalidQueryError."""
+    """Return the first `limit` names after `after`. A file and a directory with the same name stay on one page."""
     pattern = check_glob(glob)
     folders = await queries.list_artifacts(folder_name(pattern), limit=limit, after=after and folder_name(after))
     found = sorted([*await _files(queries, pattern, after, limit), *folders], key=lambda each: called(each.record.name))
@@ -102,7 +101,7 @@ async def listed_after(queries: Queries, glob: str | None, after: str, limit: in
 
 
 async def _files(queries: Queries, pattern: str, after: str, limit: int) -> list[Listed]:
-    """Folders and our own records lie among them, and may be many: they are jumped over."""
+    """List files only. The many directory and control records that may sort between them are skipped by kind."""
     files: list[Listed] = []
     while len(files) < limit:
         page = await queries.list_artifacts(pattern, limit=limit, after=after)
@@ -115,7 +114,7 @@ async def _files(queries: Queries, pattern: str, after: str, limit: int) -> list
 
 
 def row_of(record: Record, copies: int) -> r.ListRow:
-    """A row of `ls`."""
+    """Build a row of `ls`."""
     return {
         **version_of(record),
         "kind": record.kind,

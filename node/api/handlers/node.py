@@ -1,4 +1,4 @@
-"""The answers about nodes: who may enter, who is shut out, who is gone for good, and what depends on this one."""
+"""Issues join tokens, renews this node's certificate, and revokes or removes other nodes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class NodeHandler:
         return {"node": node, "revoked_at": since}
 
     async def renew(self) -> JsonObject:
-        """Take up what `spore rotate` has changed on the disk of an issuer, then get the next certificate."""
+        """Reload the identity, which `spore rotate` may have changed, then renew the certificate."""
         agent = self.agent
         try:
             await asyncio.to_thread(agent.contexts.reload)
@@ -74,11 +74,11 @@ class NodeHandler:
         return {"node": agent.node, "not_after": identity.facts.not_after} | state(identity)
 
     async def remove(self, node: str) -> JsonObject:
-        """Its certificates are refused first: whoever still runs there must not go on as if nothing had happened."""
+        """Remove a node permanently. It is revoked first, so that an agent that still runs there cannot reconnect."""
         self._check_other(node)
         if self.agent.core.members.is_alive(node):
             raise ApiError(
-                f"{node} is alive; drain and stop it first, or shut it out with `spore revoke {node}`",
+                f"{node} is alive; drain and stop it first, or revoke it with `spore revoke {node}`",
                 code=Code.CONFLICT,
             )
         revoked = await self.revoke(node)
@@ -88,7 +88,7 @@ class NodeHandler:
     def _check_other(self, node: str) -> None:
         check_node(node)
         if node == self.agent.node:
-            raise ApiError("a node cannot do this to itself; run it on another node", EXIT_USAGE)
+            raise ApiError("a node cannot revoke or remove itself; run it on another node", EXIT_USAGE)
 
     async def _declare(self, name: str, key: str, value: int) -> None:
         await ask_core(self.agent, lambda number: e.Declare(number, name, ((key, value),)))

@@ -1,4 +1,4 @@
-"""The answers about where data goes: plans and pins, from the core and the manifest."""
+"""Explains and changes placement: plans, pins, the age of the newest versions, and recommendations."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from storage.manifest.queries import check_glob
 if TYPE_CHECKING:
     from node.agent.agent import Agent
 
-RECOMMENDED_REPAIRS = 20  # the most endangered; how many wait stands in the status
+RECOMMENDED_REPAIRS = 20  # the most urgent ones; `status` has the total
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class PolicyHandler:
         return {**plan_facts(name, kind, self.plan_of(record, kind)), "pinned": pinned}
 
     def plan_of(self, record: Record, kind: Kind) -> Plan:
-        """The plan of a version, by all that this node knows now."""
+        """Compute a version's placement from this node's current view of the cluster."""
         core = self.agent.core
         origin = self._member(record.origin)
         return plan(
@@ -65,8 +65,10 @@ class PolicyHandler:
         )
 
     def copies_beyond_policy(self, kind: Kind, request: PutRequest) -> tuple[int, str]:
-        """What a put asks for beyond `min_copies`, which then is what this version gets; and why that many cannot be
-        had, were all nodes there, with room."""
+        """Return the copy count to record for a put that asks for more than `min_copies`, otherwise 0.
+
+        The text says why the request cannot be met even if all nodes were up and had space. It is "" if it can be met.
+        """
         asked = max(request.wait_copies, request.domains) if request.wait_copies else 0
         if not asked or asked <= self.agent.fleet.min_copies(kind, self.agent.node):
             return 0, ""
@@ -74,10 +76,10 @@ class PolicyHandler:
         possible = len(eligible(could, self.agent.blobstore.store.uuid))
         if asked <= possible:
             return asked, ""
-        return possible, f"{asked} copies elsewhere cannot be had: {possible} other stores may hold it, and all will"
+        return possible, f"{asked} remote copies are impossible: only {possible} other stores may hold it, and all will"
 
     def expected_copies(self, record: Record) -> int:
-        """How many receipts of a version there will be once all nodes are there: by policy, pins, and what is held."""
+        """Count the receipts that a version will have once all nodes are up, from policy, pins and existing copies."""
         kind = self.agent.fleet.kind_of(record.name)
         if kind is None:
             return 0
@@ -88,12 +90,12 @@ class PolicyHandler:
         return len(stores - {store})
 
     def _hopeful(self, record: Record | None, kind: Kind) -> list[NodeView]:
-        """The candidates as they are when whoever is away comes back, and whoever is full has room."""
+        """Return the candidates as if all nodes that have not left were up and had space."""
         there = [candidate for candidate in self.candidates(record, kind) if not candidate.left]
         return [replace(c, alive=True, member=replace(c.member, accepting=True)) for c in there]
 
     def nodes(self) -> list[NodeId]:
-        """Every node known, this one included."""
+        """List all known nodes, including this one."""
         agent = self.agent
         heard = (member.node for member in agent.manifest.members())
         return sorted({*agent.core.members.peers, *agent.fleet.hosts, *heard, agent.node})
@@ -103,7 +105,7 @@ class PolicyHandler:
         return members.own if node == self.agent.node else members.row(node)
 
     def candidates(self, record: Record | None = None, kind: Kind | None = None) -> list[NodeView]:
-        """Every node known as a candidate, for a version of a kind or (without) for nothing in particular."""
+        """Describe all known nodes as placement candidates, optionally for one version or kind."""
         held = stores_of(self.agent.manifest.holdings(record.digest)) if record else frozenset()
         return [self._candidate(node, record, kind, held) for node in self.nodes()]
 
@@ -124,7 +126,7 @@ class PolicyHandler:
         )
 
     async def age(self, glob: str | None) -> list[r.AgeRow]:
-        """For each kind, and each first folder or origin below it, the newest version: how old, where, where not."""
+        """Report the age and the missing copies of the newest version of each kind, and of each prefix below a kind."""
         rows: dict[str, r.AgeRow] = {}
         for newest in await self._newest():
             row = self._age_facts(newest)
@@ -140,7 +142,7 @@ class PolicyHandler:
             kind = self.agent.fleet.kind_of(record.name)
             if kind is not None:
                 found.append(Newest(prefix, record, self.plan_of(record, kind)))
-                await asyncio.sleep(0)  # a plan among many nodes takes a millisecond
+                await asyncio.sleep(0)  # a plan takes a millisecond in a large cluster
         return found
 
     def _age_facts(self, newest: Newest) -> r.AgeRow:
@@ -160,7 +162,7 @@ class PolicyHandler:
         }
 
     async def recommend(self) -> list[JsonObject]:
-        """What should move where, or be changed, and why."""
+        """Suggest copies, moves and configuration changes, each with its reason."""
         agent = self.agent
         caps = {node: agent.fleet.routing_for(node).disk_cap_percent for node in self.nodes()}
         worst = agent.core.repair.worst(RECOMMENDED_REPAIRS)
@@ -190,7 +192,7 @@ class PolicyHandler:
         pin = check_name(pin_name(node, name))
         if pinned and node not in self.nodes():
             raise ApiError(
-                f"there is no node {node}; `spore peers` shows who there is", EXIT_USAGE, code=Code.UNKNOWN_NODE
+                f"there is no node {node}; `spore peers` lists the nodes", EXIT_USAGE, code=Code.UNKNOWN_NODE
             )
         if pinned and not self.agent.fleet.receives(node, kind_in(name)):
             raise ApiError(
@@ -205,7 +207,7 @@ class PolicyHandler:
 
 
 def plan_facts(name: str, kind: Kind, made: Plan) -> r.Plan:
-    """A plan as `spore plan --json` prints it."""
+    """Convert a plan to the output of `spore plan --json`."""
     return {
         "name": name,
         "kind": kind.name,

@@ -49,9 +49,9 @@ from storage.blobstore.ingest import INLINE_BYTES_MAX, Accepted
 from storage.blobstore.trash import Reason as TrashReason
 from storage.errors import StoreError
 
-LARGE_PUTS = 4  # streams taken in at once; each holds a thread and a block
-WAL_WAIT_SECONDS = 0.05  # between looks for room in the WAL: receipts release it batch by batch
-PRESSURE_SECONDS_MAX = 60.0  # a put that waits for copies waits so long, at most, before it is accepted
+LARGE_PUTS = 4  # streams ingested concurrently; each uses a thread and a block
+WAL_WAIT_SECONDS = 0.05  # between checks for WAL space, which receipts free batch by batch
+PRESSURE_SECONDS_MAX = 60.0  # the longest that back-pressure delays a put that waits for copies
 PRESSURE_LOOK_SECONDS = 0.05
 
 
@@ -62,7 +62,7 @@ class PutHandler:
         self.agent, self.policy = agent, policy
         self._puts = ThreadPoolExecutor(LARGE_PUTS, thread_name_prefix="put")
         self._sources = ThreadPoolExecutor(1, thread_name_prefix="source")  # one thread keeps puts in their order
-        self._coming: dict[str, Digest] = {}  # small puts that were read in this turn of the loop
+        self._coming: dict[str, Digest] = {}  # small puts that were read in this loop iteration
 
     def close(self) -> None:
         self._puts.shutdown(wait=False, cancel_futures=True)
@@ -80,9 +80,9 @@ class PutHandler:
         if isinstance(content, bytes) and len(content) <= INLINE_BYTES_MAX and not request.folder:
             digest, plain = digest_of(content)
             small = Accepted(digest, plain, len(content), request.mode & 0o777, f.Inline(content), None, ())
-            await self._look_up_together(name, digest)  # before the look for room: others take that meanwhile
+            await self._look_up_together(name, digest)  # before the space check: other puts run meanwhile
         while not self.agent.committer.space():  # noqa: ASYNC110 - the WAL's room is no event
-            await asyncio.sleep(WAL_WAIT_SECONDS)  # before the bytes are taken in: kept ones wait for no room later
+            await asyncio.sleep(WAL_WAIT_SECONDS)  # wait first, so that stored bytes never wait for the WAL
         accepted = small or await self._take_in(request, content)
         if request.origin:
             return await self._adopt(request, accepted)
@@ -126,7 +126,7 @@ class PutHandler:
         """Return the meta fields that depend on where the source of a put is."""
         if request.origin or not request.meta:
             return ()
-        stated_meta(request)  # refuses a malformed field
+        stated_meta(request)  # raises ApiError for a malformed field
         source = stated_source(request)
         if source is None or not source.is_absolute():
             return ()
@@ -134,7 +134,7 @@ class PutHandler:
         return await asyncio.get_running_loop().run_in_executor(self._sources, put_meta, *arguments)
 
     async def _replaced(self, request: PutRequest, name: str, digest: Digest, source: Path | None) -> r.Replaced | None:
-        """The notice for a put that is about to replace a version from another source."""
+        """If this put replaces a version from another source, save that version to the trash and return a notice."""
         previous = self.agent.core.ctx.current(name)
         if previous is None or not replaces_other_source(previous, digest, source):
             return None
@@ -153,12 +153,12 @@ class PutHandler:
         return ApiError(f"{replaced['message']}; {problem.message}", problem.exit_code, code=problem.code)
 
     async def _look_up_together(self, name: str, digest: Digest) -> None:
-        """The core asks the manifest twice about each put. Of those that were read together, it is asked at once."""
+        """Prefetch in one batch the two manifest lookups that the core makes for each put of this loop iteration."""
         self._coming[name] = digest
         await asyncio.sleep(0)
         if self._coming:
             coming, self._coming = self._coming, {}
-            with suppress(sqlite3.Error):  # the core asks again, and says so
+            with suppress(sqlite3.Error):  # the core repeats the lookup and reports the error
                 self.agent.core.ctx.catalog.expect(coming, coming.values())
 
     def _name(self, request: PutRequest) -> tuple[Kind, str]:
@@ -172,7 +172,7 @@ class PutHandler:
         return kind, folder_name(name) if request.folder else name
 
     async def _take_in(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> Accepted:
-        """Bytes above 64 KiB go through a private file, hashed on the way, in a thread."""
+        """Write a directory, or a file above 64 KiB, to a private copy while hashing it in a thread."""
         loop = asyncio.get_running_loop()
         blocks = iter([content]) if isinstance(content, bytes) else _blocks(content, loop)
         blobstore = self.agent.blobstore
@@ -184,12 +184,12 @@ class PutHandler:
             raise ApiError(reason_of(error)) from error
 
     async def _adopt(self, request: PutRequest, accepted: Accepted) -> r.Put:
-        """Take over an artifact from a disk; its bytes are safe here already."""
+        """Record an artifact under its original origin and timestamp. Its bytes are already stored here."""
         try:
             record = _adopted(request, accepted)
             answer = await ask_core(self.agent, lambda number: e.Adopt(number, record, accepted.source))
         except (WireError, ValueError, TypeError) as error:
-            raise ApiError(f"this is no record to adopt: {error}", EXIT_USAGE) from error
+            raise ApiError(f"this record cannot be adopted: {error}", EXIT_USAGE) from error
         finally:
             if isinstance(accepted.source, f.PrivateCopy):
                 await self._end_intake(accepted.source.place)
@@ -197,7 +197,7 @@ class PutHandler:
         return r.Put(**version_of(record), kind=record.kind, copies=copies)
 
     async def _end_intake(self, place: Place) -> None:
-        """Bytes that nothing here came to need go again."""
+        """Unpin a private copy, and delete it unless the core has recorded it."""
         self.agent.blobstore.unpin(place)
         if self.agent.core.ctx.place(place.path) is None:
             await asyncio.to_thread(self.agent.blobstore.unlink, (place,))
@@ -206,7 +206,7 @@ class PutHandler:
         try:
             known = [_described(row) for row in records]
         except (WireError, ValueError, TypeError) as error:
-            raise ApiError(f"this is no record to adopt: {error}", EXIT_USAGE) from error
+            raise ApiError(f"this record cannot be adopted: {error}", EXIT_USAGE) from error
         core = self.agent.core
         core.ctx.catalog.expect([record.name for record in known], [record.digest for record in known])
         verdicts = [core.adoption.judge(record, left_ms) for record in known]
@@ -214,9 +214,9 @@ class PutHandler:
 
 
 async def apply_back_pressure(agent: Agent, timeout_seconds: float) -> None:
-    """Back-pressure on an ephemeral host: wait while more is at risk than its notice could carry away.
+    """On an ephemeral node, wait while more data is at risk than could be uploaded during a preemption notice.
 
-    Not for ever, and not where nobody can be reached: accepted here is better than not accepted at all.
+    The wait is bounded, and skipped if no peer is connected: accepting the data here is better than not accepting it.
     """
     limit = min(timeout_seconds or PRESSURE_SECONDS_MAX, PRESSURE_SECONDS_MAX)
     until = time.monotonic() + limit
@@ -228,7 +228,7 @@ async def apply_back_pressure(agent: Agent, timeout_seconds: float) -> None:
 
 
 def _adopted(request: PutRequest, accepted: Accepted) -> Record:
-    """The record as its origin made it. Raises WireError, ValueError or TypeError with a sentence."""
+    """Rebuild the record that the origin created. Raises WireError, ValueError or TypeError."""
     if accepted.digest.hex() != request.digest:
         raise ValueError(f"the bytes of {request.name} are damaged, or changed since {request.origin} accepted them")
     name, origin = as_name(request.name), as_node(request.origin)
@@ -238,7 +238,7 @@ def _adopted(request: PutRequest, accepted: Accepted) -> Record:
 
 
 def _described(row: list[Any]) -> Record:
-    """What is said of an artifact before its bytes come. Raises WireError, ValueError or TypeError with a sentence."""
+    """Build a record without content from a row of `missing`. Raises WireError, ValueError or TypeError."""
     name, hlc, origin, digest, meta = row
     return Record(
         as_name(name),
@@ -252,7 +252,7 @@ def _described(row: list[Any]) -> Record:
 
 
 def _blocks(content: AsyncIterator[bytes], loop: asyncio.AbstractEventLoop) -> Iterator[bytes]:
-    """An asynchronous iterator, for a thread: the socket's back-pressure reaches the client."""
+    """Let a thread consume an asynchronous iterator, so that back-pressure reaches the client."""
 
     async def following() -> bytes | None:
         return await anext(content, None)

@@ -1,4 +1,4 @@
-"""The socket commands that delete names: `rm`, `expire` and `rm_listed`; and `matching`, their dry run."""
+"""Deletes names and single versions, and lists what a deletion would match."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from protocol.names import called, folder_name, is_folder
 from protocol.values import Record, State
 from storage.blobstore.trash import Reason as TrashReason
 
-REFUSALS_MAX = 1_000  # listed in an answer; one reason usually holds for all
+REFUSALS_MAX = 1_000  # listed in a response; one reason usually applies to all
 REMOVALS_AT_ONCE = 200  # these share one commit
 
 
@@ -47,16 +47,18 @@ class RemovalHandler:
                 self.agent, [await version_by_digest(self.agent, names[0], version)], TrashReason.DELETED
             )
             return await self._rm_version(names[0], version)
-        for each in reversed(names):  # the older first: it must not be what is left of a name that was removed
+        for each in reversed(names):  # oldest first, so that an interruption never exposes the older one
             await self._remove(each)
         set_apart = [sibling for each in names for sibling in await conflict_copies(self.agent, each)]
         return {"name": names[0], "state": "deleted", "set_apart": set_apart}
 
     async def _rm_version(self, name: str, beginning: str) -> r.Removed:
-        """One version goes for good; the next one is the newest if it was that."""
+        """Delete one version. If it was the newest, the previous version becomes the newest."""
         removed = await version_by_digest(self.agent, name, beginning)
         if removed.name != name:
-            raise ApiError(f"this version stays as {removed.name}: `spore rm '{removed.name}'` removes it", EXIT_USAGE)
+            raise ApiError(
+                f"this version is the conflict copy {removed.name}: `spore rm '{removed.name}'` removes it", EXIT_USAGE
+            )
         newest = (await ask_core(self.agent, lambda number: e.Remove(number, name, version=removed.digest))).record
         assert newest is not None, "a removal is answered with the version that stays"
         return {
@@ -68,7 +70,7 @@ class RemovalHandler:
         }
 
     async def expire(self, glob: str, older_seconds: float) -> r.RemovedMany:
-        """Delete every name that matches and whose newest version is older; one that is written meanwhile stays."""
+        """Delete every matching name whose newest version is older than this, unless it is rewritten meanwhile."""
         before_ms = self.agent.now_ms() - int(older_seconds * 1000)
         rows = [row async for row in self.matching(glob, older_seconds)]
         facts = await self._remove_all([(row["name"], "") for row in rows if row["match"] == "glob"], before_ms)
@@ -105,7 +107,7 @@ class RemovalHandler:
                 yield _row(record, "glob")
 
     async def _listed(self, glob: str) -> AsyncIterator[Record]:
-        """The newest version of each name that matches as users see it: `s*` must not match `spore-folder/…`."""
+        """Yield the newest version of each name that matches as users see it: `s*` must not match `spore-folder/…`."""
         async for page in self.agent.manifest.queries.all_artifacts(glob):
             for each in page:
                 if each.record.kind != RESERVED_KIND and glob_matches(glob or "*", each.record.name):

@@ -1,4 +1,4 @@
-"""The answers about what could be lost: by this node's end, and in the whole cluster."""
+"""Lists the under-replicated artifacts of this node or of the whole cluster."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from protocol.names import folder_name, is_held
 from protocol.replication.pending import PendingReplication
 from protocol.values import Record
 
-ROWS_BETWEEN_TURNS = 100  # records looked at before the loop does something else
-ROWS_SPARE = 2_000  # found before the least endangered are left out
-RISK_ROWS_MAX = 10_000  # of what waits for repair; the sums tell the rest
+ROWS_BETWEEN_TURNS = 100  # records checked before yielding to the event loop
+ROWS_SPARE = 2_000  # extra rows collected before the least urgent ones are dropped
+RISK_ROWS_MAX = 10_000  # queued repairs that are listed; `status` has the totals
 
 
 @dataclass(frozen=True)
@@ -55,22 +55,21 @@ class RiskHandler:
         return rows
 
     async def _uncopied_databases(self) -> list[r.RiskRow]:
-        """Live databases whose latest changes nobody has accepted yet, and why."""
+        """List the live databases whose latest changes are in no snapshot yet."""
         needed = self.agent.fleet.routing_for(self.agent.node).min_copies
         databases = self.agent.ingestor.databases
         why = sorted((await self.agent.store_monitor.unless_hanging(databases.unsaved, databases.troubles())).items())
         return [{"name": n, "digest": "", "size": 0, "copies": 0, "needed": needed, "why": w} for n, w in why]
 
     def _kept(self, pending: PendingReplication) -> str:
-        """What protects bytes that are nowhere else: a copy in the log or beside it, a second name, or nothing but that
-        nobody touches their file."""
+        """Return what protects unreplicated bytes: a private "copy", a hard "link", or only the user's "file"."""
         if pending.kept:
             return "copy"
         places = self.agent.core.ctx.places(pending.record.digest)
         return "link" if any(is_held(place.path) for place in places) else "file"
 
     def _with_backups(self, rows: list[r.RiskRow], cluster: bool = False) -> list[r.RiskRow]:
-        """Rows of `risk`; where a bucket is known to have one, it says so."""
+        """Add to each row the buckets that are known to have its version."""
         buckets = self.agent.external.buckets
         for row in rows if buckets.each else ():
             names = (row["name"], folder_name(row["name"]))
@@ -85,10 +84,9 @@ class RiskHandler:
         return rows
 
     async def cluster_risk(self) -> list[r.RiskRow]:
-        """Live versions of the whole cluster that nobody who is there holds, then those with too few copies.
+        """List the versions that no live node holds, followed by those with too few copies.
 
-        All are looked at, and where there are very many the most endangered are kept: once these are enough, the
-        manifest is asked for worse ones only.
+        All versions are checked. Once the list is full, the manifest is queried only for versions with fewer copies.
         """
         rows: list[r.RiskRow] = []
         few, asked = self._most_needed(), HOLDERS_MAX
@@ -106,7 +104,7 @@ class RiskHandler:
         return sorted(rows, key=_by_danger)[:CLUSTER_RISKS_MAX]
 
     def _most_needed(self) -> int:
-        """The most receipts that policy asks for of any artifact."""
+        """Return the largest number of receipts that the policy requires for any artifact."""
         fleet = self.agent.fleet
         nodes = (*fleet.hosts, self.agent.node)
         return max(fleet.min_copies(kind, node) for kind in fleet.kinds for node in nodes)
@@ -135,11 +133,11 @@ class RiskHandler:
         return {**row, "origin": record.origin, "lost": not there and not at_origin}
 
     def _lies_here(self, record: Record) -> bool:
-        """Whether this node has the bytes, said or not: what was just accepted stands in its log alone."""
+        """Whether this node has the bytes, even if they are only in the WAL and no holding is recorded yet."""
         return self.agent.pending.protects(record.digest) or bool(self.agent.core.ctx.places(record.digest))
 
     def _may_be_on_its_way(self, record: Record) -> bool:
-        """Whether its origin is there and may have it in its log: it is new, or that node says that it owes some."""
+        """Whether the live origin may have the version in its WAL: the version is new, or the origin has a backlog."""
         members = self.agent.core.members
         said = members.row(record.origin)
         if record.origin == self.agent.node or said is None or not members.is_alive(record.origin):
@@ -156,9 +154,9 @@ def _by_danger(row: r.RiskRow) -> tuple[bool, int, str]:
 
 
 def _why(record: Record, away: list[str], *, there: bool, at_origin: bool) -> Reason:
-    """One sentence. What nobody holds may still be at its origin, in a log that survives it."""
+    """Explain a row. A version without holders may still be in the WAL of its origin, which survives a crash."""
     if there:
-        had = f"; {', '.join(away)} had it and are away" if away else ""
+        had = f"; {', '.join(away)} had it and are down" if away else ""
         return Reason(Code.UNDER_REPLICATED, f"it has fewer copies than it needs and is being repaired{had}")
     if at_origin:
         return Reason(Code.IN_PROGRESS, f"only {record.origin} can have it: it was accepted there and is not durable")

@@ -1,6 +1,7 @@
-"""What people end machines on: `spore wait`, `flush`, `drain` and `safe`.
+"""Waits for durability, and decides whether this machine can be destroyed.
 
-Each looks first, and answers for all that was written before it was asked; what is written later holds up none of them.
+Each command first ingests pending files. Its result covers all that was written before the request; later writes do not
+delay it.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ from protocol.names import called
 from protocol.values import Record
 from protocol.verdict import EVERYTHING, Obstacle
 
-LOOK_SHARE = 0.5  # of the time that is given goes into looking at most: what is known is pushed meanwhile
-RECORD_SHARE = 0.25  # and into waiting for its commit, where a bucket is to get it
-LOOK_SECONDS_MAX = 600.0  # for who waits without a time-out
+LOOK_SHARE = 0.5  # the largest share of the timeout for ingestion; replication runs meanwhile
+RECORD_SHARE = 0.25  # the share for waiting on the commit, if a bucket has to get the version
+LOOK_SECONDS_MAX = 600.0  # for ingestion, if the request has no timeout
 SURVEY_SECONDS_MIN = 0.5  # for a last step, when earlier ones have used up the time
 CONFIRM_SECONDS_MIN = 2.0  # for the confirmations of a drain that has used up its time
 PATTERNS_MAX = 1_000  # each is matched against every node or group of files
@@ -55,7 +56,7 @@ class SafetyHandler:
         asked = max(copies, domains)
         if asked > (expected := self.policy.expected_copies(record)) and asked > self.agent.core.ctx.min_copies(record):
             raise ApiError(
-                f"{record.name} is to lie in {expected} stores beside its origin's, so {asked} copies will never come: "
+                f"{record.name} will get only {expected} remote copies, so {asked} copies will never come: "
                 f"`spore put --wait {asked}` it again, `spore pin` it to more nodes, or raise min_copies",
                 code=Code.UNDER_REPLICATED,
             )
@@ -74,12 +75,11 @@ class SafetyHandler:
         return await back_up_version(self.agent, own or record, left_seconds)
 
     async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, Reason]]:
-        """The newest version, and why a newer one is not taken in yet. Raises ApiError."""
+        """Ingest a name's file. Returns its newest version, and why a newer one is pending. Raises ApiError."""
         late = await self._look_at(name, seconds)
         try:
-            return newest_version(
-                self.agent, record_name(self.agent.manifest, called(name))
-            ), late  # it may be taken in just now
+            # Resolve the name again: it may have been ingested just now.
+            return newest_version(self.agent, record_name(self.agent.manifest, called(name))), late
         except ApiError:
             if late:
                 raise ApiError(
@@ -98,8 +98,11 @@ class SafetyHandler:
         return totals([pending.record for pending in self.agent.core.backlog.own_open()])
 
     async def drain(self, copies: int, deadline_seconds: float, undo: bool) -> r.Drain:
-        """The disk survives a drain, so files that no kind matches do not prevent it. Nor do refused files prevent a
-        short stop, for which `copies` is given."""
+        """Stop accepting replicas, and wait until no artifact depends on this node.
+
+        The disk survives a drain, so files that no kind matches do not prevent it. Nor do refused files prevent a short
+        stop, for which `copies` is given.
+        """
         agent, inspection = self.agent, Inspection(self.agent, ignore=[EVERYTHING] if copies else [])
         until = time.monotonic() + deadline_seconds
         if not undo:
@@ -129,7 +132,7 @@ class SafetyHandler:
         local: bool = False,
         brief: bool = False,
     ) -> r.Safe:
-        """Whether this machine may end now, together with the nodes that match `ending`. `brief`: see `Audit`.
+        """Decide whether this machine and the nodes that match `ending` can be destroyed. For `brief`, see `Audit`.
 
         Released clients derive their answer from `lost`, `unprotected`, `complete` and `outside`, so every reason for a
         no appears in one of them.
@@ -165,7 +168,7 @@ class SafetyHandler:
         return {**response, "outside": backups} if backups else response
 
     def _group_patterns(self, ending: list[Any] | None) -> list[str]:
-        """A pattern that matches no node is probably a typing error, and would make a yes too weak."""
+        """Validate `ending`. A pattern that matches no node is probably a typo, and would make a yes too weak."""
         patterns, nodes = _patterns("ending", ending), (self.agent.node, *self.agent.core.members.peers)
         for pattern in patterns:
             if not any(matches_any((pattern,), node) for node in nodes):
@@ -175,7 +178,7 @@ class SafetyHandler:
         return patterns
 
     async def _outside_until(self, until: float) -> r.Backups:
-        """Like `all_outside`, but it also returns while the root hangs."""
+        """Like `back_up_all`, but it also returns while the root hangs."""
         found = await self.agent.store_monitor.unless_hanging(lambda: back_up_all(self.agent, until), None)
         urls = [storage.url for storage in self.agent.external.buckets.each]
         why = Reason(Code.STORE_UNAVAILABLE, "the root does not respond")
@@ -188,16 +191,16 @@ class SafetyHandler:
         return {**row, "general": True} if obstacle.general else row
 
     async def _look(self, seconds: float, path: str = "") -> dict[str, Reason]:
-        """Why something is not taken in, by path or by the name of a database."""
+        """Ingest pending files. Returns why each remaining path or database is not ingested."""
         late = await look(self.agent.ingestor, self.agent.loop.time() + seconds * LOOK_SHARE, path)
         if not await self.agent.external.buckets.recorded(max(SURVEY_SECONDS_MIN, seconds * RECORD_SHARE)):
             late[path or str(self.agent.ingestor.root)] = Reason(
-                Code.IO_ERROR, "the disk has not recorded what was written last"
+                Code.IO_ERROR, "the latest write is not committed to the disk yet"
             )
         return late
 
     async def _look_at(self, name: str, seconds: float) -> dict[str, Reason]:
-        """The newest version may just have been written: its file is looked at, and no other. Returns as `_look`."""
+        """Like `_look`, but only for the file of this name, which may just have been written."""
         fleet, watcher = self.agent.fleet, self.agent.ingestor.watcher
         kind, path = fleet.kind_of(name), called(name).partition("/")[2]
         if kind is not None and kind.namespace == "node":
@@ -214,11 +217,11 @@ def late_reason(late: Mapping[str, Reason]) -> Reason:
 
 def _require_ingested(record: Record, late: Mapping[str, Reason]) -> None:
     if late:
-        message = f"{'; '.join(late.values())}: {record.name} was written anew, and that is not safe yet"
+        message = f"{'; '.join(late.values())}: {record.name} was rewritten, and that version is not safe yet"
         raise ApiError(message, code=late_reason(late).code)
 
 
 def _patterns(argument: str, given: list[Any] | None) -> list[str]:
     if given and (len(given) > PATTERNS_MAX or not all(isinstance(each, str) for each in given)):
-        raise ApiError(f"safe: {argument!r} must be a list of at most {PATTERNS_MAX} texts", EXIT_USAGE)
+        raise ApiError(f"safe: {argument!r} must be a list of at most {PATTERNS_MAX} strings", EXIT_USAGE)
     return given or []

@@ -115,13 +115,13 @@ class StatusHandler:
         return facts
 
     def _survival(self) -> JsonObject:
-        """What would be lost if this node died now, and what the notice could save of it."""
+        """Report what would be lost if this node died now, and how much a preemption notice would save."""
         buckets = self.agent.external.buckets
         meter = self.agent.core.outbound.survival(lambda record: bool(buckets.having(record)))
         return {**asdict(meter), "lost_kinds": list(meter.lost_kinds)}
 
     async def _disk_facts(self, space: DiskState, brief: bool = False) -> JsonObject:
-        """The disk, with our own share told apart: what we hold for others, what else is ours, what is not."""
+        """Report disk usage. Unless `brief`, split it into replicas, this node's own artifacts, and other files."""
         facts = {
             "used_percent": round(space.used_percent, 1),
             "cap_percent": space.cap_percent,
@@ -141,7 +141,7 @@ class StatusHandler:
         }
 
     def _store_facts(self) -> JsonObject:
-        """Our root, who shares it, and where the hosts file says something else."""
+        """Report the store, its shared-root peers, and where the hosts file disagrees with them."""
         root_peers, store = self.agent.core.root_peers, self.agent.blobstore.store
         return {
             "uuid": store.uuid.hex(),
@@ -151,7 +151,7 @@ class StatusHandler:
         }
 
     def _issuers(self) -> str:
-        """What is wrong with who can issue certificates, and what to do; "" when nothing is."""
+        """Describe a problem with the certificate issuers and its remedy, or return "" if there is none."""
         agent = self.agent
         marked = sorted(name for name, host in agent.fleet.hosts.items() if host.issuer)
         others = [name for name in marked if name != agent.node]
@@ -160,11 +160,11 @@ class StatusHandler:
             return f"{message}. Run `spore issuer {agent.node}` on {' or '.join(others)}."
         return ". ".join(few_issuers(agent.fleet) or ())
 
-    async def peers(self) -> list[JsonObject]:
+    async def peers(self) -> list[r.Peer]:
         agent = self.agent
         members = agent.core.members
         ways = {str(way["peer"]): way["why"] for way in agent.guards.facts()}
-        rows = []
+        rows: list[r.Peer] = []
         for node in sorted({*members.peers, *(m.node for m in agent.manifest.members())} - {agent.node}):
             member = members.alive.get(node) or agent.manifest.member(node)
             host = agent.fleet.host(node)
@@ -191,7 +191,7 @@ class StatusHandler:
         return rows
 
     def _authorities_of(self, node: str) -> str:
-        """Which authorities of the cluster a node has, by its own word at its last renewal; "" if it gave none."""
+        """Return the certificate authorities that a node reported at its last renewal, or "" if it reported none."""
         said = self.agent.core.ctx.current(renewed_name(node))
         return str(dict(said.meta).get("authorities", "")) if said is not None else ""
 
@@ -199,7 +199,7 @@ class StatusHandler:
         return self.agent.journal.events(follow)
 
     async def verify(self, rebuild: bool) -> AsyncIterator[r.Step | r.VerifyResult]:
-        """Hash again what is held here. Damage is set aside, withdrawn, and fetched again where copies are too few."""
+        """Hash all local copies. A damaged copy is quarantined, retracted, and fetched again if too few remain."""
         if rebuild:
             raise ApiError(
                 "the manifest cannot be rebuilt under a running agent; stop the agent, run `spore verify --rebuild` "
@@ -223,7 +223,7 @@ class StatusHandler:
 
 
 def release_name() -> str:
-    """Which release runs: the folder it was rolled out to, `<version>-<hash>`, else the version alone."""
+    """Return the name of the deployment directory, `<version>-<hash>`, or just the version for other installations."""
     folder = Path(sys.prefix)
     return folder.name if folder.parent.name == "releases" else version("spore-agent")
 

@@ -1,4 +1,4 @@
-"""`spore sync` on the agent's side: artifacts by glob, a page at a time, moved with a priority, told as they go."""
+"""Transfers the artifacts that match a glob, a page at a time and with a priority, and reports progress."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from protocol.names import check_node
 from protocol.transfers.sync_requests import ITEMS_MAX, Item, SyncRequest
 from protocol.values import Record
 
-TOLD_SECONDS = 0.5  # between rows of progress
-LEFT_MAX = 1_000  # artifacts named that were not done; the count has all
+TOLD_SECONDS = 0.5  # between progress rows
+LEFT_MAX = 1_000  # unfinished artifacts that are listed; `left_count` includes the rest
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class SyncHandler:
     async def sync(
         self, glob: str | None, to: str, priority: str, timeout_seconds: float
     ) -> AsyncIterator[r.Step | r.SyncResult]:
-        """Progress (`done`, `total`, `bytes`, `bytes_total`, `why`), then one result."""
+        """Yield progress rows, then one result."""
         self._check(to, priority)
         total, total_bytes = await self._count(glob)
         if glob and not total:
@@ -58,14 +58,14 @@ class SyncHandler:
         return total, total_bytes
 
     async def _pages(self, glob: str | None) -> AsyncIterator[list[Record]]:
-        """The newest versions of the names that match, as they stand when each page is read."""
+        """Yield the newest version of each matching name, as of the time at which its page is read."""
         async for page in self.agent.manifest.queries.all_artifacts(glob, ITEMS_MAX):
             if records := [listed.record for listed in page if listed.record.kind != RESERVED_KIND]:
                 yield records
 
     async def _page(self, records: list[Record], to: str, account: _Account, until: float) -> AsyncIterator[r.Step]:
         number, future = self.agent.request()
-        future.cancel()  # nothing is answered: how far it is stands in the core
+        future.cancel()  # the core sends no answer; the loop below polls its state
         self.agent.post(e.Sync(number, tuple(records), to))
         try:
             sync = self.agent.core.sync_requests.requests[number]
@@ -80,7 +80,7 @@ class SyncHandler:
 
 
 class _Account:
-    """What was done so far, over all pages."""
+    """Accumulates the results of one `sync` over all pages."""
 
     def __init__(self, total: int, total_bytes: int) -> None:
         self.total, self.total_bytes = total, total_bytes
@@ -89,7 +89,7 @@ class _Account:
         self.left_count = 0
 
     def row(self, sync: SyncRequest | None) -> r.Step:
-        """Progress; with what has ended of a page under way."""
+        """Build a progress row that includes the finished items of the current page."""
         items = list(sync.items.values()) if sync else []
         ended = [item for item in items if item.ended]
         waiting = next((item for item in items if not item.ended), None)

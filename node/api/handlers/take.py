@@ -21,8 +21,8 @@ from protocol.names import InvalidNameError, folder_name, is_folder, name_of
 from protocol.values import OPEN_MARK, Record, State
 from storage.archive.tree import read_tree
 
-INSIDE_MAX = 100  # files of a folder that are tried against the globs
-COMMIT_LOOKS = 500  # until what was taken in is on the disk; a slower one is sent the bytes, and answers then
+INSIDE_MAX = 100  # files of a directory that are matched against the kinds' globs
+COMMIT_LOOKS = 500  # polls for the commit; after that, the client falls back to a normal put
 
 
 @dataclass(frozen=True)
@@ -34,8 +34,11 @@ class TakeHandler:
     async def take(
         self, path: str, inode: int, inside: list[Any] | None, kind: str, name: str, timeout_seconds: float
     ) -> r.Take:
-        """What a put of this path is called. Where it is watched under this very name it is taken in now, in place:
-        a checkpoint needs neither the disk twice nor the way through the socket."""
+        """Return the kind and name that a put of this path would use, and ingest it in place if it is watched under
+        them.
+
+        A checkpoint then needs neither a second copy on the disk nor a transfer through the socket.
+        """
         inside = inside or []
         if not path.startswith("/") or "\0" in path or not all(isinstance(each, str) for each in inside):
             raise ApiError("take: 'path' must be absolute, and 'inside' a list of paths", EXIT_USAGE)
@@ -46,19 +49,22 @@ class TakeHandler:
         kind, name = kind or (found.name if found else ""), name or below or Path(path).name
         taken = None
         if watched is not None and (kind, name) == (watched.name, below):
-            with suppress(InvalidNameError):  # the put says why
+            with suppress(InvalidNameError):  # the client's put reports the error
                 taken = await self._in_place(watched, below, is_dir, timeout_seconds or LOOK_SECONDS_MAX)
         kinds = [each.name for each in fleet.kinds]
         return {"kind": kind, "name": name, "kinds": kinds, "taken": taken}
 
     def _below_root(self, path: Path, inode: int) -> tuple[str, bool]:
-        """Its path there, and whether it is a folder; none where the client, in a container, sees another thing."""
+        """Return the path relative to the root, and whether it is a directory.
+
+        The path is "" if it is outside the root, or if the client sees another inode there, as in a container.
+        """
         root = Path(os.path.realpath(self.agent.ingestor.root))
         if path == root or not path.is_relative_to(root) or ".." in path.parts:
             return "", False
         below = path.relative_to(root).as_posix()
         with suppress(OSError, UnicodeError):
-            direct = os.path.realpath(path.parent) == str(path.parent)  # nobody looks out of the root with our rights
+            direct = os.path.realpath(path.parent) == str(path.parent)  # a symlink must not expose other files
             if direct and not reserved(below) and path.lstat().st_ino == inode:
                 return below, path.is_dir()
         return "", False
@@ -74,7 +80,7 @@ class TakeHandler:
         return kind if kind is not None and watcher.watches(below, kind.name) else None
 
     def _kind_of(self, path: str, below: str, inside: list[str]) -> Kind | None:
-        """As `spore put` tells it: by the path or its end, a folder also by the files in it."""
+        """Infer the kind as `spore put` does: from the path, its suffix, or the files in a directory."""
         fleet = self.agent.fleet
         kind = (fleet.kind_of_path(below) if below else None) or fleet.kind_of_end(path)
         of_files = {found.name: found for each in inside if (found := fleet.kind_of_end(f"{path}/{each}"))}
@@ -86,7 +92,7 @@ class TakeHandler:
         name = folder_name(name) if is_dir else name
         late = await look(agent.ingestor, agent.loop.time() + seconds, below)
         database = below in agent.ingestor.databases
-        if late and database:  # a put would pass by the watcher, which alone sees that one was begun anew
+        if late and database:  # a put would bypass the watcher, which alone detects a reset database
             raise ApiError(late_reason(late))
         record = next(iter(agent.core.ctx.versions(name)), None)
         if late or record is None or record.state is not State.LIVE or OPEN_MARK in record.meta:
@@ -104,7 +110,7 @@ class TakeHandler:
         return None
 
     async def _lies_at(self, record: Record, below: str) -> bool:
-        """Whether what lies at a path right now is this version."""
+        """Whether the file or directory at a path currently is this version."""
         is_dir, path = is_folder(record.name), self.agent.ingestor.root / below
         place = self.agent.core.ctx.place(below + "/" * is_dir)
         if place is None or place.digest != record.digest:

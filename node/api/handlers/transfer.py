@@ -1,4 +1,4 @@
-"""What the agent answers on a transfer's `Line`. Each line has a thread; what touches the core runs on the loop."""
+"""Serves the RPC connections of `spore transfer`. Each has a thread; calls that use the core run on the event loop."""
 
 from __future__ import annotations
 
@@ -33,31 +33,31 @@ from protocol.names import called, is_folder
 from protocol.placement.prices import price, price_from, site_of
 from storage.manifest.queries import InvalidQueryError, Listed
 
-LINES_MAX = 192  # a thread each; a transfer of artifacts has one for each that it reads
+LINES_MAX = 192  # each uses a thread; a job opens one for each artifact that it reads
 READ_BYTES_MAX = 1 << 20
-OWNERS_ONLY = ("order", "end", "tell")  # nodes work with their own credentials, which are not every user's
+OWNERS_ONLY = ("order", "end", "tell")  # jobs use the nodes' credentials, which other users may not
 
 Result = TypeVar("Result")
 _lines = threading.Semaphore(LINES_MAX)
-_ordering = asyncio.Lock()  # a place looks free until its order is committed
+_ordering = asyncio.Lock()  # a slot appears free until its job is committed
 
 
 def serve(agent: Agent, user: int, sock: socket.socket) -> None:
-    """From now on a duplicate of `sock` is a line. Raises ApiError."""
+    """Serve a duplicate of `sock` on a new thread. Raises ApiError."""
     if not _lines.acquire(blocking=False):
-        raise ApiError(f"this node has {LINES_MAX} connections of transfers already", code=Code.AGENT_BUSY)
+        raise ApiError(f"this node already has {LINES_MAX} transfer connections", code=Code.AGENT_BUSY)
     threading.Thread(target=Desk(agent, user, sock.dup()).serve, name="transfer", daemon=True).start()
 
 
 class Desk:
-    """Of one line. `user` is 0 for root and the agent's."""
+    """Serves one RPC connection. `user` is 0 for root and the agent's user."""
 
     def __init__(self, agent: Agent, user: int, sock: socket.socket) -> None:
         self._context, self._user, self._sock = agent, user, sock
         self._pages: AsyncIterator[tuple[Listed, ...]] | None = None
         self._copy: Copy | None = None
         self._flow: Flow | None = None
-        self._seen: dict[str, Standing] = {}  # by place: pages may come after their record
+        self._seen: dict[str, Standing] = {}  # by slot; a record's pages may arrive after the record
 
     def serve(self) -> None:
         try:
@@ -69,10 +69,10 @@ class Desk:
             _lines.release()
 
     def _converse(self) -> None:
-        with self._sock, suppress(Broken, Refused, CancelledError, RuntimeError):  # the last two: the agent has stopped
+        with self._sock, suppress(Broken, Refused, CancelledError, RuntimeError):  # the last two occur at shutdown
             waiting = select.poll()
             waiting.register(self._sock, select.POLLIN)
-            waiting.poll()  # until then the event loop answers on it, and must not block
+            waiting.poll()  # until then the event loop responds on this socket, and must not block
             self._sock.setblocking(True)
             channel = Channel(self._sock.fileno(), self._sock.fileno())
             while True:
@@ -85,7 +85,7 @@ class Desk:
     def _answer(self, what: str, asked: Head) -> tuple[Head, bytes]:
         if self._user and what in OWNERS_ONLY:
             raise ApiError(
-                "only the agent's user and root may set nodes to work; use sudo",
+                "only the agent's user and root may start or stop transfer jobs; use sudo",
                 EXIT_USAGE,
                 code=Code.PERMISSION_DENIED,
             )
@@ -100,10 +100,10 @@ class Desk:
     def _on_loop(self, work: Coroutine[Any, Any, Result]) -> Result:
         return asyncio.run_coroutine_threadsafe(work, self._context.loop).result()
 
-    # --- budgets ---
+    # --- rate limits ---
 
     def _allow(self, size: int, url: str) -> Head:
-        """As mirrors, it comes after artifacts."""
+        """Grant bytes within the egress limits. Like mirrors, transfer jobs have a lower priority than replication."""
         throttle = self._context.throttle
         if self._flow is None:
             routing = self._context.fleet.routing_for(self._context.node)
@@ -114,7 +114,7 @@ class Desk:
         return {"size": allowed, "rate": 0 if rate == UNLIMITED else int(rate)}
 
     async def _facts(self, url: str, down: bool, endpoint: str, region: str) -> Head:
-        """The settings that the hosts file has for a bucket, and of each node its rate and its price."""
+        """Return a bucket's settings from the hosts file, and each node's rate limit and price."""
         context, fleet, members = self._context, self._context.fleet, self._context.core.members
         routing = fleet.routing_for(context.node)
         known = with_settings(routing, read_location(url))
@@ -139,7 +139,7 @@ class Desk:
     # --- artifacts ---
 
     async def _artifacts(self, glob: str) -> Head:
-        """The next page; an empty one at the end. A folder goes as its archive."""
+        """Return the next page, which is empty at the end. A directory is listed as its tar archive."""
         manifest, rows = self._context.manifest, list[list[Any]]()
         self._pages = self._pages or manifest.queries.all_artifacts(glob)
         while not rows and (page := await anext(self._pages, None)) is not None:
@@ -150,7 +150,7 @@ class Desk:
         return {"page": rows}
 
     async def _read(self, record: str, digest: str, offset: int, size: int) -> bytes:
-        """A line reads one artifact."""
+        """Read a range of an artifact. A connection reads only one artifact."""
         if self._copy is None:
             found = [each for each in self._context.manifest.versions(record) if each.digest.hex() == digest]
             if not found:
@@ -161,10 +161,10 @@ class Desk:
         buffer = bytearray(min(size, READ_BYTES_MAX))
         return bytes(buffer[: await self._copy.read_into(memoryview(buffer), offset)])
 
-    # --- orders ---
+    # --- jobs ---
 
     async def _order(self, order: Head) -> Head:
-        """Its place; that of the same transfer, if one is under way."""
+        """Submit a job and return its slot. If an identical job is running, return that job's slot."""
         async with _ordering:
             return await self._place(Order.read(order))
 
@@ -181,14 +181,14 @@ class Desk:
         free = [place for number in range(job_records.PLACES) if (place := f"{context.node}/{number}") not in running]
         if not free:
             raise ApiError(
-                f"{job_records.PLACES} transfers that were ordered here still run; wait for one of them",
+                f"{job_records.PLACES} transfers that were started here still run; wait for one of them",
                 code=Code.LIMIT_EXCEEDED,
             )
         place = min(free, key=lambda place: each.order.at if (each := standings.get(place)) else 0)
         who = f"{user_name(peer_user(self._sock))}@{context.node}"
         wanted = replace(wanted, run=os.urandom(8).hex(), who=who, at=int(time.time()))
         if len(pages := job_records.pages_of(wanted.plain())) > job_records.PAGES_MAX:
-            pages = job_records.pages_of(replace(wanted, only=()).plain())  # all is gone through, and those are moved
+            pages = job_records.pages_of(replace(wanted, only=()).plain())  # too long: retry all files
         await job_records.write(context, f"{job_records.ORDERS}/{place}", pages)
         return {"place": place, "new": True}
 

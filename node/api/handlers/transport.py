@@ -1,4 +1,4 @@
-"""The answers about how bytes travel: budgets, transports, loans."""
+"""Sets rate limits, exports files to rsync, hands sockets over to mirrors and transfers, and reports on transports."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ class TransportHandler:
             rows = await asyncio.to_thread(lambda: list(lender.lend(bytes.fromhex(digest), priority)))
         except NothingToExportError as error:
             raise ApiError(reason_of(error)) from error
-        self.agent.report(Report("info", "lent", f"{digest[:12]} ({rows[0]['size']} bytes) is lent to {to} over SSH"))
+        self.agent.report(
+            Report("info", "lent", f"{digest[:12]} ({rows[0]['size']} bytes) is exported to {to} over SSH")
+        )
         for row in rows:
             yield row
 
@@ -55,13 +57,13 @@ class TransportHandler:
         return [facts for _, facts in sorted(self.agent.deliveries.standing.items())]
 
     def transports(self) -> JsonObject:
-        """Each transport, and why it cannot be used on this machine ("" when it can)."""
+        """Map each transport to the reason why this machine cannot use it, or to "" if it can."""
         carrier = self.agent.transport_setup.carrier
         missing = carrier.missing()
         return {name: missing.get(name, "") for name in carrier.transports}
 
     def choices(self, digest: Digest) -> list[JsonObject]:
-        """The ways that were tried lately for an artifact, and what is on its way now."""
+        """List the recent fetch attempts and the running uploads of an artifact."""
         tried = [
             {
                 "transport": choice.transport,

@@ -1,4 +1,4 @@
-"""The socket commands `trash` and `undelete`: list the fleet's trash, and restore versions from it."""
+"""Lists the trash of all nodes, and restores versions from it."""
 
 from __future__ import annotations
 

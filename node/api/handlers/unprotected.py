@@ -1,4 +1,4 @@
-"""The answers about what lies in the root and is not protected, with the line of a hosts file that would protect it."""
+"""Lists the unprotected files in the root, and suggests the hosts file entries that would protect them."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from node.ingest.unprotected import WAITING, Group
 from protocol.errors import Code, Reason
 from protocol.fleet import RESERVED_KIND
 
-ROWS_MAX = 1_000  # the largest; the sums are of all
-KIND_CHARACTERS_MAX = 28  # of a kind's name, which has 32 and may need a number
-WAL_FULL = Reason(Code.WAL_FULL, "waits for room in the log")
+ROWS_MAX = 1_000  # the largest groups; the totals include all
+KIND_CHARACTERS_MAX = 28  # a kind's name has at most 32, and may need a numeric suffix
+WAL_FULL = Reason(Code.WAL_FULL, "waits for space in the write-ahead log")
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class UnprotectedHandler:
         return [self._group(*each) for each in zip(groups, lines, strict=True)]
 
     async def unprotected_sum(self) -> r.Unprotected:
-        """For `status`."""
+        """Return the totals of the last scan, for `status`."""
         return (await self._survey(scan=False))[0]
 
     async def _survey(self, *, scan: bool) -> tuple[r.Unprotected, list[Group]]:
@@ -59,7 +59,7 @@ class UnprotectedHandler:
 
 
 def kind_lines(groups: Sequence[Group], known: Sequence[str]) -> list[str]:
-    """For each group the entry below `kinds` that would take its files, "" where none is missing."""
+    """Suggest for each group an entry for `kinds` that matches its files, or "" if no entry is missing."""
     names, lines = {*known, RESERVED_KIND}, []
     for group in groups:
         name = _kind_name(group.folder, names) if group.paths else ""
@@ -69,7 +69,7 @@ def kind_lines(groups: Sequence[Group], known: Sequence[str]) -> list[str]:
 
 
 def _kind_name(folder: str, taken: set[str]) -> str:
-    """After the last part of the folder, as far as a kind may be called so."""
+    """Derive a valid, unused kind name from the last component of a directory."""
     plain = re.sub(r"[^a-z0-9]+", "-", folder.rpartition("/")[2].lower()).strip("-0123456789")
     base = plain[:KIND_CHARACTERS_MAX] or "files"
     numbered = (f"{base}-{number}" for number in range(2, len(taken) + 3))

@@ -1,4 +1,4 @@
-"""The group committer: a log that is full is back-pressure, told before an append fails."""
+"""The group committer batches writes, and a full WAL causes back-pressure before an append fails."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ class Applied:
 
 
 class Rows:
-    """A manifest that takes every batch, or none."""
+    """A manifest that accepts every batch, or fails every batch."""
 
     def __init__(self, wal: Wal) -> None:
         self.wal = wal
         self.problem: Exception | None = None
-        self.live_entries: list[int] = []  # in the log, at each transaction
+        self.live_entries: list[int] = []  # WAL entries at each transaction
 
     async def apply(self, batches: Sequence[Batch]) -> Applied:
         if self.problem is not None:
@@ -46,7 +46,7 @@ class Rows:
 
 
 class Bench:
-    """A committer over a real log of 4 MiB, and the events it posted."""
+    """A committer with a real WAL of 4 MiB, and the events that it posted."""
 
     def __init__(self, folder: Path, writer: ThreadPoolExecutor) -> None:
         self.wal = Wal.open(folder / "wal", FileLayer(), segment_bytes=MIB, size_bytes_max=4 * MIB)
@@ -59,7 +59,7 @@ class Bench:
         self.sequence = 0
 
     def put(self) -> Record:
-        """One artifact of 64 KiB on its way."""
+        """Queue one artifact of 64 KiB."""
         self.sequence += 1
         made = Record(
             f"checkpoint/{self.sequence}", self.sequence, "a", self.sequence.to_bytes(32, "big"), b"b" * 32, 1
@@ -74,7 +74,7 @@ class Bench:
                 await asyncio.sleep(0.005)
 
     def told(self) -> bool:
-        """Whether everything that was added was answered."""
+        """Whether the committer has reported a result for every effect."""
         last = self.events[-1] if self.events else None
         return isinstance(last, Durable | DurableFailed) and last.upto == 2 * self.sequence + 1
 
@@ -99,10 +99,10 @@ def story(bench: Bench, told: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(whole())
 
 
-def test_who_asks_for_room_first_never_meets_a_full_log(bench: Bench) -> None:
+def test_a_writer_that_checks_for_space_never_finds_the_wal_full(bench: Bench) -> None:
     async def told() -> None:
         made = []
-        while bench.committer.space():  # nothing of it is in the log yet: what is on its way counts
+        while bench.committer.space():  # nothing is written yet, so queued entries must count
             made.append(bench.put())
         assert len(made) > 10
         await bench.until(bench.told)
@@ -116,7 +116,7 @@ def test_who_asks_for_room_first_never_meets_a_full_log(bench: Bench) -> None:
     story(bench, told)
 
 
-def test_whoever_waits_for_the_commit_finds_it_told(bench: Bench) -> None:
+def test_committed_returns_only_after_the_result_is_posted(bench: Bench) -> None:
     async def told() -> None:
         bench.put()
         await bench.committer.committed()
@@ -126,7 +126,7 @@ def test_whoever_waits_for_the_commit_finds_it_told(bench: Bench) -> None:
 
 
 def test_an_entry_is_released_before_its_private_copy_is_forgotten(bench: Bench) -> None:
-    """The copy is removed after that commit. A start that found the entry without it would report a loss."""
+    """The copy is deleted after that commit. A restart that found the entry without it would report a loss."""
 
     async def told() -> None:
         made = bench.put()
@@ -140,11 +140,11 @@ def test_an_entry_is_released_before_its_private_copy_is_forgotten(bench: Bench)
     story(bench, told)
 
 
-def test_a_log_that_is_full_of_what_is_dead_makes_room_for_whoever_asks(tmp_path: Path) -> None:
-    """As a start finds it after a crash: nothing is live, nothing comes that is to be written, all wait for room."""
+def test_a_space_check_compacts_a_wal_that_is_full_of_released_entries(tmp_path: Path) -> None:
+    """After a crash no entry may be live and no write queued, while all writers wait for space."""
     wal = Wal.open(tmp_path / "wal", FileLayer(), segment_bytes=MIB, size_bytes_max=4 * MIB)
     sizes = [INLINE_BYTES_MAX, 1 << 10]
-    for size in sizes:  # up to where one entry more would fit, and not those that others were promised room for
+    for size in sizes:  # fill until one entry fits, but the reserve for other writers does not
         while wal.space(INLINE_BYTES_MAX + size):
             wal.release(wal.append([bytes(size)]))
     wal.close()
@@ -162,10 +162,10 @@ def test_a_log_that_is_full_of_what_is_dead_makes_room_for_whoever_asks(tmp_path
         bench.wal.close()
 
 
-def test_what_failed_takes_no_room(bench: Bench) -> None:
+def test_failed_entries_use_no_space(bench: Bench) -> None:
     async def told() -> None:
         bench.rows.problem = OSError(5, "Input/output error")
-        for _ in range(100):  # much more than the log holds, were any of it still counted
+        for _ in range(100):  # far more than the WAL holds if failed entries still counted
             assert bench.committer.space()
             bench.put()
             await bench.until(bench.told)
@@ -175,7 +175,7 @@ def test_what_failed_takes_no_room(bench: Bench) -> None:
 
 
 class Reads(FileLayer):
-    """Counts them."""
+    """Counts the reads."""
 
     count = 0
 
@@ -184,7 +184,7 @@ class Reads(FileLayer):
         return super().pread(fd, size_bytes, offset)
 
 
-def test_what_was_accepted_first_is_in_memory_and_the_rest_is_read_many_at_a_time(tmp_path: Path) -> None:
+def test_the_oldest_entries_are_cached_and_the_rest_is_read_ahead(tmp_path: Path) -> None:
     size, files = 10_000, Reads()
     fitting = RECENT_BYTES_MAX // size
     wal = Wal.open(tmp_path / "wal", files, segment_bytes=16 * MIB, size_bytes_max=64 * MIB)
@@ -208,9 +208,7 @@ def test_what_was_accepted_first_is_in_memory_and_the_rest_is_read_many_at_a_tim
         wal.close()
 
 
-def test_a_damaged_entry_of_the_log_fails_its_own_artifact_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_damaged_wal_entry_affects_only_its_own_artifact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wal = Wal.open(tmp_path / "wal", FileLayer())
     pending = PendingEntries(wal)
     monkeypatch.setattr("node.runtime.wal_index.RECENT_BYTES_MAX", 0)
@@ -233,7 +231,7 @@ def test_a_damaged_entry_of_the_log_fails_its_own_artifact_alone(
 
 
 @pytest.mark.parametrize("problem", [None, OSError("no space left on device")])
-def test_who_has_heard_more_rows_than_the_disk_has_taken_is_behind(bench: Bench, problem: Exception | None) -> None:
+def test_the_committer_is_behind_while_too_many_rows_are_uncommitted(bench: Bench, problem: Exception | None) -> None:
     held = tuple(Holding("b", b"s" * 16, number.to_bytes(32, "big"), 1) for number in range(ROWS_UNDER_WAY_MAX))
 
     async def told() -> None:
@@ -248,10 +246,10 @@ def test_who_has_heard_more_rows_than_the_disk_has_taken_is_behind(bench: Bench,
     story(bench, told)
 
 
-def test_what_comes_while_the_disk_is_busy_goes_to_it_together(bench: Bench) -> None:
+def test_effects_that_arrive_during_a_commit_form_one_group(bench: Bench) -> None:
     async def told() -> None:
         for _ in range(20):
-            bench.put()  # nothing runs in between: one group, or one and the rest
+            bench.put()  # nothing runs in between, so there are at most two groups
         await bench.until(bench.told)
         assert bench.committer.groups <= 2
         assert bench.committer.effects == 40
@@ -259,7 +257,7 @@ def test_what_comes_while_the_disk_is_busy_goes_to_it_together(bench: Bench) -> 
     story(bench, told)
 
 
-def test_a_log_that_cannot_be_read_fails_with_a_sentence_like_any_damaged_one(
+def test_an_unreadable_wal_raises_the_same_error_as_a_damaged_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wal = Wal.open(tmp_path / "wal", FileLayer())

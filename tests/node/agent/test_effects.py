@@ -1,4 +1,4 @@
-"""Performing effects: what one peer asks for does not fill memory, nor hold up another peer."""
+"""One peer's requests neither fill the agent's memory nor delay another peer."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGES = 50
 
 
 class SlowPeers:
-    """An agent's manifest and sessions: each page lacks a row, and nobody takes one before `read`."""
+    """A fake manifest and sessions. Each page lacks one row, and no peer reads rows until `read` is set."""
 
     def __init__(self) -> None:
         self.read = asyncio.Event()
@@ -49,8 +49,8 @@ async def settled() -> None:
         await asyncio.sleep(0)
 
 
-def test_the_rows_of_one_page_wait_for_a_peer_at_a_time() -> None:
-    """A newcomer's pages were all compared at once: half of the manifest lay in memory until it had read it."""
+def test_one_fingerprint_page_per_peer_is_compared_at_a_time() -> None:
+    """Comparing all of a new node's pages at once would keep half of the manifest in memory."""
 
     async def story() -> None:
         peers = SlowPeers()
@@ -69,7 +69,7 @@ def test_the_rows_of_one_page_wait_for_a_peer_at_a_time() -> None:
     asyncio.run(story())
 
 
-def test_pages_of_a_peer_that_is_gone_are_not_compared() -> None:
+def test_pages_of_a_disconnected_peer_are_not_compared() -> None:
     async def story() -> None:
         peers = SlowPeers()
         for first in range(PAGES):

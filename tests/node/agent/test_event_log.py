@@ -1,4 +1,4 @@
-"""What the agent reported lately is kept, bounded, and given to whoever follows."""
+"""The event log keeps a bounded number of recent events, and streams new ones to followers."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ from node.runtime.event_log import KEPT_MAX, Journal
 from protocol.effects import Report
 
 
-def test_what_was_reported_is_told_in_order_and_goes_to_the_log_as_well() -> None:
+def test_events_are_returned_in_order_and_also_logged() -> None:
     logged: list[Report] = []
     journal = Journal(logged.append)
     for number in range(KEPT_MAX + 5):
@@ -20,7 +20,7 @@ def test_what_was_reported_is_told_in_order_and_goes_to_the_log_as_well() -> Non
     assert len(logged) == KEPT_MAX + 5
 
 
-def test_a_follower_hears_what_comes_and_leaves_nothing_behind() -> None:
+def test_a_follower_receives_new_events_and_is_unregistered_afterwards() -> None:
     journal = Journal(lambda report: None)
     journal.report(Report("info", "before", "before"))
 

@@ -1,4 +1,4 @@
-"""A process whose time is over: it counts from the signal, goes before others, and names what is not safe."""
+"""At shutdown the grace period starts at the signal, the agent raises its priority, and it logs unsafe artifacts."""
 
 import os
 import subprocess
@@ -25,12 +25,12 @@ over.set()
 
 
 class Ended(Exception):
-    """Stands for the end of the process."""
+    """Raised in place of the exit of the process."""
 
 
 @pytest.fixture
 def process(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The real one around a core with an artifact that nobody else has; its loop never gets to do anything."""
+    """A real `_Process` whose core has one unreplicated artifact, and whose event loop never runs."""
 
     def end(code: int) -> None:
         raise Ended(code)
@@ -52,12 +52,12 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Any:
     before = set(threading.enumerate())
     yield made, said
     for thread in set(threading.enumerate()) - before:
-        if isinstance(thread, threading.Timer):  # it would end the process of the tests when its time is over
+        if isinstance(thread, threading.Timer):  # it would exit the test process
             thread.cancel()
             thread.join()
 
 
-def test_the_time_runs_from_the_signal_though_the_loop_has_no_time_for_it(process: Any) -> None:
+def test_the_grace_period_starts_at_the_signal_even_if_the_loop_is_busy(process: Any) -> None:
     made, _ = process
     waiting: list[Any] = []
     made._signalled(SimpleNamespace(call_soon_threadsafe=waiting.append))
@@ -68,7 +68,7 @@ def test_the_time_runs_from_the_signal_though_the_loop_has_no_time_for_it(proces
     assert made.over_at == over_at
 
 
-def test_a_process_that_could_not_end_by_itself_names_what_is_not_safe(process: Any) -> None:
+def test_a_forced_exit_logs_the_unsafe_artifacts(process: Any) -> None:
     made, said = process
     with pytest.raises(Ended) as ended:
         made._time_is_over()
@@ -77,12 +77,12 @@ def test_a_process_that_could_not_end_by_itself_names_what_is_not_safe(process: 
     assert ("not checked in time" in unchecked, "npz/training/only" in artifact) == (True, True)
 
 
-def test_a_process_whose_core_is_at_work_when_its_time_is_over_ends_all_the_same(process: Any) -> None:
+def test_a_forced_exit_succeeds_while_the_core_changes_concurrently(process: Any) -> None:
     made, _ = process
     backlog = made.agent.core.backlog
 
     class Changing(dict[Any, Any]):
-        """What the loop has settled and opened while another thread looks at it."""
+        """A backlog that the event loop changes while another thread iterates over it."""
 
         def values(self) -> Any:
             for pending in super().values():
@@ -96,6 +96,6 @@ def test_a_process_whose_core_is_at_work_when_its_time_is_over_ends_all_the_same
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux") or os.geteuid() != 0, reason="needs the right to do so")
-def test_every_thread_of_a_process_that_must_go_comes_before_others() -> None:
+def test_shutdown_raises_the_priority_of_every_thread() -> None:
     done = subprocess.run([sys.executable, "-c", THREADS], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "{-10}"

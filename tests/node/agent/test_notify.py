@@ -1,4 +1,4 @@
-"""What a service manager hears from the agent, read from a real datagram socket."""
+"""The agent's systemd notifications, read from a real datagram socket."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from node.host.sd_notify import STATUS_CHARACTERS_MAX, Notifier
 
 @pytest.fixture
 def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    monkeypatch.chdir(tmp_path)  # a UNIX socket path has 108 bytes at most; tests may run below long folders
+    monkeypatch.chdir(tmp_path)  # a socket path has at most 108 bytes, and tmp_path may be long
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("/proc/self/cwd/notify")
         receiver.settimeout(10)
@@ -56,7 +56,7 @@ def test_each_call_is_one_datagram_of_assignments(manager: socket.socket) -> Non
         assert heard(manager) == ["STOPPING=1"]
 
 
-def test_a_reload_carries_the_monotonic_time_it_began(manager: socket.socket) -> None:
+def test_a_reload_includes_its_monotonic_start_time(manager: socket.socket) -> None:
     with notifier() as link:
         before_usec = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000
         assert link.reloading()
@@ -67,7 +67,7 @@ def test_a_reload_carries_the_monotonic_time_it_began(manager: socket.socket) ->
         assert before_usec <= int(value) <= time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000
 
 
-def test_the_abstract_namespace_is_reached() -> None:
+def test_an_abstract_socket_address_works() -> None:
     name = f"spore-notify-{uuid.uuid4()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("\0" + name)
@@ -99,7 +99,7 @@ def test_a_status_stays_one_bounded_line(manager: socket.socket) -> None:
         ({}, None),
     ],
 )
-def test_the_watchdog_interval_is_half_the_limit_meant_for_us(
+def test_the_watchdog_interval_is_half_the_limit_for_this_process(
     environment: dict[str, str], interval_seconds: float | None
 ) -> None:
     with Notifier.from_environment(environment) as link:
@@ -110,7 +110,7 @@ def test_the_watchdog_is_fed_only_while_the_agent_is_alive(manager: socket.socke
     answers = iter([True, False, True])
 
     def alive() -> bool:
-        return next(answers)  # the fourth question ends the loop
+        return next(answers)  # the fourth call ends the loop
 
     async def feed() -> None:
         with notifier(WATCHDOG_USEC="2000") as link:
@@ -124,7 +124,7 @@ def test_the_watchdog_is_fed_only_while_the_agent_is_alive(manager: socket.socke
         manager.recv(8192)
 
 
-def test_a_manager_that_is_gone_is_reported_once_and_harms_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_missing_service_manager_is_logged_once_and_ignored(caplog: pytest.LogCaptureFixture) -> None:
     with (
         caplog.at_level(logging.WARNING),
         Notifier.from_environment({"NOTIFY_SOCKET": "/nonexistent/notify"}) as link,
@@ -135,7 +135,7 @@ def test_a_manager_that_is_gone_is_reported_once_and_harms_nothing(caplog: pytes
     assert "NOTIFY_SOCKET" in caplog.text
 
 
-def test_an_address_of_another_sort_is_refused_with_a_sentence(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unsupported_address_is_logged_and_ignored(caplog: pytest.LogCaptureFixture) -> None:
     with Notifier.from_environment({"NOTIFY_SOCKET": "vsock:2:1234"}) as link:
         assert not link.enabled
     assert "neither a path nor @name" in caplog.text

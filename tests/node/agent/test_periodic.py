@@ -1,4 +1,4 @@
-"""What an agent looks after: how much it holds for others, exactly, while more arrives."""
+"""The agent's periodic tasks: counting replica bytes, checking the disk, and renewing the certificate."""
 
 import asyncio
 from types import SimpleNamespace
@@ -14,12 +14,12 @@ A, B, C = (bytes([number]) * 32 for number in (1, 2, 3))
 
 
 class Ended(Exception):
-    """Enough was seen."""
+    """Raised to end a periodic task."""
 
 
-def test_what_arrives_between_two_counts_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replica_that_arrives_between_two_counts_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = {A: 5 * K, B: 3 * K, C: 2 * K}
-    places: set[bytes] = set()  # what the manifest has
+    places: set[bytes] = set()  # the digests in the manifest
     said: list[int] = []
     pauses: list[float] = []
 
@@ -36,13 +36,13 @@ def test_what_arrives_between_two_counts_is_counted_once(monkeypatch: pytest.Mon
     )
 
     async def sleep(seconds):
-        """Between the counts: one arrives and is recorded; another is not yet; then that one is, too."""
+        """Between counts, one replica arrives and is recorded at once, and another is recorded a round later."""
         pauses.append(seconds)
         if len(pauses) == 1:
             context.space.published({A: sizes[A], B: sizes[B]})
             places.add(A)
         elif len(pauses) == 2:
-            context.space.published({C: sizes[C]})  # its disk fails: it is never recorded
+            context.space.published({C: sizes[C]})  # the disk fails, so it is never recorded
             places.add(B)
         elif len(pauses) == 5:
             raise Ended
@@ -55,10 +55,10 @@ def test_what_arrives_between_two_counts_is_counted_once(monkeypatch: pytest.Mon
     assert pauses == [periodic.COUNT_SECONDS, *[periodic.COMMITTED_SECONDS] * 2, *[periodic.COUNT_SECONDS] * 2]
 
 
-def test_a_full_disk_that_can_only_be_read_is_told_and_nothing_is_removed_from_it(
+def test_a_full_read_only_disk_is_reported_and_nothing_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Files that only we keep would make room, and cannot go."""
+    """Deleting the files that only the agent links to would free space, but is impossible."""
     told: list[str] = []
 
     async def in_thread(function, *arguments):
@@ -81,10 +81,10 @@ def test_a_full_disk_that_can_only_be_read_is_told_and_nothing_is_removed_from_i
     assert told == ["store_failed"]
 
 
-def test_a_certificate_that_no_issuer_renewed_is_asked_for_again_soon_and_then_each_minute(
+def test_a_failed_renewal_is_retried_with_backoff_up_to_a_minute(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Two thirds of its life are over: the issuers may be starting, or be away for long."""
+    """The certificate is due for renewal. The issuers may be starting, or be down for a long time."""
     pauses: list[float] = []
 
     async def renew():

@@ -1,4 +1,4 @@
-"""An agent that has much to read at its start says so: what it is doing, how far it is, and nothing once it is dead."""
+"""A starting agent reports its phase and progress, and the report of a killed agent is ignored."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -32,7 +32,7 @@ def asked(folder: Path, *words: str) -> Result:
     return CliRunner().invoke(spore, [*words, "--dir", str(folder)])
 
 
-def test_commands_say_what_an_agent_that_starts_is_doing_and_how_far_it_is(folder: Path, starting: Starting) -> None:
+def test_commands_show_the_phase_and_progress_of_a_starting_agent(folder: Path, starting: Starting) -> None:
     starting.phase = lambda: ("reading its log", 0.43)
     while "log" not in starting_at(folder):
         pass
@@ -47,18 +47,18 @@ def test_commands_say_what_an_agent_that_starts_is_doing_and_how_far_it_is(folde
     assert not (folder / NAME).exists()
 
 
-def test_what_a_killed_agent_left_is_not_believed(folder: Path) -> None:
+def test_the_progress_file_of_a_killed_agent_is_ignored(folder: Path) -> None:
     (folder / NAME).write_bytes(b'["reading its log", 0.5]'.ljust(NOTE_BYTES))
     assert "no agent runs" in asked(folder, "status").stderr
 
 
-def test_an_agent_too_many_leaves_the_note_of_the_first_alone(folder: Path, starting: Starting) -> None:
+def test_a_second_agent_does_not_change_the_progress_file_of_the_first(folder: Path, starting: Starting) -> None:
     with Starting(folder):
         pass
     assert starting_at(folder)
 
 
-def test_a_drain_waits_for_an_agent_that_starts_and_not_for_one_that_is_gone(folder: Path, starting: Starting) -> None:
+def test_a_drain_waits_for_a_starting_agent_but_not_for_a_stopped_one(folder: Path, starting: Starting) -> None:
     with pytest.raises(AgentStartingError):
         patient(folder, 0.0)
     starting.end()
@@ -66,7 +66,7 @@ def test_a_drain_waits_for_an_agent_that_starts_and_not_for_one_that_is_gone(fol
         patient(folder, 60.0)
 
 
-def test_the_phase_and_its_share_are_told_from_what_the_agent_has_made_so_far(folder: Path) -> None:
+def test_phase_and_progress_follow_the_start_up_stage(folder: Path) -> None:
     (folder / "wal").mkdir()
     (folder / "wal" / "1.wal").write_bytes(bytes(10 << 20))
     (folder / "manifest.db").write_bytes(bytes(10 << 20))

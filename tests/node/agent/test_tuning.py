@@ -1,4 +1,4 @@
-"""What an agent sets for itself holds for it, and not for its users' commands."""
+"""The agent's process settings apply to the agent, and not to the user's commands that it runs."""
 
 import os
 import subprocess
@@ -30,5 +30,5 @@ def test_numpy_starts_no_thread_in_an_agent_but_may_in_a_notice_command(tmp_path
     assert (threads, (tmp_path / "said").read_text()) == ("1\n", "unset\n")
 
 
-def test_an_agent_that_a_shell_starts_may_open_as_many_files_as_the_hard_limit_allows():
+def test_the_open_file_limit_is_raised_up_to_the_hard_limit():
     assert subprocess.check_output([sys.executable, "-c", FROM_A_SHELL], text=True) == "512 512\n"

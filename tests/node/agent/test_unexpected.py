@@ -1,4 +1,4 @@
-"""What goes wrong beside the way: who hangs up is no fault of ours, and what nobody expected is never lost."""
+"""A peer's disconnect is not logged as a fault, and an unexpected exception always is."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.support.net import GENEROUS_SECONDS, MemoryBlob, Node, issuer_identit
 
 
 def reset(connection: socket.socket) -> None:
-    """Close as the kernel does for a process that is killed: at once, with a reset."""
+    """Close with a reset, as the kernel does for a killed process."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     connection.close()
 
@@ -46,9 +46,7 @@ def asked(port: int, path: str, context: object) -> socket.socket:
     return connection  # type: ignore[no-any-return]
 
 
-def test_whoever_is_killed_before_the_answer_is_no_fault_of_ours(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_client_killed_before_the_response_is_not_a_fault(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     a = issuer_identity(tmp_path / "a")
     b = joined(tmp_path / "b", a, "b")
 
@@ -76,9 +74,7 @@ def test_whoever_is_killed_before_the_answer_is_no_fault_of_ours(
     assert [record.message for record in caplog.records] == []
 
 
-def test_whoever_is_killed_in_the_middle_of_joining_is_no_fault_of_ours(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_client_killed_while_joining_is_not_a_fault(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     a = issuer_identity(tmp_path / "a")
 
     def half_a_request(port: int) -> socket.socket:
@@ -91,7 +87,7 @@ def test_whoever_is_killed_in_the_middle_of_joining_is_no_fault_of_ours(
     async def story() -> None:
         async with Node(a) as node:
             connection = await asyncio.to_thread(half_a_request, node.listener.port)
-            await asyncio.sleep(0.1)  # the request's head is read meanwhile; where it is not, nothing is tested
+            await asyncio.sleep(0.1)  # lets the server read the request head; otherwise the test passes trivially
             reset(connection)
             await until(lambda: node.listener.open_connections == 0, "the node to see that the client has gone")
             assert [report.message for report in node.reports if report.level == "error"] == []
@@ -102,7 +98,7 @@ def test_whoever_is_killed_in_the_middle_of_joining_is_no_fault_of_ours(
 
 @pytest.fixture
 def logged_as_an_agent() -> Iterator[None]:
-    """What `spore agent` does to this process's logging, undone afterwards."""
+    """Set up logging as `spore agent` does, and undo that afterwards."""
     root, hook = logging.getLogger(), threading.excepthook
     handlers, level = root.handlers[:], root.level
     try:
@@ -112,7 +108,7 @@ def logged_as_an_agent() -> Iterator[None]:
         root.setLevel(level)
 
 
-def test_what_ends_a_thread_and_what_a_library_says_is_in_the_log_with_time_and_level(
+def test_thread_exceptions_and_library_warnings_are_logged_with_time_and_level(
     logged_as_an_agent: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _logger()
@@ -126,7 +122,7 @@ def test_what_ends_a_thread_and_what_a_library_says_is_in_the_log_with_time_and_
     assert (said[2], said[-1]) == ("Traceback (most recent call last):", "KeyError: 'missing'")
 
 
-def test_an_exception_that_nobody_awaits_is_a_fault_like_any_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unawaited_exception_is_reported_as_a_fault(caplog: pytest.LogCaptureFixture) -> None:
     reports: list[Report] = []
 
     async def failing() -> None:
@@ -146,7 +142,7 @@ def test_an_exception_that_nobody_awaits_is_a_fault_like_any_other(caplog: pytes
     assert "Traceback" in caplog.text
 
 
-def test_a_traceback_in_a_log_is_told_whole() -> None:
+def test_a_traceback_in_a_log_is_reported_completely() -> None:
     stamp = time.strftime("%Y-%m-%dT%H:%M:%S.000Z")
     log = [
         f"{stamp} ERROR   Error handling request",
@@ -160,7 +156,7 @@ def test_a_traceback_in_a_log_is_told_whole() -> None:
     assert list(_whole(log, 4)) == [log[4]]
 
 
-def test_a_work_that_ended_and_should_not_have_is_told_by_status_metrics_and_the_watchdog(
+def test_a_dead_permanent_task_shows_in_status_metrics_and_the_watchdog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reports: list[Report] = []
@@ -189,7 +185,7 @@ def test_a_work_that_ended_and_should_not_have_is_told_by_status_metrics_and_the
     run(story)
 
 
-def test_a_disk_that_fails_for_a_moment_ends_no_work_for_good(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_task_is_restarted_after_a_transient_disk_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     problems = [
         StorageFailedError("the disk failed"),
         ManifestFailedError("so it did"),
@@ -230,7 +226,7 @@ def test_a_disk_that_fails_for_a_moment_ends_no_work_for_good(tmp_path: Path, mo
     run(story)
 
 
-def test_every_work_that_should_never_end_is_looked_at(tmp_path: Path) -> None:
+def test_every_permanent_task_is_monitored(tmp_path: Path) -> None:
     a = issuer_identity(tmp_path / "a")
 
     async def story() -> None:

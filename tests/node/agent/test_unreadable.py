@@ -1,4 +1,4 @@
-"""An agent whose manifest cannot be read: it ends when that lasts, whether or not anybody makes it read."""
+"""An agent exits if its manifest stays unreadable, even if no request makes it read."""
 
 import asyncio
 import sqlite3
@@ -11,7 +11,7 @@ from storage.manifest.manifest import Manifest
 
 
 def doubted(folder: Path) -> Unreadable:
-    """A disk that failed once, longer ago than anybody is patient, and has failed since until just now."""
+    """Return the state of a disk that has been failing for longer than the limit."""
     reports: list[Report] = []
     disk = Unreadable(folder, reports.append)
     disk.failed(sqlite3.OperationalError("disk I/O error"), time.monotonic())
@@ -22,13 +22,13 @@ def doubted(folder: Path) -> Unreadable:
     return disk
 
 
-def test_a_disk_that_failed_once_is_looked_at_until_it_has_failed_for_too_long(tmp_path: Path) -> None:
+def test_a_failed_disk_is_probed_until_the_limit_is_exceeded(tmp_path: Path) -> None:
     disk = doubted(tmp_path)
     asyncio.run(disk.look())
     assert disk.too_long()
 
 
-def test_a_disk_that_works_again_is_left_in_peace(tmp_path: Path) -> None:
+def test_a_recovered_disk_is_no_longer_probed(tmp_path: Path) -> None:
     async def story() -> None:
         manifest = await Manifest.open(tmp_path / "manifest.db", cluster="test", node="a")
         disk = doubted(tmp_path)
@@ -39,7 +39,7 @@ def test_a_disk_that_works_again_is_left_in_peace(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
-def test_a_disk_that_takes_no_writes_is_read_on_purpose(tmp_path: Path) -> None:
+def test_a_disk_that_fails_writes_is_probed_for_reads(tmp_path: Path) -> None:
     reports: list[Report] = []
     disk = Unreadable(tmp_path, reports.append)
     asyncio.run(disk.look())

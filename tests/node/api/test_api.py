@@ -1,4 +1,4 @@
-"""Commands over the local socket: each is answered, and contents arrive as they were sent."""
+"""Commands over the local socket: each gets a response, and content arrives unchanged."""
 
 import asyncio
 import os
@@ -19,7 +19,7 @@ from tests.support.fake_api import FakeApi
 # --- puts ---
 
 
-def test_a_put_hands_over_its_bytes_and_its_terms(tmp_path: Path) -> None:
+def test_a_put_passes_its_content_and_arguments_to_the_handler(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         terms = {"mode": 0o600, "wait_copies": 2, "domains": 1, "timeout_seconds": 5}
@@ -35,7 +35,7 @@ def test_a_put_hands_over_its_bytes_and_its_terms(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, LARGE])
-def test_contents_of_every_size_arrive_as_they_were_sent(tmp_path: Path, size: int) -> None:
+def test_content_of_every_size_arrives_unchanged(tmp_path: Path, size: int) -> None:
     content = os.urandom(size)
 
     async def story(world: World) -> None:
@@ -60,7 +60,7 @@ def test_pipelined_puts_are_each_answered_with_their_own_id(tmp_path: Path) -> N
     run(tmp_path, story)
 
 
-def test_no_more_requests_are_taken_than_may_be_in_flight(tmp_path: Path) -> None:
+def test_requests_in_flight_are_bounded(tmp_path: Path) -> None:
     count = REQUESTS_MAX + 500
 
     async def story(world: World) -> None:
@@ -77,7 +77,7 @@ def test_no_more_requests_are_taken_than_may_be_in_flight(tmp_path: Path) -> Non
     run(tmp_path, story)
 
 
-def test_no_more_content_is_read_than_may_be_in_memory(tmp_path: Path) -> None:
+def test_buffered_content_is_bounded(tmp_path: Path) -> None:
     fitting = CONTENT_BYTES_MAX // INLINE_BYTES_MAX
 
     async def story(world: World) -> None:
@@ -94,7 +94,7 @@ def test_no_more_content_is_read_than_may_be_in_memory(tmp_path: Path) -> None:
     run(tmp_path, story)
 
 
-def test_a_slow_reader_of_a_large_put_stops_the_client(tmp_path: Path) -> None:
+def test_a_slow_handler_applies_back_pressure_to_a_large_put(tmp_path: Path) -> None:
     content = os.urandom(1 << 20) * 32
 
     async def story(world: World) -> None:
@@ -105,7 +105,7 @@ def test_a_slow_reader_of_a_large_put_stops_the_client(tmp_path: Path) -> None:
         talk.writer.write(content)
         sending = asyncio.create_task(talk.writer.drain())
         await until(lambda: world.api.in_flight == 1)
-        for _ in range(200):  # turns of the loop, in which an unbounded server would take everything
+        for _ in range(200):  # loop iterations, in which an unbounded server would read everything
             await asyncio.sleep(0.001)
         assert not sending.done()
         world.api.gate.set()
@@ -117,7 +117,7 @@ def test_a_slow_reader_of_a_large_put_stops_the_client(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [10, LARGE])
-def test_a_refused_put_is_skipped_and_the_connection_goes_on(tmp_path: Path, size: int) -> None:
+def test_a_refused_put_is_skipped_and_the_connection_stays_usable(tmp_path: Path, size: int) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         refused = await talk.ask(os.urandom(size), **(put("a", size) | {"kind": "nothing"}))
@@ -128,7 +128,7 @@ def test_a_refused_put_is_skipped_and_the_connection_goes_on(tmp_path: Path, siz
     run(tmp_path, story)
 
 
-def test_a_client_that_leaves_in_the_middle_of_a_large_put_leaves_nothing(tmp_path: Path) -> None:
+def test_a_disconnect_during_a_large_put_stores_nothing(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         talk.send(bytes(LARGE // 2), **put("half", LARGE))
@@ -142,9 +142,9 @@ def test_a_client_that_leaves_in_the_middle_of_a_large_put_leaves_nothing(tmp_pa
     run(tmp_path, story)
 
 
-def test_a_blocked_reader_in_a_thread_is_woken_when_the_client_leaves(tmp_path: Path) -> None:
+def test_a_disconnect_wakes_a_reader_that_is_blocked_in_a_thread(tmp_path: Path) -> None:
     class Threaded(FakeApi):
-        """Takes a large put as the agent does: a thread asks the loop for every block."""
+        """Reads a large put as the agent does: a thread requests each block from the event loop."""
 
         outcome = ""
 
@@ -177,7 +177,7 @@ def test_a_blocked_reader_in_a_thread_is_woken_when_the_client_leaves(tmp_path: 
     asyncio.run(story())
 
 
-# --- everything else ---
+# --- other commands ---
 
 
 def test_every_command_is_answered(tmp_path: Path) -> None:
@@ -231,7 +231,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
     run(tmp_path, story)
 
 
-def test_rows_come_one_a_line_and_the_last_line_has_no_more(tmp_path: Path) -> None:
+def test_each_row_is_one_line_and_the_last_line_lacks_the_more_field(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         for number in range(450):
@@ -248,7 +248,7 @@ def test_rows_come_one_a_line_and_the_last_line_has_no_more(tmp_path: Path) -> N
 
 
 async def received(talk: Talk, name: str) -> tuple[dict[str, Any], bytes, dict[str, Any]]:
-    """The facts, the bytes and the last line of a `get`."""
+    """Return the metadata, the content and the last line of a `get`."""
     facts = (await talk.ask(id=1, do="get", name=name))["answer"]
     content = b""
     while "bytes" in (line := await talk.answer()):
@@ -257,7 +257,7 @@ async def received(talk: Talk, name: str) -> tuple[dict[str, Any], bytes, dict[s
     return facts, content, line
 
 
-def test_a_get_tells_the_facts_and_then_the_bytes(tmp_path: Path) -> None:
+def test_a_get_sends_metadata_and_then_content(tmp_path: Path) -> None:
     content = os.urandom(LARGE)
 
     async def story(world: World) -> None:
@@ -271,7 +271,7 @@ def test_a_get_tells_the_facts_and_then_the_bytes(tmp_path: Path) -> None:
     run(tmp_path, story)
 
 
-def test_a_get_that_breaks_ends_in_an_error_and_the_connection_goes_on(tmp_path: Path) -> None:
+def test_an_interrupted_get_ends_with_an_error_and_the_connection_stays_usable(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         await talk.ask(bytes(LARGE), **put("a", LARGE))
@@ -299,7 +299,7 @@ def test_requests_on_one_connection_do_not_wait_for_each_other(tmp_path: Path) -
     run(tmp_path, story)
 
 
-def test_a_client_that_leaves_cancels_what_it_waited_for(tmp_path: Path) -> None:
+def test_a_disconnect_cancels_pending_requests(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
@@ -314,7 +314,7 @@ def test_a_client_that_leaves_cancels_what_it_waited_for(tmp_path: Path) -> None
     run(tmp_path, story)
 
 
-def test_a_client_that_leaves_while_nothing_is_read_from_it_is_noticed(tmp_path: Path) -> None:
+def test_a_disconnect_is_noticed_while_reading_is_paused(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         world.api.gate.clear()
         talk = await world.talk()
@@ -327,13 +327,13 @@ def test_a_client_that_leaves_while_nothing_is_read_from_it_is_noticed(tmp_path:
     run(tmp_path, story)
 
 
-def test_a_client_that_only_stops_sending_still_gets_its_answers(tmp_path: Path) -> None:
+def test_a_half_closed_client_still_gets_its_responses(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
         world.api.gate.clear()
         talk.send(id=1, do="wait", name="model/a", copies=1)
-        talk.writer.write(b'{"id":2,"do":"risk"}')  # without its line's end, as `printf` leaves it
+        talk.writer.write(b'{"id":2,"do":"risk"}')  # no newline, as with `printf`
         talk.writer.write_eof()
         await until(lambda: world.api.in_flight == 1)
         assert (await talk.answer())["id"] == 2

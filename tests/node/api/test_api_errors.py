@@ -1,4 +1,4 @@
-"""What the local socket refuses: bad input, and commands of those who may not destroy."""
+"""The local socket refuses bad input, and destructive commands from other users."""
 
 import json
 from contextlib import suppress
@@ -13,7 +13,7 @@ from node.ipc.address import LINE_BYTES_MAX
 from node.ipc.requests import COMMANDS, BadRequestError, Request, read_request
 from tests.support.api_world import World, put, run
 
-STRANGER = 54_321  # a user id that is neither ours nor root's
+STRANGER = 54_321  # neither the agent's user nor root
 
 
 # --- bad input ---
@@ -46,7 +46,7 @@ BAD_LINES = {
 
 
 @pytest.mark.parametrize("line", BAD_LINES, ids=lambda line: line[:40].decode("latin-1"))
-def test_a_bad_line_is_answered_in_one_sentence_and_the_connection_goes_on(tmp_path: Path, line: bytes) -> None:
+def test_a_bad_line_gets_an_error_and_the_connection_stays_usable(tmp_path: Path, line: bytes) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         talk.writer.write(line + b"\n")
@@ -83,7 +83,7 @@ def test_a_put_whose_length_is_unknown_ends_the_connection(tmp_path: Path, size:
 
 
 @given(st.binary(max_size=300))
-def test_no_bytes_make_reading_a_request_fail_otherwise(line: bytes) -> None:
+def test_arbitrary_bytes_raise_only_bad_request_errors(line: bytes) -> None:
     with suppress(BadRequestError):
         assert isinstance(read_request(line), Request)
 
@@ -99,13 +99,13 @@ VALUES = st.recursive(
     st.sampled_from(sorted(COMMANDS)),
     st.dictionaries(st.sampled_from(["id", "name", "kind", "size", "mode", "copies", "deadline_seconds"]), VALUES),
 )
-def test_no_arguments_make_reading_a_request_fail_otherwise(command: str, arguments: dict[str, Any]) -> None:
+def test_arbitrary_arguments_raise_only_bad_request_errors(command: str, arguments: dict[str, Any]) -> None:
     with suppress(BadRequestError):
         request = read_request(json.dumps({"do": command, **arguments}).encode())
         assert set(request.arguments) == set(COMMANDS[command])
 
 
-def test_an_unexpected_failure_is_one_sentence_and_the_connection_goes_on(
+def test_an_unexpected_exception_gets_an_error_and_the_connection_stays_usable(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story(world: World) -> None:
@@ -120,7 +120,7 @@ def test_an_unexpected_failure_is_one_sentence_and_the_connection_goes_on(
     assert "the cat sat on it" in caplog.text
 
 
-# --- who may ---
+# --- permissions ---
 
 DESTRUCTIVE: list[dict[str, Any]] = [
     {"do": "rm", "name": "model/a"},
@@ -133,7 +133,7 @@ DESTRUCTIVE: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("request_fields", DESTRUCTIVE, ids=lambda fields: fields["do"])
-def test_only_the_owner_and_root_may_destroy(tmp_path: Path, request_fields: dict[str, Any]) -> None:
+def test_other_users_cannot_send_destructive_commands(tmp_path: Path, request_fields: dict[str, Any]) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
@@ -149,7 +149,9 @@ def test_only_the_owner_and_root_may_destroy(tmp_path: Path, request_fields: dic
 
 @pytest.mark.parametrize("user", [1000, 0])
 @pytest.mark.parametrize("request_fields", DESTRUCTIVE, ids=lambda fields: fields["do"])
-def test_the_owner_and_root_may(tmp_path: Path, user: int, request_fields: dict[str, Any]) -> None:
+def test_the_owner_and_root_can_send_destructive_commands(
+    tmp_path: Path, user: int, request_fields: dict[str, Any]
+) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
@@ -158,9 +160,9 @@ def test_the_owner_and_root_may(tmp_path: Path, user: int, request_fields: dict[
     run(tmp_path, story, owner=1000, user_of=lambda _: user)
 
 
-def test_the_kernel_says_who_connects(tmp_path: Path) -> None:
+def test_the_client_is_identified_by_its_peer_credentials(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         talk = await world.talk()
         assert "error" not in await talk.ask(id=1, do="revoke", node="node-b")
 
-    run(tmp_path, story)  # the default: SO_PEERCRED, and we are the owner
+    run(tmp_path, story)  # the default is SO_PEERCRED, and the test runs as the owner

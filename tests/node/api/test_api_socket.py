@@ -1,4 +1,4 @@
-"""The local socket itself: whose it is, how many it serves, and what a stopping agent leaves."""
+"""The socket file's permissions and lifetime, the client limit, and the server's shutdown."""
 
 import asyncio
 import os
@@ -15,7 +15,7 @@ from tests.support.api_world import LARGE, World, put, run, until
 from tests.support.fake_api import FakeApi
 
 
-def test_the_socket_is_for_user_and_group_and_goes_when_the_server_stops(tmp_path: Path) -> None:
+def test_the_socket_is_limited_to_user_and_group_and_removed_at_stop(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         assert stat.S_IMODE(world.path.stat().st_mode) == 0o660
 
@@ -27,7 +27,7 @@ def test_the_socket_is_for_user_and_group_and_goes_when_the_server_stops(tmp_pat
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_second_agent_is_refused_and_the_first_goes_on(tmp_path: Path) -> None:
+def test_a_second_agent_is_refused_and_the_first_keeps_serving(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         with pytest.raises(SocketBindError, match=r"another agent answers at .*; stop it first"):
             await AdminServer(world.path, FakeApi()).start()
@@ -48,19 +48,19 @@ def test_the_socket_of_a_killed_agent_is_replaced(tmp_path: Path) -> None:
     run(tmp_path, story)
 
 
-def test_what_is_no_socket_is_left_alone(tmp_path: Path) -> None:
+def test_a_file_at_the_socket_path_is_not_removed(tmp_path: Path) -> None:
     (tmp_path / "agent.sock").write_text("precious")
     with pytest.raises(SocketBindError, match="is no socket; move it away"):
         asyncio.run(AdminServer(tmp_path / "agent.sock", FakeApi()).start())
     assert (tmp_path / "agent.sock").read_text() == "precious"
 
 
-def test_a_socket_in_a_folder_that_is_not_there_is_refused_in_one_sentence(tmp_path: Path) -> None:
+def test_a_missing_directory_raises_a_bind_error(tmp_path: Path) -> None:
     with pytest.raises(SocketBindError, match="cannot be made"):
         asyncio.run(AdminServer(tmp_path / "none" / "agent.sock", FakeApi()).start())
 
 
-def test_stopping_leaves_the_socket_of_a_successor_alone(tmp_path: Path) -> None:
+def test_stopping_does_not_remove_the_socket_of_a_successor(tmp_path: Path) -> None:
     async def story() -> None:
         path = tmp_path / "agent.sock"
         first, second = AdminServer(path, FakeApi()), AdminServer(path, FakeApi())
@@ -70,7 +70,7 @@ def test_stopping_leaves_the_socket_of_a_successor_alone(tmp_path: Path) -> None
         await first.stop()
         assert path.exists()
         await second.stop()
-        await second.stop()  # twice is no error
+        await second.stop()  # a second stop is harmless
 
     asyncio.run(story())
     assert list(tmp_path.iterdir()) == []
@@ -88,7 +88,7 @@ def test_a_path_too_long_for_a_socket_works(tmp_path: Path) -> None:
     run(folder, story)
 
 
-def test_one_client_too_many_is_told_so(tmp_path: Path) -> None:
+def test_a_client_above_the_limit_gets_an_error(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         talks = [await world.talk() for _ in range(CONNECTIONS_MAX)]
         for talk in talks:
@@ -101,7 +101,7 @@ def test_one_client_too_many_is_told_so(tmp_path: Path) -> None:
         async def served() -> bool:
             talk = await world.talk()
             answer = None
-            with suppress(ConnectionError):  # turned away before it had asked
+            with suppress(ConnectionError):  # the server may close before the request is sent
                 answer = await talk.ask(id=1, do="risk")
             with suppress(ConnectionError):
                 await talk.close()
@@ -114,7 +114,7 @@ def test_one_client_too_many_is_told_so(tmp_path: Path) -> None:
     run(tmp_path, story)
 
 
-def test_stopping_cancels_what_is_in_flight(tmp_path: Path) -> None:
+def test_stopping_cancels_requests_in_flight(tmp_path: Path) -> None:
     async def story() -> None:
         api = FakeApi()
         api.gate.clear()

@@ -1,4 +1,4 @@
-"""`spore risk --cluster`: what nobody has comes before all that lacks copies, and what lies here is not called lost."""
+"""`spore risk --cluster` lists lost versions first, and never reports a locally stored version as lost."""
 
 import asyncio
 from dataclasses import replace
@@ -19,7 +19,7 @@ from tests.support.cores import Bench, digest, holding, member, record, rows_of
 
 
 def risks(folder: Path, alpha: Bench, *rows: Record | Holding | Member, logged: tuple[Digest, ...] = ()) -> list[Any]:
-    """What alpha answers when these rows are all that there is; `logged`: bytes for which its log answers."""
+    """Return alpha's response for a manifest with these rows. `logged` has the digests in alpha's WAL."""
     alpha.has(*rows)
 
     async def ask() -> list[Any]:
@@ -41,7 +41,9 @@ def risks(folder: Path, alpha: Bench, *rows: Record | Holding | Member, logged: 
     return asyncio.run(ask())
 
 
-def test_what_nobody_holds_is_found_behind_all_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lost_version_is_listed_first_even_if_it_is_scanned_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(answers, "CLUSTER_RISKS_MAX", 5)
     monkeypatch.setattr(answers, "ROWS_SPARE", 2)
     monkeypatch.setattr(storage.manifest.queries, "SLICE_ROWS", 4)
@@ -53,14 +55,14 @@ def test_what_nobody_holds_is_found_behind_all_others(tmp_path: Path, monkeypatc
     assert found[0]["why"] == "lost unless delta returns, or its disk does (`spore adopt`)"
 
 
-def test_what_stands_in_the_log_of_the_node_that_is_asked_is_not_lost(tmp_path: Path) -> None:
+def test_a_version_in_the_local_wal_is_not_lost(tmp_path: Path) -> None:
     alpha = Bench().boot().connect("beta")
     (row,) = risks(tmp_path, alpha, record("npz/x", 1, origin="alpha"), logged=(digest(1),))
     assert (row["copies"], row["lost"]) == (1, False)
 
 
-def test_what_its_origin_has_just_accepted_is_on_its_way_and_later_lost(tmp_path: Path) -> None:
-    """Unless that node says that it still owes something."""
+def test_a_version_without_holders_counts_as_lost_only_after_a_grace_period(tmp_path: Path) -> None:
+    """It does not count as lost while its origin reports a backlog."""
     alpha = Bench().boot().connect("beta", "gamma")
     made = record("npz/x", 1, origin="beta")
     (row,) = risks(tmp_path, alpha, made)
@@ -72,14 +74,14 @@ def test_what_its_origin_has_just_accepted_is_on_its_way_and_later_lost(tmp_path
     assert not risks(tmp_path, alpha, made)[0]["lost"]
 
 
-def test_more_copies_than_policy_asks_for_are_missed_as_well(tmp_path: Path) -> None:
+def test_a_version_that_lacks_its_requested_extra_copies_is_listed(tmp_path: Path) -> None:
     alpha = Bench().boot().connect("beta", "gamma", "delta")
     held = [holding(node, number) for node in ("alpha", "beta", "gamma") for number in (1, 2)]
     asked = record("npz/asked", 1, meta=((COPIES_ASKED, 3),))
     assert [row["name"] for row in risks(tmp_path, alpha, asked, record("npz/plain", 2), *held)] == ["npz/asked"]
 
 
-def test_what_newer_checkpoints_have_taken_the_place_of_needs_one_copy(tmp_path: Path) -> None:
+def test_a_superseded_checkpoint_needs_one_copy(tmp_path: Path) -> None:
     alpha = Bench().boot().connect("beta", "gamma", "delta")
     steps = [record(f"checkpoint/a/step-{number}", number, at_ms=alpha.now_ms + number) for number in (1, 2, 3, 4)]
     held = {made: [holding(node, made.size - 1_000) for node in ("alpha", "gamma")] for made in steps}

@@ -1,4 +1,4 @@
-"""The local socket refuses unfinished lines and absurd sizes, and answers nothing from a halted core."""
+"""The local socket refuses unfinished lines and absurd sizes, and sends no results from a halted core."""
 
 from __future__ import annotations
 
