@@ -23,9 +23,9 @@ from typing import Any
 
 from node.agent import supervisor
 from node.agent.agent import Agent
-from node.agent.preemption import Announced
+from node.agent.preemption import PreemptionMonitor
 from node.agent.safety import group
-from node.agent.shutdown import LastFlush
+from node.agent.shutdown import FinalFlush
 from node.agent.startup import Phases
 from node.api.server import AdminServer, SocketBindError
 from node.api.service import Service
@@ -34,7 +34,7 @@ from node.config.errors import StartupError
 from node.config.local_host import root_of
 from node.dashboard.launcher import DashboardLauncher
 from node.host.atomic_files import open_lock
-from node.host.priority import go_first
+from node.host.priority import raise_priority
 from node.host.restart import Restarts
 from node.host.sd_notify import Notifier
 from node.host.tuning import tune
@@ -109,11 +109,13 @@ def _logger() -> logging.Logger:
     others = logging.getLogger()
     others.handlers[:] = [handler]
     others.setLevel(logging.WARNING)
-    threading.excepthook = lambda ended: logger.error("fault: %s", _words_of_thread(ended), exc_info=ended.exc_value)
+    threading.excepthook = lambda ended: logger.error(
+        "fault: %s", _describe_thread_failure(ended), exc_info=ended.exc_value
+    )
     return logger
 
 
-def _words_of_thread(ended: threading.ExceptHookArgs) -> str:
+def _describe_thread_failure(ended: threading.ExceptHookArgs) -> str:
     name = ended.thread.name if ended.thread is not None else "without a name"
     return f"the thread {name} ended: {ended.exc_type.__name__}: {ended.exc_value}"
 
@@ -200,16 +202,16 @@ class _Process:
         self.notifier = notifier
         self.report = agent.report
         self.stopping = asyncio.Event()
-        self.last = LastFlush(agent)
+        self.last = FinalFlush(agent)
         self.told = False  # whether the unsafe artifacts have been logged
         self.budget_seconds = 0.0
         self.over_at = 0.0  # the monotonic end of the grace period; 0 until shutdown begins
         self.signalled_at: float | None = None  # the monotonic time of the first SIGTERM or SIGINT
         try:
-            self.announced = Announced(agent, self._stop)
+            self.preemption = PreemptionMonitor(agent, self._stop)
         except ValueError as error:
             raise StartupError(str(error)) from error
-        self.service = Service(agent, self.announced.facts, self._page)
+        self.service = Service(agent, self.preemption.facts, self._page)
         self.dashboard = DashboardLauncher(self.service, agent.directory, agent.node, agent.report)
         self.admin = AdminServer(agent.directory / "agent.sock", self.service, halted=lambda: agent.halted)
 
@@ -230,8 +232,8 @@ class _Process:
             self._count_down()
             loop.call_later(min(RECONNECT_SECONDS, self.budget_seconds / 3), self._stop)
         loop.add_signal_handler(signal.SIGHUP, self._reload)
-        loop.add_signal_handler(signal.SIGUSR1, self.announced.signalled)
-        self.announced.start()
+        loop.add_signal_handler(signal.SIGUSR1, self.preemption.signalled)
+        self.preemption.start()
         self.restarts.deliver_deferred()
         watchdog = asyncio.create_task(self.notifier.keep_watchdog(self.agent.healthy))
         disk = asyncio.create_task(self._end_without_disk())
@@ -243,7 +245,7 @@ class _Process:
         try:
             return await self._until_the_end()
         finally:
-            self.announced.stop()
+            self.preemption.stop()
             watchdog.cancel()
             disk.cancel()
             await asyncio.gather(watchdog, disk, return_exceptions=True)
@@ -271,7 +273,7 @@ class _Process:
 
     async def _prepare_restart(self) -> None:
         """Wait until the manifest is readable, because a start would be refused otherwise, and begin the restart."""
-        while not await self.agent.unreadable.readable():  # noqa: ASYNC110 - `_end_without_disk` bounds this wait
+        while not await self.agent.manifest_health.readable():  # noqa: ASYNC110 - `_end_without_disk` bounds this wait
             await asyncio.sleep(DISK_SECONDS)
         if self.over_at and (self.restarts.over_at or self.over_at - time.monotonic() < RESTART_SECONDS):
             self.report(Report("error", "unsafe", f"the final flush was not finished: {self.agent.halted}"))
@@ -312,9 +314,9 @@ class _Process:
     def _count_down(self) -> None:
         if self.over_at:
             return
-        go_first()
+        raise_priority()
         flush_seconds = self.agent.fleet.flush_seconds(self.agent.node)
-        self.budget_seconds = self.announced.ending.budget_seconds(flush_seconds)
+        self.budget_seconds = self.preemption.ending.budget_seconds(flush_seconds)
         if self.restarts.over_at:
             self.budget_seconds = max(0.0, min(self.budget_seconds, self.restarts.over_at - time.monotonic()))
         self.over_at = time.monotonic() + self.budget_seconds
@@ -344,9 +346,9 @@ class _Process:
 
     async def _end_without_disk(self) -> None:
         """Exit if the manifest stays unreadable, because nothing can be flushed or closed properly without it."""
-        while not self.agent.unreadable.too_long():
+        while not self.agent.manifest_health.too_long():
             await asyncio.sleep(DISK_SECONDS)
-            await self.agent.unreadable.look(writes=self.agent.core.acceptance.healthy)
+            await self.agent.manifest_health.probe(writes=self.agent.core.acceptance.healthy)
         then = "start the agent again when the disk works; all accepted data is on it"
         self.report(Report("error", "ended", f"the disk of {self.agent.directory} fails: {then}"))
         logging.shutdown()
@@ -375,7 +377,7 @@ class _Process:
         self.notifier.stopping("uploading the data at risk")
         self.notifier.extend_timeout(self.budget_seconds + 5)
         self.report(Report("info", "leaving", f"uploading the data at risk for at most {self.budget_seconds:g} s"))
-        machine_goes = self.agent.fleet.host(self.agent.node).ephemeral or self.announced.ending.end is not None
+        machine_goes = self.agent.fleet.host(self.agent.node).ephemeral or self.preemption.ending.end is not None
         result = await self.last.leave(max(0.0, self.over_at - time.monotonic()), machine_goes)
         verdict = self.last.verdict()
         self._tell(result, verdict)

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 
-def shut_out(context: AgentContext) -> str:
+def rejection_reason(context: AgentContext) -> str:
     """Return why the other nodes reject this node, with the remedy, or "" if they accept it."""
     facts, now = context.contexts.identity.facts, time.time()
     refusing = _refusing(context)

@@ -94,7 +94,7 @@ class Agent(AgentContext):
         self.external = External(self)
         self.tunnels = Tunnels(self)
         self.deliveries = Deliveries(self)
-        self.guessing = SpeculativeUploader(self)
+        self.speculative_uploader = SpeculativeUploader(self)
         self.inspect_for_peer: Callable[[bytes], Awaitable[object]] | None = None  # set once the agent has started
 
     # --- start and stop ---
@@ -106,19 +106,19 @@ class Agent(AgentContext):
         self.stage = Stage.CORE
         state = await self.in_thread(self.space.state)
         self.post(e.Boot(self._recovered, self.manifest.last_hlc(), self.external.buckets.verified(self._recovered)))
-        periodic.tell_space(self, state)  # before the first hello: peers skip a node that is not accepting
+        periodic.report_space(self, state)  # before the first hello: peers skip a node that is not accepting
         await self._open_network()
         self.spawn(self.committer.run(), for_ever="the group committer")
         self.spawn(self._watch_store(), for_ever="the store monitor")
         self.scrubber = Scrubber(self)
         self.spawn(self.scrubber.run(), for_ever="the scrubber")
-        for work in periodic.FOR_EVER:
+        for work in periodic.PERMANENT_TASKS:
             self.spawn(self.persist(work, self), for_ever=f"periodic: {work.__name__}")
         self.spawn(self.persist(self.external.copy_outside), for_ever="periodic: copy_outside")
         self.committer.on_committed = self.external.buckets.on_committed
         self.executor.tables.on_records = self.external.buckets.on_many_records
         self.external.buckets.follow_fleet()
-        self.guessing.start()
+        self.speculative_uploader.start()
         await self.ingestor.start()
         if name := self.core.capabilities.declaration():
             self.spawn(self.ask(lambda number: e.Declare(number, name)))
@@ -189,7 +189,7 @@ class Agent(AgentContext):
         )
         self.stage = Stage.BLOBSTORE
         self._recovered = await self.in_thread(self.blobstore.followed, self._recovered)
-        await periodic.record_what_made_space(self)
+        await periodic.record_replaced_versions(self)
         freed = await self.in_thread(self.blobstore.sweep, True, self._paths_to_keep())
         if freed:
             self.report(Report("info", "staging_swept", f"{freed} bytes of old transfers were removed from staging"))
@@ -203,7 +203,7 @@ class Agent(AgentContext):
         while True:
             health = await self.store_monitor.probe(HANG_SECONDS)
             if health.trouble:
-                periodic.tell_space(self, self.last_space_state())
+                periodic.report_space(self, self.last_space_state())
             if self.store_monitor.hangs() and not hung:
                 hung = True
                 self.report(Report("error", "store_failed", f"{health.trouble}; this node accepts no copies meanwhile"))
@@ -346,7 +346,7 @@ class Agent(AgentContext):
 
     async def stop(self) -> None:
         """Stop the producers of work, then the threads, then the storage. Safe after a start that failed halfway."""
-        self.guessing.stop()
+        self.speculative_uploader.stop()
         if self.stage >= Stage.CORE:
             await self.ingestor.stop()
         if self.stage >= Stage.SESSIONS:

@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 
 from node.agent import shared_root
 from node.agent.safety.holding import check_held
-from node.agent.snapshot_sync import TableWork
+from node.agent.snapshot_sync import SnapshotSyncDriver
 from protocol import effects as f
 from protocol import events as e
 from protocol.effects import Report
@@ -39,7 +39,7 @@ class EffectExecutor:
 
     def __init__(self, context: AgentContext) -> None:
         self.context = context
-        self.tables = TableWork(context)
+        self.tables = SnapshotSyncDriver(context)
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._reservations: dict[tuple[NodeId, int], int] = {}  # (peer, transfer) → the blob store's number
         self._reservation = 0
@@ -63,7 +63,7 @@ class EffectExecutor:
             case f.Answer():
                 self._answer(effect)
             case f.Report():
-                self._heed(effect)
+                self._log_report(effect)
             case f.SetTimer():
                 self._set_timer(effect)
             case f.Upload():
@@ -120,7 +120,7 @@ class EffectExecutor:
         if future is not None and not future.done():
             future.set_result(answer)
 
-    def _heed(self, report: f.Report) -> None:
+    def _log_report(self, report: f.Report) -> None:
         self.context.report(report)
         if report.event == "revoked":
             self.context.spawn(self.context.persist(self.context.load_revocations))

@@ -23,29 +23,29 @@ from storage.manifest.manifest import ManifestFailedError
 if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
-DISK_LOOK_SECONDS = 2.0  # between disk space checks; each transfer also makes an exact reservation
+DISK_POLL_SECONDS = 2.0  # between disk space checks; each transfer also makes an exact reservation
 COUNT_SECONDS = 300.0  # between counts of the replica bytes, which take 9 s for a million files
 COUNT_SHARE = 100  # counting takes at most 1/100 of the time
 COMMITTED_SECONDS = 20.0  # a published file is in the manifest after this long, unless the disk has failed
 WATCH_SECONDS = 2.0  # between checks for stalled transfers, whose timeouts are a minute or more
 LOG_FULL_SECONDS = 5.0  # shorter waits for WAL space are normal in a burst, and are not logged
-RENEWAL_LOOK_SECONDS = 3600.0  # certificates live 7 or 90 days and are renewed at two thirds
+RENEWAL_POLL_SECONDS = 3600.0  # certificates live 7 or 90 days and are renewed at two thirds
 RENEWAL_RETRY_SECONDS = (2.0, 60.0)  # first and longest retry delay; an issuer may be starting too
 PAUSE_SECONDS = 0.1  # between deletions of 1,000 rows
-DELIVERED_SECONDS = 20.0  # between checks for unneeded hard links; each lists the private versions
+STALE_LINK_SECONDS = 20.0  # between checks for unneeded hard links; each lists the private versions
 PUT_NS_MAX = 60_000_000_000  # a put is in the WAL at most this long after its file was hard-linked
-LIKENESS_SECONDS = 2.0  # between revalidations of files that a scan matched only by size and time
-LIKENESS_PAGE = 100  # files compared at once, 3 MiB of each
+REVALIDATION_SECONDS = 2.0  # between revalidations of files that a scan matched only by size and time
+REVALIDATION_PAGE = 100  # files compared at once, 3 MiB of each
 SWEEP_SECONDS = 3600.0  # between cleanups; a reservation that needs space frees it itself
 
 
-async def look_at_disk(context: AgentContext) -> None:
+async def watch_disk(context: AgentContext) -> None:
     """Report the disk space to the core, expire the trash, and log when the store fails or recovers."""
     before = ""
     while True:
         state = await context.in_thread(context.space.state)
         is_short = state.excess_bytes and not state.trouble
-        tell_space(context, state, await context.in_thread(context.blobstore.sole_links) if is_short else ())
+        report_space(context, state, await context.in_thread(context.blobstore.sole_links) if is_short else ())
         if not state.trouble:
             await context.in_thread(context.blobstore.trash.expire)
         if context.blobstore.predecessors.saves:
@@ -56,20 +56,20 @@ async def look_at_disk(context: AgentContext) -> None:
         elif before and not state.trouble:
             context.report(Report("info", "store_works", "the store works again"))
         before = state.trouble
-        await asyncio.sleep(DISK_LOOK_SECONDS)
+        await asyncio.sleep(DISK_POLL_SECONDS)
 
 
-def tell_space(context: AgentContext, state: DiskState, sole_links: tuple[str, ...] = ()) -> None:
+def report_space(context: AgentContext, state: DiskState, sole_links: tuple[str, ...] = ()) -> None:
     figures = (state.capacity_bytes, state.used_bytes, state.excess_bytes)
     context.post(
         DiskChanged(state.accepting, state.local, *figures, trouble=bool(state.trouble), sole_links=sole_links)
     )
 
 
-async def end_delivered(context: AgentContext) -> None:
+async def remove_stale_links(context: AgentContext) -> None:
     """Remove the hard links that a crash left for files that are now durable. A link without a record is kept."""
     while True:
-        await asyncio.sleep(DELIVERED_SECONDS)
+        await asyncio.sleep(STALE_LINK_SECONDS)
         for path in await context.in_thread(context.blobstore.held):
             digest, _, since_ns = held_facts(path)
             if time.time_ns() - since_ns > PUT_NS_MAX and _is_delivered(context, digest):
@@ -127,7 +127,7 @@ async def watch_log(context: AgentContext) -> None:
         told = waits_seconds > LOG_FULL_SECONDS or (told and waits_seconds > 0)
 
 
-async def record_what_made_space(context: AgentContext) -> None:
+async def record_replaced_versions(context: AgentContext) -> None:
     """Record old versions that were renamed just before a crash. Runs at start, before the cleanup and the watcher."""
     try:
         places = await context.in_thread(context.blobstore.unrecorded)
@@ -146,30 +146,30 @@ async def sweep(context: AgentContext) -> None:
             await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def look_at_likenesses(context: AgentContext) -> None:
+async def revalidate_files(context: AgentContext) -> None:
     """Compare files that have a new inode: each is a restored backup, or another file of equal size and time."""
     while True:
-        if not await context.in_thread(context.blobstore.recognition.look_at_unseen, LIKENESS_PAGE):
-            await asyncio.sleep(LIKENESS_SECONDS)
+        if not await context.in_thread(context.blobstore.recognition.look_at_unseen, REVALIDATION_PAGE):
+            await asyncio.sleep(REVALIDATION_SECONDS)
 
 
-async def look_at_certificate(context: AgentContext) -> None:
+async def renew_when_due(context: AgentContext) -> None:
     soon, late = RENEWAL_RETRY_SECONDS
     retry_seconds = soon
     while True:
         due = renewal_due(context.contexts.identity.facts, time.time())
         failed = due and await context.renew()
-        await asyncio.sleep(retry_seconds if failed else RENEWAL_LOOK_SECONDS)
+        await asyncio.sleep(retry_seconds if failed else RENEWAL_POLL_SECONDS)
         retry_seconds = min(2 * retry_seconds, late) if failed else soon
 
 
-FOR_EVER = (
-    look_at_disk,
-    look_at_likenesses,
-    end_delivered,
+PERMANENT_TASKS = (
+    watch_disk,
+    revalidate_files,
+    remove_stale_links,
     count_held,
     watch_transfers,
     watch_log,
     sweep,
-    look_at_certificate,
+    renew_when_due,
 )

@@ -15,7 +15,7 @@ from protocol import events as e
 from protocol.effects import Report
 
 
-class Announced:
+class PreemptionMonitor:
     """Connects preemption notices to an agent between `start` and `stop`. `go` begins the final flush.
 
     Raises ValueError if an environment variable is invalid.

@@ -92,7 +92,7 @@ class Limits:
         """Describe the rate limit that currently delays uploads to a peer, or return "" if none does."""
         throttle, (provider, _) = self._context.throttle, self._describe(peer)
         rates = dict(throttle.budgets.of(Flow(peer, provider)))
-        if not rates or time.monotonic() - getattr(throttle, "delayed_at", {}).get(peer, -UNLIMITED) > DELAY_SECONDS:
+        if not rates or time.monotonic() - throttle.delayed_at.get(peer, -UNLIMITED) > DELAY_SECONDS:
             return ""
         narrowest = min(rates, key=rates.__getitem__)
         own = narrowest == "node"

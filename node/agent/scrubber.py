@@ -85,7 +85,7 @@ class Scrubber:
         page = await queries.places(self._round.after, PAGE)
         for place in page:
             await self._wait_for_turn()
-            await self._look_at(place)
+            await self._scrub(place)
         if not page:
             await self._end_round()
 
@@ -105,7 +105,7 @@ class Scrubber:
         rate = rate_bytes_per_second(self._period_ms(), self._total_bytes)
         await asyncio.to_thread(self._context.blobstore.verify, place, lambda count: self._pace(count / rate))
 
-    async def _look_at(self, place: Place) -> None:
+    async def _scrub(self, place: Place) -> None:
         await self._read(place)
         done = self._round.done_bytes + place.size
         self._round = replace(self._round, done_bytes=done, after=place.path)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 INDEX_SECONDS = 3.0  # between checks for a file that a shared-root peer has published
-INDEX_LOOKS = 25  # in total longer than an NFS client caches a directory
+INDEX_POLLS = 25  # in total longer than an NFS client caches a directory
 
 
 def perform(context: AgentContext, effect: Mark | LookForMark | ClaimFiles | Index) -> None:
@@ -47,7 +47,7 @@ async def _look_for_mark(context: AgentContext, effect: LookForMark) -> None:
 async def _index(context: AgentContext, effect: Index) -> None:
     """Index a file that a shared-root peer published. The NFS client's cache may hide it for up to a minute."""
     place: Place | None = None
-    for _ in range(INDEX_LOOKS):
+    for _ in range(INDEX_POLLS):
         with suppress(StoreError):
             place = await context.in_thread(context.blobstore.root_peers.index, effect.record, effect.path)
         if place is not None:

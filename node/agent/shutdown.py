@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from node.agent.agent import Agent
 
 EXIT_SHARE, EXIT_SECONDS_MIN, EXIT_SECONDS_MAX = 0.1, 0.3, 3.0  # reserved to sync, report and exit
-LOOK_SHARE = 0.2  # the largest share of the grace period for the first scan of the root
-LAST_LOOK_SHARE, LAST_LOOK_SECONDS_MAX = 0.25, 4.0  # for the last scan and the upload of its files
+SCAN_SHARE = 0.2  # the largest share of the grace period for the first scan of the root
+LAST_SCAN_SHARE, LAST_SCAN_SECONDS_MAX = 0.25, 4.0  # for the last scan and the upload of its files
 SEND_SHARE = 0.3  # the upload's share of that time
 REPORT_SECONDS = 0.1  # an audit that fails ends this early, so that its reasons are logged
 REASONS_MAX = 1_000  # lines in the log
@@ -37,7 +37,7 @@ NOT_DURABLE = Reason(Code.UNDER_REPLICATED, "is not durable")
 LINGER_SECONDS = 0.05  # between checks for new writes
 
 
-class LastFlush:
+class FinalFlush:
     """Runs the final flush. `leave` returns in time to sync and exit, and `verdict` determines the exit code.
 
     If the machine will be destroyed, the verdict is that of `spore safe`. Otherwise the disk survives: replicas held
@@ -76,13 +76,13 @@ class LastFlush:
         deadline, deadline_ms = agent.loop.time() + left, agent.now_ms() + int(left * 1000)
         agent.ingestor.databases.until_seconds = deadline
         agent.post(e.Notice(deadline_ms, ""))
-        await self._ingest(seconds * LOOK_SHARE, deadline, final=False)
-        last_look = min(LAST_LOOK_SECONDS_MAX, left * LAST_LOOK_SHARE)
+        await self._ingest(seconds * SCAN_SHARE, deadline, final=False)
+        last_scan = min(LAST_SCAN_SECONDS_MAX, left * LAST_SCAN_SHARE)
         with self._outside.hurrying(machine_goes):
             moving = asyncio.create_task(self._confirm(Inspection(agent), deadline))  # last copies need time to move
             try:
-                await within(agent, deadline, lambda: self._linger(deadline - last_look, machine_goes))
-                await self._ingest(last_look * (1 - SEND_SHARE), deadline, final=machine_goes)
+                await within(agent, deadline, lambda: self._linger(deadline - last_scan, machine_goes))
+                await self._ingest(last_scan * (1 - SEND_SHARE), deadline, final=machine_goes)
             finally:
                 moving.cancel()
             await asyncio.gather(

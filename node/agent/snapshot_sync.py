@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 GROUP_PAGES = PAGES_MAX // 2
 GATHER_SECONDS = 0.5  # for a group to fill
 READERS_MAX = 2  # pages being read at once, however many nodes join
-LOOK_SECONDS = 0.005  # between checks whether the committer has caught up
+POLL_SECONDS = 0.005  # between checks whether the committer has caught up
 
 
-class TableWork:
+class SnapshotSyncDriver:
     """Serves and applies snapshot pages for one agent. Its tasks run only while there is work."""
 
     def __init__(self, context: AgentContext) -> None:
@@ -92,5 +92,5 @@ class TableWork:
             self.context.post(RowsTaken(new, known))
             await asyncio.sleep(0)
             while self.context.committer.behind():  # noqa: ASYNC110 - that the disk has caught up is no event
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
         del self._waiting[: len(group)]

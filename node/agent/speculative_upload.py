@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from node.runtime.context import AgentContext
 
 SWITCH = "SPORE_GUESSES"
-IDLE_SECONDS, LOOK_SECONDS = 0.25, 0.05  # between polls of open files, while none grows and while one does
-LOOK_SHARE = 20  # polling takes at most 1/20 of the time
+IDLE_SECONDS, POLL_SECONDS = 0.25, 0.05  # between polls of open files, while none grows and while one does
+POLL_SHARE = 20  # polling takes at most 1/20 of the time
 GROWING_SECONDS = 2.0  # a file that has not grown for this long is polled at the idle rate
 GONE_SECONDS = 10.0  # a missing file may have been renamed, and may be found again within this time
 STILL_SECONDS = 600.0  # a file that neither grows nor is closed is dropped; hashing 500 GB takes no longer
@@ -130,7 +130,7 @@ class SpeculativeUploader:
             self._steer()
             await self._tidy()
             grows = any(began - file.grown_seconds < GROWING_SECONDS for file in self.files.values())
-            await asyncio.sleep(LOOK_SECONDS if grows else max(IDLE_SECONDS, min(LOOK_SHARE * took_seconds, 2.0)))
+            await asyncio.sleep(POLL_SECONDS if grows else max(IDLE_SECONDS, min(POLL_SHARE * took_seconds, 2.0)))
             if not (files or folders or self.files or self._lanes or context.blobstore.guesses.are_kept()):
                 await context.ingestor.writing.wait()
 

@@ -29,13 +29,13 @@ class TransportSetup:
 
     def __init__(self, context: AgentContext, connections: Connections) -> None:
         self._context = context
-        workshop = context.store.own / "transports" / context.node
-        sweep(workshop)
-        kit = TransportContext(
+        scratch = context.store.own / "transports" / context.node
+        sweep(scratch)
+        transport_context = TransportContext(
             context.node,
             context.blobstore,
             connections,
-            workshop,
+            scratch,
             lambda key, size: context.space.reserve(SCRATCH, key, size),
             lambda key: context.space.release(SCRATCH, key),
             context.directory / "identity",
@@ -43,11 +43,16 @@ class TransportSetup:
             context.address_of,
             context.on_wrong_bytes,
         )
-        self.carrier = Failover(kit, self._relays, self._refused, context.report_from_thread)
+        self.carrier = Failover(transport_context, self._relays, self._refused, context.report_from_thread)
         context.transfers.pulling.on_ended = self.carrier.pulled
         context.transfers.pulling.is_spare = lambda record: not context.core.policy.wants(record)
         self.relay_server = RelayServer(
-            context.node, context.blobstore, self._bring, self._progress, self._relays_max, context.report_from_thread
+            context.node,
+            context.blobstore,
+            self._submit_relay_fetch,
+            self._progress,
+            self._relays_max,
+            context.report_from_thread,
         )
         self.lender = RsyncExporter(context.blobstore, context.throttle)
 
@@ -64,10 +69,10 @@ class TransportSetup:
     def _progress(self, digest: Digest) -> int:
         return self._context.transfers.bytes_done(digest)
 
-    def _bring(self, digest: Digest) -> Future[Record]:
-        return asyncio.run_coroutine_threadsafe(self._brought(digest), self._context.loop)
+    def _submit_relay_fetch(self, digest: Digest) -> Future[Record]:
+        return asyncio.run_coroutine_threadsafe(self._fetch_for_relay(digest), self._context.loop)
 
-    async def _brought(self, digest: Digest) -> Record:
+    async def _fetch_for_relay(self, digest: Digest) -> Record:
         """Fetch an artifact into staging for a relay request. Runs on the event loop. Raises ApiError."""
         context = self._context
         record = next((r for r in context.core.ctx.catalog.sharers(digest) if r.state is State.LIVE), None)

@@ -32,7 +32,7 @@ READ_BUFFER_BYTES = 256 << 10  # asyncio receives at most this much at once, and
 UNREAD_BYTES_MAX = 1 << 20  # with more unread response bytes, no further request is read
 ROWS_BETWEEN_TURNS = 200  # rows sent before yielding to the event loop
 LINE_SECONDS = 1.5  # for the rest of a partial line; granted twice, because this process may have been paused
-GONE_LOOK_SECONDS = 0.25  # between checks whether a client that stopped sending has disconnected
+DISCONNECT_POLL_SECONDS = 0.25  # between checks whether a client that stopped sending has disconnected
 
 _ENCODE = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode  # `json.dumps` builds one per call
 _LOGGER = logging.getLogger("spore")
@@ -284,7 +284,7 @@ class Connection:
             self._refuse(request_id, ApiError(reason_of(error), EXIT_USAGE))
         except Exception as error:
             _LOGGER.error("api: a request failed: %r", error, exc_info=error)
-            message = f"the request failed in the agent ({type(error).__name__}: {error}); see the agent's log"
+            message = f"the agent failed to handle this request ({type(error).__name__}: {error}); see the agent's log"
             self._refuse(request_id, ApiError(message, code=code_of(error)))
 
     def _send(self, line: JsonObject, block: bytes = b"") -> None:
@@ -318,7 +318,7 @@ class Connection:
         while not condition():
             self._ended.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(GONE_LOOK_SECONDS):
+                async with asyncio.timeout(DISCONNECT_POLL_SECONDS):
                     await self._ended.wait()
             if not condition() and self._gone():
                 raise ConnectionResetError

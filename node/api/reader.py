@@ -23,7 +23,7 @@ from storage.blobstore.blobs import Blob, FileBlob
 from storage.blobstore.folder_blob import FolderBlob
 from storage.errors import BlobChangedError, StoreError
 
-PUBLISHED_LOOKS, PUBLISHED_LOOK_SECONDS = 100, 0.1  # publishing a directory of many files takes seconds
+PUBLISH_POLLS, PUBLISH_POLL_SECONDS = 100, 0.1  # publishing a directory of many files takes seconds
 OTHER_COPIES_MAX = 4  # each copy may be evicted while it is read
 
 
@@ -36,13 +36,13 @@ async def open_blob(agent: Agent, record: Record) -> tuple[Blob, bool]:
     """Open an artifact's blob. The flag says whether it was fetched into staging only for this request."""
     blobstore = agent.blobstore
     try:
-        for _ in range(PUBLISHED_LOOKS):
+        for _ in range(PUBLISH_POLLS):
             if (blob := await asyncio.to_thread(blobstore.open_blob, record.digest)) is not None:
                 return blob, False
             await ask_core(agent, partial(e.Want, record=record))
             if (blob := await asyncio.to_thread(blobstore.open_staged, record)) is not None:
                 return blob, True
-            await asyncio.sleep(PUBLISHED_LOOK_SECONDS)  # this node is a holder, and is still publishing it
+            await asyncio.sleep(PUBLISH_POLL_SECONDS)  # this node is a holder, and is still publishing it
     except StoreError as error:
         raise ApiError(reason_of(error)) from error
     raise ApiError(

@@ -105,7 +105,7 @@ class AdminServer:
     async def _serve(self, sock: socket.socket, *, full: bool) -> None:
         reader, writer = await asyncio.open_unix_connection(sock=sock, limit=READ_BUFFER_BYTES)
         if full:
-            await _turn_away(writer)
+            await _reject(writer)
         else:
             await Connection(reader, writer, self._api, user=self._user(sock), halted=self._halted).serve()
 
@@ -118,7 +118,7 @@ class AdminServer:
         return ROOT if user == self._owner else user
 
 
-async def _turn_away(writer: asyncio.StreamWriter) -> None:
+async def _reject(writer: asyncio.StreamWriter) -> None:
     message = f"the agent serves {CONNECTIONS_MAX} clients already; close one of them and try again"
     line = json.dumps(error_line(None, ApiError(message, code=Code.AGENT_BUSY)))
     with suppress(ConnectionError):

@@ -42,7 +42,7 @@ def detect(environment: Mapping[str, str], dmi: Path = DMI_FOLDER) -> Machine:
         why = "RUNPOD_POD_ID is set: a RunPod pod"
         return Machine("runpod", why, PROVIDER_FLUSH_SECONDS["runpod"], why)
     if any(name == "VAST_CONTAINERLABEL" or name.startswith("VAST_TCP_PORT_") for name in environment):
-        why = "a VAST_… variable is set: a Vast.ai instance"
+        why = "a variable VAST_… is set: a Vast.ai instance"
         return Machine("vast", why, None, why)
     found = _of_firmware(dmi)
     if found.provider == "gcp" and pod:

@@ -8,7 +8,7 @@ from contextlib import suppress
 NICE = -10
 
 
-def go_first() -> None:
+def raise_priority() -> None:
     """Raise the priority of every thread of this process, if permitted. New threads inherit it."""
     with suppress(OSError):
         for thread in os.listdir("/proc/self/task"):

@@ -30,9 +30,9 @@ from node.pki.renewal import RenewalFailedError, renew_certificate
 from node.pki.rotation import known_authorities, renewed_name
 from node.pki.tls import IdentityContexts
 from node.pki.tokens import BOOK_FILE, TokenStore
-from node.runtime.event_log import Journal
+from node.runtime.event_log import EventLog
 from node.runtime.group_commit import GroupCommitter
-from node.runtime.manifest_health import Unreadable
+from node.runtime.manifest_health import ManifestHealth
 from node.runtime.store_monitor import StoreMonitor
 from node.runtime.wal_index import PendingEntries
 from node.transports.relay_server import RelayServer
@@ -51,7 +51,7 @@ from storage.manifest.manifest import Manifest, ManifestFailedError
 from storage.wal.log import Wal
 
 DISK_THREADS = 4  # for concurrent publishing, reserving and ingesting; they wait for the disk, not the CPU
-MAY_PASS = (StoreError, ManifestFailedError, sqlite3.Error, OSError)  # disk errors, which may be transient
+DISK_ERRORS = (StoreError, ManifestFailedError, sqlite3.Error, OSError)  # disk errors, which may be transient
 AGAIN_SECONDS = 10.0  # before a task is restarted after such an error
 TICK_SECONDS_MAX = 60.0  # the core ticks every second; a minute without a tick is a hang, not load
 INTERNAL_ERROR = Reason(
@@ -107,9 +107,9 @@ class AgentContext:
         self.env = env
         self.fleet = fleet
         self.loop = asyncio.get_running_loop()
-        self.journal = Journal(report)
-        self.report = self.journal.report
-        self.unreadable = Unreadable(directory, self.report)
+        self.event_log = EventLog(report)
+        self.report = self.event_log.report
+        self.manifest_health = ManifestHealth(directory, self.report)
         self.token_book = TokenStore(identity.folder / BOOK_FILE)
         self.started = time.monotonic()
         self._wall_ms = time.time_ns() // 1_000_000 - int(self.started * 1000)
@@ -159,7 +159,7 @@ class AgentContext:
         try:
             effects = self.core.handle(event, self.now_ms())
         except sqlite3.Error as error:
-            self.unreadable.failed(error, time.monotonic())
+            self.manifest_health.failed(error, time.monotonic())
             self._fault(f"the core failed at {type(event).__name__}", error)
             self.halt(Reason(Code.IO_ERROR, f"the disk of this node cannot be read: {error}; check it, then try again"))
             return
@@ -286,7 +286,7 @@ class AgentContext:
             try:
                 await work(*arguments)
                 return
-            except MAY_PASS as error:
+            except DISK_ERRORS as error:
                 why = f"{work.__name__} failed ({error}) and is restarted in {AGAIN_SECONDS:g} s"
                 self.report(Report("warning", "tried_again", why))
             await asyncio.sleep(AGAIN_SECONDS)

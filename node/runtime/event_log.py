@@ -16,7 +16,7 @@ KEPT_MAX = 1_000  # a day of an idle agent, or minutes of a failing one; the log
 WAITING_MAX = 10_000  # unread events of one follower; a slower follower loses the oldest
 
 
-class Journal:
+class EventLog:
     """Stores recent events and streams them to followers. Use it on the event loop."""
 
     def __init__(self, sink: Callable[[Report], None]) -> None:

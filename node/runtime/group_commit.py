@@ -28,7 +28,7 @@ PROMISED_BYTES = WORKERS * TOGETHER_BYTES + 6 * INLINE_BYTES_MAX
 RECORD_BYTES = 512  # per entry, without content; a 100-character name needs 300, and PROMISED covers longer ones
 ASKED_AGAIN_SECONDS = 2.0  # a waiting writer polls five times a second; after this long, no writer is waiting
 ROWS_UNDER_WAY_MAX = 5_000  # a quarter of a second of SQLite; above it, the agent stops reading from peers
-LOOK_SECONDS = 0.005  # between checks whether a group is committed; about the duration of one
+POLL_SECONDS = 0.005  # between checks whether a group is committed; about the duration of one
 GROUP_MAX = 2_000  # effects per group: a few ms of SQLite, so that the first one does not wait too long
 
 
@@ -76,7 +76,7 @@ class GroupCommitter:
         """Wait until all effects added so far are durable or have failed."""
         added = self._added
         while self._ended < added:  # noqa: ASYNC110 - rarely asked: an event would cost every group
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def behind(self) -> bool:
         """Whether so many rows are waiting for the disk that the agent should stop reading more from peers."""
@@ -157,7 +157,7 @@ class GroupCommitter:
 
     def _write_logs(self, logs: list[Log], released: list[int]) -> list[int]:
         """Release entries to free space, then append and sync the new ones. Runs in the writer thread."""
-        self._let_go(released)
+        self._release_and_compact(released)
         ids: list[int] = []
         if logs:
             ids = self.wal.append([encode_entry(effect.entry) for effect in logs])
@@ -166,7 +166,7 @@ class GroupCommitter:
                 self.pending.add(effect.entry, entry_id)
         return ids
 
-    def _let_go(self, released: list[int]) -> None:
+    def _release_and_compact(self, released: list[int]) -> None:
         """Release entries and compact the WAL. No guarantee depends on either, and the next sync retries a failure."""
         with suppress(OSError):
             if released:

@@ -19,11 +19,11 @@ from storage.manifest.lookups import ManifestReader, connect_reader
 
 PATIENCE_SECONDS = 30.0  # a controller reset or a path failover takes less
 QUIET_SECONDS = 10.0  # without a failure, the outage is over; during one, the manifest is read every few seconds
-LOOK_SECONDS_MAX = 5.0  # a read that takes longer counts as a failure; less than `QUIET_SECONDS`
+PROBE_SECONDS_MAX = 5.0  # a read that takes longer counts as a failure; less than `QUIET_SECONDS`
 
 
 @dataclass(slots=True)
-class Unreadable:
+class ManifestHealth:
     """Tracks the first and the last read failure of an outage, in monotonic time."""
 
     folder: Path
@@ -39,7 +39,7 @@ class Unreadable:
             self.report(Report("error", "disk_failed", f"{why}; {then}"))
         self.last = now
 
-    async def look(self, writes: bool = True) -> None:
+    async def probe(self, writes: bool = True) -> None:
         """Try to read the manifest if a read failed recently, or if writes fail (`writes` is False).
 
         The core may not read from the disk for minutes, so its failures alone do not show whether an outage continues.
@@ -47,7 +47,7 @@ class Unreadable:
         if writes and time.monotonic() - self.last > QUIET_SECONDS:
             return
         try:
-            async with asyncio.timeout(LOOK_SECONDS_MAX):
+            async with asyncio.timeout(PROBE_SECONDS_MAX):
                 await asyncio.to_thread(_read, self.folder / "manifest.db")
         except (sqlite3.Error, TimeoutError) as error:
             self.failed(error, time.monotonic())
@@ -55,7 +55,7 @@ class Unreadable:
     async def readable(self) -> bool:
         """Whether the manifest can be read now."""
         before = self.last
-        await self.look(writes=False)
+        await self.probe(writes=False)
         return self.last == before
 
     def too_long(self) -> bool:

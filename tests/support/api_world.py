@@ -68,10 +68,10 @@ async def serving(folder: Path, **options: Any) -> AsyncIterator[World]:
         await server.stop()
 
 
-def run(folder: Path, story: Callable[[World], Awaitable[None]], **options: Any) -> None:
+def run(folder: Path, body: Callable[[World], Awaitable[None]], **options: Any) -> None:
     async def told() -> None:
         async with serving(folder, **options) as world:
-            await story(world)
+            await body(world)
 
     asyncio.run(told())
 

@@ -28,7 +28,7 @@ from storage.blobstore.safe_paths import same_file, stamp_of
 from storage.errors import StoreError
 
 LISTED_MAX = 20  # paths that `status` lists; the others are only counted
-LOOKED_AT_MAX = 1_000  # files checked below `peers/` for each kind; each costs a lookup and a stat
+CHECKED_MAX = 1_000  # files checked below `peers/` for each kind; each costs a lookup and a stat
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class ConflictHandler:
 
     agent: Agent
 
-    async def sibling_facts(self) -> JsonObject:
+    async def conflict_status(self) -> JsonObject:
         """Return the totals of conflict copies in the cluster and this node's outdated paths, for `status`."""
         count, size_bytes = await self.agent.manifest.queries.siblings()
         behind = await self._behind()
@@ -54,7 +54,7 @@ class ConflictHandler:
             folder = f"{PEERS_FOLDER}/{kind}/"
             if not any(place.path.startswith(folder) for place in await self.agent.manifest.queries.places(folder, 1)):
                 continue
-            places = await self.agent.manifest.queries.places(folder, LOOKED_AT_MAX)
+            places = await self.agent.manifest.queries.places(folder, CHECKED_MAX)
             beside = [place for place in places if place.path.startswith(folder)]
             behind += await asyncio.to_thread(self._taken, folder, beside)
         return behind

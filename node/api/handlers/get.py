@@ -68,7 +68,7 @@ class GetHandler:
         record = newest_version(self.agent, name)
         if not is_folder(record.name):
             raise ApiError(f"{name} is a file, not a directory; see `spore where`", code=Code.INVALID_REQUEST)
-        away = await self._away(record)
+        away = await self._remote_listing(record)
         if away is not None:
             layout, _ = away
         else:
@@ -91,10 +91,10 @@ class GetHandler:
 
     async def _get_from_folder(self, record: Record, path: str) -> tuple[r.Get, AsyncIterator[bytes]]:
         """Return the metadata and the content of one file in a directory artifact."""
-        if (away := await self._away(record)) is not None:
+        if (away := await self._remote_listing(record)) is not None:
             entry, offset = _file_in(away[0], record, path)
-            brought = await asyncio.to_thread(self._bring, away[1], entry.size, offset)
-            return await self._file_facts(record, entry, brought, 0)
+            downloaded = await asyncio.to_thread(self._download, away[1], entry.size, offset)
+            return await self._file_facts(record, entry, downloaded, 0)
         copy = await open_copy(self.agent, record)
         try:
             entry, offset = _file_in(await asyncio.to_thread(_layout, copy.blob), record, path)
@@ -103,7 +103,7 @@ class GetHandler:
             raise
         return await self._file_facts(record, entry, copy, offset)
 
-    async def _away(self, record: Record) -> tuple[Layout, Elsewhere] | None:
+    async def _remote_listing(self, record: Record) -> tuple[Layout, Elsewhere] | None:
         """Return the listing of a directory that only other nodes hold, and a reader for its ranges.
 
         Returns None if the directory is small or its holders cannot be dialled. The caller then fetches all of it.
@@ -116,25 +116,25 @@ class GetHandler:
         except (SourceFailed, StoreError):
             return None
 
-    def _bring(self, elsewhere: Elsewhere, size: int, offset: int) -> Brought:
+    def _download(self, elsewhere: Elsewhere, size: int, offset: int) -> Downloaded:
         """Download one file of a directory into an unlinked temp file. Runs in a thread. Raises ApiError."""
         try:
             temp_file = self.agent.blobstore.temp_file(size)
-            brought = Brought(temp_file.open("x+b"))
+            downloaded = Downloaded(temp_file.open("x+b"))
             try:
                 temp_file.unlink()
                 for block in elsewhere.blocks(size, offset):
-                    brought.file.write(block)
-                brought.file.flush()
+                    downloaded.file.write(block)
+                downloaded.file.flush()
             except BaseException:
-                brought.close()
+                downloaded.close()
                 raise
         except (SourceFailed, StoreError, OSError) as error:
             raise ApiError(f"the file cannot be fetched: {error}", code=code_of(error)) from error
-        return brought
+        return downloaded
 
     async def _file_facts(
-        self, record: Record, entry: Entry, source: Copy | Brought, offset: int
+        self, record: Record, entry: Entry, source: Copy | Downloaded, offset: int
     ) -> tuple[r.Get, AsyncIterator[bytes]]:
         hasher = blake3()
         try:
@@ -155,7 +155,7 @@ class GetHandler:
 
 
 @dataclass(frozen=True, slots=True)
-class Brought:
+class Downloaded:
     """An unlinked temp file with one file that `get` downloaded from a directory artifact."""
 
     file: BinaryIO
@@ -188,7 +188,7 @@ def _layout(blob: Blob) -> Layout:
         raise ApiError(reason_of(error)) from error
 
 
-async def _blocks(source: Copy | Brought, size: int, offset: int) -> AsyncIterator[memoryview]:
+async def _blocks(source: Copy | Downloaded, size: int, offset: int) -> AsyncIterator[memoryview]:
     """Yield a range in blocks. Each block is valid only until the next one is requested."""
     buffer, done = memoryview(bytearray(min(CHUNK_BYTES, size))), 0
     while done < size:
@@ -197,7 +197,7 @@ async def _blocks(source: Copy | Brought, size: int, offset: int) -> AsyncIterat
         done += count
 
 
-async def _pieces(source: Copy | Brought, size: int, offset: int) -> AsyncIterator[bytes]:
+async def _pieces(source: Copy | Downloaded, size: int, offset: int) -> AsyncIterator[bytes]:
     """Yield a range for the response, then close the source."""
     try:
         async for piece in _blocks(source, size, offset):

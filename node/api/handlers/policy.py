@@ -72,7 +72,7 @@ class PolicyHandler:
         asked = max(request.wait_copies, request.domains) if request.wait_copies else 0
         if not asked or asked <= self.agent.fleet.min_copies(kind, self.agent.node):
             return 0, ""
-        could = [candidate.member for candidate in self._hopeful(None, kind) if candidate.eligible]
+        could = [candidate.member for candidate in self._optimistic_candidates(None, kind) if candidate.eligible]
         possible = len(eligible(could, self.agent.blobstore.store.uuid))
         if asked <= possible:
             return asked, ""
@@ -85,11 +85,11 @@ class PolicyHandler:
             return 0
         origin = self._member(record.origin)
         store, copies = origin.store if origin else b"", self.agent.core.ctx.min_copies(record)
-        made = plan(record.ranked_by, kind, copies, self._hopeful(record, kind), record.origin, store)
+        made = plan(record.ranked_by, kind, copies, self._optimistic_candidates(record, kind), record.origin, store)
         stores = {holder.store for holder in made.holders} | stores_of(self.agent.manifest.holdings(record.digest))
         return len(stores - {store})
 
-    def _hopeful(self, record: Record | None, kind: Kind) -> list[NodeView]:
+    def _optimistic_candidates(self, record: Record | None, kind: Kind) -> list[NodeView]:
         """Return the candidates as if all nodes that have not left were up and had space."""
         there = [candidate for candidate in self.candidates(record, kind) if not candidate.left]
         return [replace(c, alive=True, member=replace(c.member, accepting=True)) for c in there]

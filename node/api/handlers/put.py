@@ -52,7 +52,7 @@ from storage.errors import StoreError
 LARGE_PUTS = 4  # streams ingested concurrently; each uses a thread and a block
 WAL_WAIT_SECONDS = 0.05  # between checks for WAL space, which receipts free batch by batch
 PRESSURE_SECONDS_MAX = 60.0  # the longest that back-pressure delays a put that waits for copies
-PRESSURE_LOOK_SECONDS = 0.05
+PRESSURE_POLL_SECONDS = 0.05
 
 
 class PutHandler:
@@ -83,7 +83,7 @@ class PutHandler:
             await self._look_up_together(name, digest)  # before the space check: other puts run meanwhile
         while not self.agent.committer.space():  # noqa: ASYNC110 - the WAL's room is no event
             await asyncio.sleep(WAL_WAIT_SECONDS)  # wait first, so that stored bytes never wait for the WAL
-        accepted = small or await self._take_in(request, content)
+        accepted = small or await self._ingest(request, content)
         if request.origin:
             return await self._adopt(request, accepted)
         meta: Meta = (SNAPSHOT_MARK,) if kind.snapshot or request.snapshot else ()
@@ -171,7 +171,7 @@ class PutHandler:
         name = name_of(kind.name, request.name, self.agent.node, kind.namespace == "node")
         return kind, folder_name(name) if request.folder else name
 
-    async def _take_in(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> Accepted:
+    async def _ingest(self, request: PutRequest, content: bytes | AsyncIterator[bytes]) -> Accepted:
         """Write a directory, or a file above 64 KiB, to a private copy while hashing it in a thread."""
         loop = asyncio.get_running_loop()
         blocks = iter([content]) if isinstance(content, bytes) else _blocks(content, loop)
@@ -224,7 +224,7 @@ async def apply_back_pressure(agent: Agent, timeout_seconds: float) -> None:
     while core.members.own.ephemeral and core.members.sessions and time.monotonic() < until:
         if not is_too_much(core.backlog.own_bytes(), core.ctx.notice_seconds, core.outbound.uplink_rate()):
             return
-        await asyncio.sleep(PRESSURE_LOOK_SECONDS)
+        await asyncio.sleep(PRESSURE_POLL_SECONDS)
 
 
 def _adopted(request: PutRequest, accepted: Accepted) -> Record:

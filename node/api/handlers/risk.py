@@ -95,7 +95,7 @@ class RiskHandler:
         while after is not None:
             found, after = await self.agent.manifest.queries.held_by_few(after, there, few, asked)
             for first in range(0, len(found), ROWS_BETWEEN_TURNS):
-                rows += self._endangered_among([each.record for each in found[first : first + ROWS_BETWEEN_TURNS]])
+                rows += self._risk_rows([each.record for each in found[first : first + ROWS_BETWEEN_TURNS]])
                 await asyncio.sleep(0)
             if len(rows) >= CLUSTER_RISKS_MAX + ROWS_SPARE:
                 rows = sorted(rows, key=_by_danger)[:CLUSTER_RISKS_MAX]
@@ -109,18 +109,18 @@ class RiskHandler:
         nodes = (*fleet.hosts, self.agent.node)
         return max(fleet.min_copies(kind, node) for kind in fleet.kinds for node in nodes)
 
-    def _endangered_among(self, records: list[Record]) -> list[r.RiskRow]:
+    def _risk_rows(self, records: list[Record]) -> list[r.RiskRow]:
         digests = [record.digest for record in records]
         self.agent.core.ctx.catalog.expect([record.name for record in records], digests, placed=digests)
-        return [row for record in records if (row := self._endangered(record)) is not None]
+        return [row for record in records if (row := self._risk_row(record)) is not None]
 
-    def _endangered(self, record: Record) -> r.RiskRow | None:
+    def _risk_row(self, record: Record) -> r.RiskRow | None:
         core = self.agent.core
         if record.kind == RESERVED_KIND or core.retention.beyond(record):
             return None
         holdings = core.ctx.catalog.holdings(record.digest)
         there = {h.store for h in holdings if core.members.is_alive(h.node)}
-        if self._lies_here(record):
+        if self._is_stored_here(record):
             there.add(core.ctx.store)
         needed = core.policy.copies_needed(record)
         if there and (len(there) > needed or core.backlog.durable_by(record, holdings, needed)):
@@ -132,7 +132,7 @@ class RiskHandler:
         row = _row(record, len(there), needed, _why(record, sorted(away), there=bool(there), at_origin=at_origin))
         return {**row, "origin": record.origin, "lost": not there and not at_origin}
 
-    def _lies_here(self, record: Record) -> bool:
+    def _is_stored_here(self, record: Record) -> bool:
         """Whether this node has the bytes, even if they are only in the WAL and no holding is recorded yet."""
         return self.agent.pending.protects(record.digest) or bool(self.agent.core.ctx.places(record.digest))
 

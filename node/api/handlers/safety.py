@@ -35,9 +35,9 @@ from protocol.names import called
 from protocol.values import Record
 from protocol.verdict import EVERYTHING, Obstacle
 
-LOOK_SHARE = 0.5  # the largest share of the timeout for ingestion; replication runs meanwhile
+INGEST_SHARE = 0.5  # the largest share of the timeout for ingestion; replication runs meanwhile
 RECORD_SHARE = 0.25  # the share for waiting on the commit, if a bucket has to get the version
-LOOK_SECONDS_MAX = 600.0  # for ingestion, if the request has no timeout
+INGEST_SECONDS_MAX = 600.0  # for ingestion, if the request has no timeout
 SURVEY_SECONDS_MIN = 0.5  # for a last step, when earlier ones have used up the time
 CONFIRM_SECONDS_MIN = 2.0  # for the confirmations of a drain that has used up its time
 PATTERNS_MAX = 1_000  # each is matched against every node or group of files
@@ -76,7 +76,7 @@ class SafetyHandler:
 
     async def _just_written(self, name: str, seconds: float) -> tuple[Record, dict[str, Reason]]:
         """Ingest a name's file. Returns its newest version, and why a newer one is pending. Raises ApiError."""
-        late = await self._look_at(name, seconds)
+        late = await self._ingest_name(name, seconds)
         try:
             # Resolve the name again: it may have been ingested just now.
             return newest_version(self.agent, record_name(self.agent.manifest, called(name))), late
@@ -89,7 +89,7 @@ class SafetyHandler:
 
     async def flush(self, deadline_seconds: float) -> r.Flush:
         until_ms = self.agent.now_ms() + int(deadline_seconds * 1000)
-        late = await self._look(deadline_seconds)
+        late = await self._ingest_pending(deadline_seconds)
         answer = await self.agent.ask(lambda number: e.Flush(number, until_ms, leave=False))
         at_risk = totals(()) if answer.durable else self._at_risk()
         return {"durable": answer.durable and not late, "at_risk": at_risk, "why": answer.error or late_reason(late)}
@@ -106,7 +106,7 @@ class SafetyHandler:
         agent, inspection = self.agent, Inspection(self.agent, ignore=[EVERYTHING] if copies else [])
         until = time.monotonic() + deadline_seconds
         if not undo:
-            ingested = time.monotonic() + deadline_seconds * LOOK_SHARE
+            ingested = time.monotonic() + deadline_seconds * INGEST_SHARE
             await within(agent, until + OVERTIME_SECONDS, lambda: inspection.ingest(ingested, unfinished=False))
         until_ms = agent.now_ms() + int(max(0.0, until - time.monotonic()) * 1000)
         answer = await agent.ask(lambda number: e.Drain(number, copies, until_ms, undo))
@@ -190,23 +190,23 @@ class SafetyHandler:
         row: r.Obstacle = {"name": obstacle.name or str(self.agent.store.root), "size": size, "why": obstacle.why}
         return {**row, "general": True} if obstacle.general else row
 
-    async def _look(self, seconds: float, path: str = "") -> dict[str, Reason]:
+    async def _ingest_pending(self, seconds: float, path: str = "") -> dict[str, Reason]:
         """Ingest pending files. Returns why each remaining path or database is not ingested."""
-        late = await look(self.agent.ingestor, self.agent.loop.time() + seconds * LOOK_SHARE, path)
+        late = await look(self.agent.ingestor, self.agent.loop.time() + seconds * INGEST_SHARE, path)
         if not await self.agent.external.buckets.recorded(max(SURVEY_SECONDS_MIN, seconds * RECORD_SHARE)):
             late[path or str(self.agent.ingestor.root)] = Reason(
                 Code.IO_ERROR, "the latest write is not committed to the disk yet"
             )
         return late
 
-    async def _look_at(self, name: str, seconds: float) -> dict[str, Reason]:
+    async def _ingest_name(self, name: str, seconds: float) -> dict[str, Reason]:
         """Like `_look`, but only for the file of this name, which may just have been written."""
         fleet, watcher = self.agent.fleet, self.agent.ingestor.watcher
         kind, path = fleet.kind_of(name), called(name).partition("/")[2]
         if kind is not None and kind.namespace == "node":
             path = path.removeprefix(f"{self.agent.node}/")
         if kind is not None and watcher is not None and watcher.watches(path, kind.name):
-            return await self._look(seconds or LOOK_SECONDS_MAX, path)
+            return await self._ingest_pending(seconds or INGEST_SECONDS_MAX, path)
         return {}
 
 

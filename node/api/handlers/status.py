@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from importlib.metadata import version
 from pathlib import Path
 
-from node.agent.admission_status import shut_out
+from node.agent.admission_status import rejection_reason
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.conflict import ConflictHandler
@@ -101,8 +101,8 @@ class StatusHandler:
             "scrub": agent.scrubber.facts(),
             "port": agent.listener.port,
             "issuers": self._issuers(),
-            "shut_out": shut_out(agent),
-            **({} if brief else await bounded(self.conflict.sibling_facts, {})),
+            "shut_out": rejection_reason(agent),
+            **({} if brief else await bounded(self.conflict.conflict_status, {})),
         }
         if (watcher := agent.ingestor.watcher) is not None:
             watched = watcher.facts
@@ -196,7 +196,7 @@ class StatusHandler:
         return str(dict(said.meta).get("authorities", "")) if said is not None else ""
 
     def events(self, follow: bool) -> AsyncIterator[JsonObject]:
-        return self.agent.journal.events(follow)
+        return self.agent.event_log.events(follow)
 
     async def verify(self, rebuild: bool) -> AsyncIterator[r.Step | r.VerifyResult]:
         """Hash all local copies. A damaged copy is quarantined, retracted, and fetched again if too few remain."""

@@ -18,7 +18,7 @@ from protocol.names import check_node
 from protocol.transfers.sync_requests import ITEMS_MAX, Item, SyncRequest
 from protocol.values import Record
 
-TOLD_SECONDS = 0.5  # between progress rows
+PROGRESS_SECONDS = 0.5  # between progress rows
 LEFT_MAX = 1_000  # unfinished artifacts that are listed; `left_count` includes the rest
 
 
@@ -36,13 +36,13 @@ class SyncHandler:
         total, total_bytes = await self._count(glob)
         if glob and not total:
             raise ApiError(f"no artifact is named like {glob}; `spore ls` lists them", code=Code.NOT_FOUND)
-        account = _Account(total, total_bytes)
+        tally = _Tally(total, total_bytes)
         until = time.monotonic() + timeout_seconds if timeout_seconds else float("inf")
         async for records in self._pages(glob):
             with self.agent.throttle.urgent({record.digest: priority for record in records} if priority else {}):
-                async for row in self._page(records, to, account, until):
+                async for row in self._page(records, to, tally, until):
                     yield row
-        yield account.result()
+        yield tally.result()
 
     def _check(self, to: str, priority: str) -> None:
         if to and check_node(to) not in (self.agent.node, *self.agent.core.members.peers):
@@ -63,23 +63,23 @@ class SyncHandler:
             if records := [listed.record for listed in page if listed.record.kind != RESERVED_KIND]:
                 yield records
 
-    async def _page(self, records: list[Record], to: str, account: _Account, until: float) -> AsyncIterator[r.Step]:
+    async def _page(self, records: list[Record], to: str, tally: _Tally, until: float) -> AsyncIterator[r.Step]:
         number, future = self.agent.request()
         future.cancel()  # the core sends no answer; the loop below polls its state
         self.agent.post(e.Sync(number, tuple(records), to))
         try:
             sync = self.agent.core.sync_requests.requests[number]
             while not sync.ended and time.monotonic() < until:
-                yield account.row(sync)
-                await asyncio.sleep(TOLD_SECONDS)
-            account.take(sync)
-            yield account.row(None)
+                yield tally.row(sync)
+                await asyncio.sleep(PROGRESS_SECONDS)
+            tally.take(sync)
+            yield tally.row(None)
         finally:
             self.agent.answers.pop(number, None)
             self.agent.post(e.Cancel(number))
 
 
-class _Account:
+class _Tally:
     """Accumulates the results of one `sync` over all pages."""
 
     def __init__(self, total: int, total_bytes: int) -> None:

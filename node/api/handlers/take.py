@@ -11,7 +11,7 @@ from typing import Any
 
 from node.agent.agent import Agent
 from node.api import responses as r
-from node.api.handlers.safety import LOOK_SECONDS_MAX, late_reason
+from node.api.handlers.safety import INGEST_SECONDS_MAX, late_reason
 from node.api.responses import version_of
 from node.ingest.barrier import POLL_SECONDS, look
 from node.ingest.patterns import reserved
@@ -22,7 +22,7 @@ from protocol.values import OPEN_MARK, Record, State
 from storage.archive.tree import read_tree
 
 INSIDE_MAX = 100  # files of a directory that are matched against the kinds' globs
-COMMIT_LOOKS = 500  # polls for the commit; after that, the client falls back to a normal put
+COMMIT_POLLS = 500  # polls for the commit; after that, the client falls back to a normal put
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class TakeHandler:
         taken = None
         if watched is not None and (kind, name) == (watched.name, below):
             with suppress(InvalidNameError):  # the client's put reports the error
-                taken = await self._in_place(watched, below, is_dir, timeout_seconds or LOOK_SECONDS_MAX)
+                taken = await self._in_place(watched, below, is_dir, timeout_seconds or INGEST_SECONDS_MAX)
         kinds = [each.name for each in fleet.kinds]
         return {"kind": kind, "name": name, "kinds": kinds, "taken": taken}
 
@@ -97,9 +97,9 @@ class TakeHandler:
         record = next(iter(agent.core.ctx.versions(name)), None)
         if late or record is None or record.state is not State.LIVE or OPEN_MARK in record.meta:
             return None
-        if not (database or await self._lies_at(record, below)):
+        if not (database or await self._is_stored_at(record, below)):
             return None
-        for _ in range(COMMIT_LOOKS):
+        for _ in range(COMMIT_POLLS):
             if any(known.key == record.key for known in agent.manifest.versions(name)):
                 held = int(not agent.core.ctx.excluded)
                 copies, needed = len(agent.core.backlog.receipts(record)) + held, agent.core.ctx.min_copies(record)
@@ -109,7 +109,7 @@ class TakeHandler:
             await asyncio.sleep(POLL_SECONDS)
         return None
 
-    async def _lies_at(self, record: Record, below: str) -> bool:
+    async def _is_stored_at(self, record: Record, below: str) -> bool:
         """Whether the file or directory at a path currently is this version."""
         is_dir, path = is_folder(record.name), self.agent.ingestor.root / below
         place = self.agent.core.ctx.place(below + "/" * is_dir)

@@ -33,23 +33,23 @@ from protocol.names import called, is_folder
 from protocol.placement.prices import price, price_from, site_of
 from storage.manifest.queries import InvalidQueryError, Listed
 
-LINES_MAX = 192  # each uses a thread; a job opens one for each artifact that it reads
+CONNECTIONS_MAX = 192  # each uses a thread; a job opens one for each artifact that it reads
 READ_BYTES_MAX = 1 << 20
 OWNERS_ONLY = ("order", "end", "tell")  # jobs use the nodes' credentials, which other users may not
 
 Result = TypeVar("Result")
-_lines = threading.Semaphore(LINES_MAX)
+_connections = threading.Semaphore(CONNECTIONS_MAX)
 _ordering = asyncio.Lock()  # a slot appears free until its job is committed
 
 
 def serve(agent: Agent, user: int, sock: socket.socket) -> None:
     """Serve a duplicate of `sock` on a new thread. Raises ApiError."""
-    if not _lines.acquire(blocking=False):
-        raise ApiError(f"this node already has {LINES_MAX} transfer connections", code=Code.AGENT_BUSY)
-    threading.Thread(target=Desk(agent, user, sock.dup()).serve, name="transfer", daemon=True).start()
+    if not _connections.acquire(blocking=False):
+        raise ApiError(f"this node already has {CONNECTIONS_MAX} transfer connections", code=Code.AGENT_BUSY)
+    threading.Thread(target=RpcConnection(agent, user, sock.dup()).serve, name="transfer", daemon=True).start()
 
 
-class Desk:
+class RpcConnection:
     """Serves one RPC connection. `user` is 0 for root and the agent's user."""
 
     def __init__(self, agent: Agent, user: int, sock: socket.socket) -> None:
@@ -66,7 +66,7 @@ class Desk:
             if self._copy is not None:
                 with suppress(RuntimeError):
                     self._context.loop.call_soon_threadsafe(self._copy.close)
-            _lines.release()
+            _connections.release()
 
     def _converse(self) -> None:
         with self._sock, suppress(Broken, Refused, CancelledError, RuntimeError):  # the last two occur at shutdown

@@ -87,7 +87,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
         made.wal.close()
 
 
-def story(bench: Bench, told: Callable[[], Awaitable[None]]) -> None:
+def body(bench: Bench, told: Callable[[], Awaitable[None]]) -> None:
     async def whole() -> None:
         running = asyncio.create_task(bench.committer.run())
         try:
@@ -113,7 +113,7 @@ def test_a_writer_that_checks_for_space_never_finds_the_wal_full(bench: Bench) -
         await bench.until(bench.committer.space)
         await bench.until(lambda: bench.committer.space() and bench.committer.waits_seconds() == 0)
 
-    story(bench, told)
+    body(bench, told)
 
 
 def test_committed_returns_only_after_the_result_is_posted(bench: Bench) -> None:
@@ -122,7 +122,7 @@ def test_committed_returns_only_after_the_result_is_posted(bench: Bench) -> None
         await bench.committer.committed()
         assert bench.told()
 
-    story(bench, told)
+    body(bench, told)
 
 
 def test_an_entry_is_released_before_its_private_copy_is_forgotten(bench: Bench) -> None:
@@ -137,7 +137,7 @@ def test_an_entry_is_released_before_its_private_copy_is_forgotten(bench: Bench)
         await bench.until(bench.told)
         assert bench.rows.live_entries == [1, 0]
 
-    story(bench, told)
+    body(bench, told)
 
 
 def test_a_space_check_compacts_a_wal_that_is_full_of_released_entries(tmp_path: Path) -> None:
@@ -157,7 +157,7 @@ def test_a_space_check_compacts_a_wal_that_is_full_of_released_entries(tmp_path:
             assert not bench.committer.space()
             await bench.until(bench.committer.space)
 
-        story(bench, told)
+        body(bench, told)
         assert not any(isinstance(event, DurableFailed) for event in bench.events)
         bench.wal.close()
 
@@ -171,7 +171,7 @@ def test_failed_entries_use_no_space(bench: Bench) -> None:
             await bench.until(bench.told)
             await bench.until(bench.committer.space)
 
-    story(bench, told)
+    body(bench, told)
 
 
 class Reads(FileLayer):
@@ -243,7 +243,7 @@ def test_the_committer_is_behind_while_too_many_rows_are_uncommitted(bench: Benc
         await bench.until(lambda: bench.events)
         assert not bench.committer.behind()
 
-    story(bench, told)
+    body(bench, told)
 
 
 def test_effects_that_arrive_during_a_commit_form_one_group(bench: Bench) -> None:
@@ -254,7 +254,7 @@ def test_effects_that_arrive_during_a_commit_form_one_group(bench: Bench) -> Non
         assert bench.committer.groups <= 2
         assert bench.committer.effects == 40
 
-    story(bench, told)
+    body(bench, told)
 
 
 def test_an_unreadable_wal_raises_the_same_error_as_a_damaged_one(

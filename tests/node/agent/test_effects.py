@@ -52,7 +52,7 @@ async def settled() -> None:
 def test_one_fingerprint_page_per_peer_is_compared_at_a_time() -> None:
     """Comparing all of a new node's pages at once would keep half of the manifest in memory."""
 
-    async def story() -> None:
+    async def body() -> None:
         peers = SlowPeers()
         for first in range(PAGES):
             peers.executor.perform(ComparePrints("beta", Prints(first, first + 1, (5, 6))))
@@ -66,11 +66,11 @@ def test_one_fingerprint_page_per_peer_is_compared_at_a_time() -> None:
         assert sorted(peers.compared) == list(range(PAGES + 1))
         assert len(peers.sent) == PAGES + 1
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 def test_pages_of_a_disconnected_peer_are_not_compared() -> None:
-    async def story() -> None:
+    async def body() -> None:
         peers = SlowPeers()
         for first in range(PAGES):
             peers.executor.perform(ComparePrints("beta", Prints(first, first + 1, ())))
@@ -80,4 +80,4 @@ def test_pages_of_a_disconnected_peer_are_not_compared() -> None:
         await asyncio.gather(*peers.tasks)
         assert peers.compared == [0]
 
-    asyncio.run(story())
+    asyncio.run(body())

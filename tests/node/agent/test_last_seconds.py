@@ -36,7 +36,7 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Any:
         raise Ended(code)
 
     monkeypatch.setattr(os, "_exit", end)
-    monkeypatch.setattr(daemon, "go_first", lambda: None)
+    monkeypatch.setattr(daemon, "raise_priority", lambda: None)
     alpha = Bench().boot()
     alpha.done(alpha.put("npz/training/only", 1))
     made = daemon._Process.__new__(daemon._Process)
@@ -45,8 +45,8 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Any:
     made.agent = SimpleNamespace(core=alpha.core, node="alpha", fleet=fleet, store_trouble=lambda: "")
     made.agent.store = SimpleNamespace(root="files")
     made.agent.external = SimpleNamespace(buckets=SimpleNamespace(each={}, having=lambda record: []))
-    made.last, made.restarts = daemon.LastFlush(made.agent), daemon.Restarts.inherited({})
-    made.announced = SimpleNamespace(ending=SimpleNamespace(budget_seconds=lambda seconds: seconds))  # type: ignore[assignment]
+    made.last, made.restarts = daemon.FinalFlush(made.agent), daemon.Restarts.inherited({})
+    made.preemption = SimpleNamespace(ending=SimpleNamespace(budget_seconds=lambda seconds: seconds))  # type: ignore[assignment]
     made.report, made.told, made.over_at, made.signalled_at = said.append, False, 0.0, None
     made.stopping = SimpleNamespace(is_set=lambda: False, set=lambda: None)  # type: ignore[assignment]
     before = set(threading.enumerate())

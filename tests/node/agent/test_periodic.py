@@ -77,7 +77,7 @@ def test_a_full_read_only_disk_is_reported_and_nothing_is_evicted(
     )
     monkeypatch.setattr(asyncio, "sleep", sleep)
     with pytest.raises(Ended):
-        run(lambda: periodic.look_at_disk(context))
+        run(lambda: periodic.watch_disk(context))
     assert told == ["store_failed"]
 
 
@@ -99,5 +99,5 @@ def test_a_failed_renewal_is_retried_with_backoff_up_to_a_minute(
     monkeypatch.setattr(periodic, "renewal_due", lambda facts, now: True)
     contexts = SimpleNamespace(identity=SimpleNamespace(facts=None))
     with pytest.raises(Ended):
-        run(lambda: periodic.look_at_certificate(SimpleNamespace(contexts=contexts, renew=renew)))
-    assert pauses == [2, 4, 8, 16, 32, 60, 60, periodic.RENEWAL_LOOK_SECONDS, 2]
+        run(lambda: periodic.renew_when_due(SimpleNamespace(contexts=contexts, renew=renew)))
+    assert pauses == [2, 4, 8, 16, 32, 60, 60, periodic.RENEWAL_POLL_SECONDS, 2]

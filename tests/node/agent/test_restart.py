@@ -47,7 +47,7 @@ async def agent_in(folder: Path) -> AsyncIterator[Agent]:
 def test_a_failed_event_has_no_effects_and_every_request_fails(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, problem: Exception, why: str
 ) -> None:
-    async def story() -> None:
+    async def body() -> None:
         async with agent_in(tmp_path) as agent:
             performed: list[f.Effect] = []
             number, pending = agent.request()
@@ -65,18 +65,18 @@ def test_a_failed_event_has_no_effects_and_every_request_fails(
             assert (await agent.ask(lambda request: e.Declare(request, "spore/x"))).error == why
             assert (agent.store_trouble(), await agent.probe_store(60)) == (why, why)
 
-    run(story)
+    run(body)
     assert "in fail_half_way" in caplog.text
 
 
 def test_an_effect_that_cannot_be_performed_halts_the_core(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         async with agent_in(tmp_path) as agent:
             agent.perform = lambda effect: {}["bug"]
             agent.post(e.Timer("tick"))
             assert agent.halted == INTERNAL_ERROR
 
-    run(story)
+    run(body)
 
 
 def test_all_revocations_are_loaded(tmp_path: Path) -> None:
@@ -86,13 +86,13 @@ def test_all_revocations_are_loaded(tmp_path: Path) -> None:
         for node, at in since.items()
     )
 
-    async def story() -> None:
+    async def body() -> None:
         async with agent_in(tmp_path) as agent:
             await agent.manifest.apply([Batch(Rows(records))])
             await agent.load_revocations()
             assert agent.revocations == since
 
-    run(story)
+    run(body)
 
 
 def test_restarts_back_off_until_the_agent_has_been_stable(monkeypatch: pytest.MonkeyPatch) -> None:

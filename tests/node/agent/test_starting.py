@@ -88,6 +88,6 @@ def test_phase_and_progress_follow_the_start_up_stage(folder: Path) -> None:
     agent.stage = Stage.CORE
     agent.wal = SimpleNamespace(usage=lambda: SimpleNamespace(live_entries=4))
     agent.core = SimpleNamespace(backlog=SimpleNamespace(open={1: None}))
-    assert share("taking up 4 artifacts that are at risk") == 0.25
+    assert share("recovering 4 artifacts that are at risk") == 0.25
     agent.stage = Stage.SESSIONS
     assert phases() == ("opening its port", None)

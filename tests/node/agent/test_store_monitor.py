@@ -54,7 +54,7 @@ def test_a_hanging_root_is_reported_and_blocks_only_one_thread(monkeypatch: pyte
     monkeypatch.setattr(store_monitor, "HANG_SECONDS", 0.05)
     root = Root()
 
-    async def story() -> None:
+    async def body() -> None:
         monitor = StoreMonitor(Path("/r"), root.check)
         assert await monitor.unless_hanging(asyncio.Event().wait, None) is None
         assert [await monitor.probe(0.01) for _ in range(5)] == [HANGS] * 5
@@ -63,14 +63,14 @@ def test_a_hanging_root_is_reported_and_blocks_only_one_thread(monkeypatch: pyte
         await until(lambda: monitor.health() == Health(), "the probe to finish")
         assert await monitor.unless_hanging(lambda: asyncio.sleep(0, "read"), "fallback") == "read"
 
-    run(story)
+    run(body)
 
 
 def test_a_probe_never_returns_a_result_from_before_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_monitor, "HANG_SECONDS", GENEROUS_SECONDS)
     root = Root()
 
-    async def story() -> None:
+    async def body() -> None:
         monitor = StoreMonitor(Path("/r"), root.check)
         assert await monitor.probe(0.01) == HANGS
         await until(lambda: root.checks == 1, "the first probe to begin")
@@ -80,4 +80,4 @@ def test_a_probe_never_returns_a_result_from_before_the_call(monkeypatch: pytest
         root.responds.set()
         assert (await later, root.checks) == ([root.health] * 3, 2)
 
-    run(story)
+    run(body)

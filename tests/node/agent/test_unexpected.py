@@ -50,7 +50,7 @@ def test_a_client_killed_before_the_response_is_not_a_fault(tmp_path: Path, capl
     a = issuer_identity(tmp_path / "a")
     b = joined(tmp_path / "b", a, "b")
 
-    async def story() -> None:
+    async def body() -> None:
         async with Node(a) as node:
             digest = node.store.add(b"x" * 100_000)
             opening, gone = threading.Event(), threading.Event()
@@ -70,7 +70,7 @@ def test_a_client_killed_before_the_response_is_not_a_fault(tmp_path: Path, capl
             gone.set()
             await until(lambda: node.store.opened and node.store.opened[0].closed, "the answer to be given up")
 
-    run(story)
+    run(body)
     assert [record.message for record in caplog.records] == []
 
 
@@ -84,7 +84,7 @@ def test_a_client_killed_while_joining_is_not_a_fault(tmp_path: Path, caplog: py
         connection.sendall(b"POST /v1/join HTTP/1.1\r\nHost: x\r\nContent-Length: 500\r\n\r\n{")
         return connection
 
-    async def story() -> None:
+    async def body() -> None:
         async with Node(a) as node:
             connection = await asyncio.to_thread(half_a_request, node.listener.port)
             await asyncio.sleep(0.1)  # lets the server read the request head; otherwise the test passes trivially
@@ -92,7 +92,7 @@ def test_a_client_killed_while_joining_is_not_a_fault(tmp_path: Path, caplog: py
             await until(lambda: node.listener.open_connections == 0, "the node to see that the client has gone")
             assert [report.message for report in node.reports if report.level == "error"] == []
 
-    run(story)
+    run(body)
     assert [record.message for record in caplog.records] == []
 
 
@@ -128,14 +128,14 @@ def test_an_unawaited_exception_is_reported_as_a_fault(caplog: pytest.LogCapture
     async def failing() -> None:
         raise OSError("the cable was cut")
 
-    async def story() -> None:
+    async def body() -> None:
         asyncio.get_running_loop().set_exception_handler(unexpected(reports.append))
         task = asyncio.create_task(failing())
         await asyncio.wait({task})
         del task
         gc.collect()
 
-    asyncio.run(story())
+    asyncio.run(body())
     assert reports == [
         Report("error", "fault", "Task exception was never retrieved: OSError: the cable was cut"),
     ]
@@ -165,7 +165,7 @@ def test_a_dead_permanent_task_shows_in_status_metrics_and_the_watchdog(
     fleet.prepare()
     folder = fleet.nodes["a"].folder
 
-    async def story() -> None:
+    async def body() -> None:
         hosts_file = load_fleet(folder / HOSTS_FILE_NAME)
         identity = Identity.load(folder, now=time.time(), cluster=hosts_file.cluster)
         agent = Agent(folder, identity, hosts_file, {}, reports.append)
@@ -175,14 +175,14 @@ def test_a_dead_permanent_task_shows_in_status_metrics_and_the_watchdog(
             assert (agent.healthy(), (await service.status(False))["not_running"]) == (True, [])
             agent.transfers.watch = lambda: {}["missing"]  # type: ignore[method-assign]
             await until(lambda: not agent.healthy(), "the watchdog to be told")
-            assert (await service.status(False))["not_running"] == ["upkeep: watch_transfers"]
+            assert (await service.status(False))["not_running"] == ["periodic: watch_transfers"]
             assert b"spore_not_running 1.0" in agent.render_metrics()
-            assert Report("error", "fault", "upkeep: watch_transfers failed: KeyError: 'missing'") in reports
+            assert Report("error", "fault", "periodic: watch_transfers failed: KeyError: 'missing'") in reports
             service.close()
         finally:
             await agent.stop()
 
-    run(story)
+    run(body)
 
 
 def test_a_task_is_restarted_after_a_transient_disk_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -208,7 +208,7 @@ def test_a_task_is_restarted_after_a_transient_disk_error(tmp_path: Path, monkey
             raise sqlite3.OperationalError("disk I/O error")
         return ()
 
-    async def story() -> None:
+    async def body() -> None:
         hosts_file = load_fleet(folder / HOSTS_FILE_NAME)
         identity = Identity.load(folder, now=time.time(), cluster=hosts_file.cluster)
         agent = Agent(folder, identity, hosts_file, {}, lambda report: None)
@@ -223,13 +223,13 @@ def test_a_task_is_restarted_after_a_transient_disk_error(tmp_path: Path, monkey
         finally:
             await agent.stop()
 
-    run(story)
+    run(body)
 
 
 def test_every_permanent_task_is_monitored(tmp_path: Path) -> None:
     a = issuer_identity(tmp_path / "a")
 
-    async def story() -> None:
+    async def body() -> None:
         async with Node(a) as node:
             assert node.sessions.ended() + node.listener.ended() == []
             for task in asyncio.all_tasks():
@@ -237,4 +237,4 @@ def test_every_permanent_task_is_monitored(tmp_path: Path) -> None:
                     task.cancel()
             await until(lambda: node.sessions.ended() + node.listener.ended() == ["heartbeats of sessions", "listener"])
 
-    run(story)
+    run(body)

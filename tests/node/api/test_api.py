@@ -20,7 +20,7 @@ from tests.support.fake_api import FakeApi
 
 
 def test_a_put_passes_its_content_and_arguments_to_the_handler(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         terms = {"mode": 0o600, "wait_copies": 2, "domains": 1, "timeout_seconds": 5}
         answer = await talk.ask(b"bytes", **put("best.pth", 5, **terms))
@@ -31,24 +31,24 @@ def test_a_put_passes_its_content_and_arguments_to_the_handler(tmp_path: Path) -
         assert (request.mode, request.wait_copies, request.domains, request.timeout_seconds) == (0o600, 2, 1, 5.0)
         assert world.api.held == {"model/best.pth": b"bytes"}
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 @pytest.mark.parametrize("size", [0, 1, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, LARGE])
 def test_content_of_every_size_arrives_unchanged(tmp_path: Path, size: int) -> None:
     content = os.urandom(size)
 
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         assert (await talk.ask(content, **put("a", size)))["answer"]["size"] == size
         assert world.api.held["model/a"] == content
         assert (await talk.ask(id=2, do="peers"))["id"] == 2
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_pipelined_puts_are_each_answered_with_their_own_id(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         for number in range(500):
             content = f"content {number}".encode()
@@ -57,13 +57,13 @@ def test_pipelined_puts_are_each_answered_with_their_own_id(tmp_path: Path) -> N
         assert {a["id"]: a["answer"]["name"] for a in answers} == {f"{n}": f"model/{n}" for n in range(500)}
         assert world.api.held["model/77"] == b"content 77"
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_requests_in_flight_are_bounded(tmp_path: Path) -> None:
     count = REQUESTS_MAX + 500
 
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         world.api.gate.clear()
         talk = await world.talk()
         for number in range(count):
@@ -74,13 +74,13 @@ def test_requests_in_flight_are_bounded(tmp_path: Path) -> None:
         assert len({answer["id"] for answer in answers}) == count
         assert world.api.in_flight_max == REQUESTS_MAX
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_buffered_content_is_bounded(tmp_path: Path) -> None:
     fitting = CONTENT_BYTES_MAX // INLINE_BYTES_MAX
 
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         world.api.gate.clear()
         talk = await world.talk()
         for number in range(fitting + 50):
@@ -91,13 +91,13 @@ def test_buffered_content_is_bounded(tmp_path: Path) -> None:
             assert "answer" in await talk.answer()
         assert world.api.in_flight_max == fitting
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_a_slow_handler_applies_back_pressure_to_a_large_put(tmp_path: Path) -> None:
     content = os.urandom(1 << 20) * 32
 
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         world.api.gate.clear()
         world.api.reads = 1
         talk = await world.talk()
@@ -113,23 +113,23 @@ def test_a_slow_handler_applies_back_pressure_to_a_large_put(tmp_path: Path) -> 
         assert world.api.held["model/large"] == content
         await sending
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 @pytest.mark.parametrize("size", [10, LARGE])
 def test_a_refused_put_is_skipped_and_the_connection_stays_usable(tmp_path: Path, size: int) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         refused = await talk.ask(os.urandom(size), **(put("a", size) | {"kind": "nothing"}))
         assert refused["error"].startswith("there is no kind 'nothing'")
         assert refused["exit"] == 2
         assert (await talk.ask(b"y", **put("b", 1)))["answer"]["size"] == 1
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_a_disconnect_during_a_large_put_stores_nothing(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         talk.send(bytes(LARGE // 2), **put("half", LARGE))
         await talk.writer.drain()
@@ -139,7 +139,7 @@ def test_a_disconnect_during_a_large_put_stores_nothing(tmp_path: Path) -> None:
         assert (await other.ask(b"y", **put("b", 1)))["answer"]["size"] == 1
         assert world.api.held == {"model/b": b"y"}
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_a_disconnect_wakes_a_reader_that_is_blocked_in_a_thread(tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ def test_a_disconnect_wakes_a_reader_that_is_blocked_in_a_thread(tmp_path: Path)
 
             return await loop.run_in_executor(None, read)
 
-    async def story() -> None:
+    async def body() -> None:
         api = Threaded()
         server = AdminServer(tmp_path / "agent.sock", api)
         await server.start()
@@ -174,7 +174,7 @@ def test_a_disconnect_wakes_a_reader_that_is_blocked_in_a_thread(tmp_path: Path)
         assert "the client left" in api.outcome
         await server.stop()
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 # --- other commands ---
@@ -215,7 +215,7 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
         "rm": {"name": "model/a"},
     }
 
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
         for number, (command, arguments) in enumerate(asked.items()):
@@ -228,11 +228,11 @@ def test_every_command_is_answered(tmp_path: Path) -> None:
         elsewhere = {"put", "get", "ls", "contents", "events", "verify", "lend", "sync", "tunnel", "find", "counts"}
         assert set(asked) | elsewhere | {"take", "latest", "transfer", "matching", "trash", "undelete"} == set(COMMANDS)
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_each_row_is_one_line_and_the_last_line_lacks_the_more_field(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         for number in range(450):
             await talk.ask(b"x", **put(f"{number:03}", 1))
@@ -244,7 +244,7 @@ def test_each_row_is_one_line_and_the_last_line_lacks_the_more_field(tmp_path: P
         assert line == {"id": 7}
         assert rows == [f"model/{number:03}" for number in range(450)]
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 async def received(talk: Talk, name: str) -> tuple[dict[str, Any], bytes, dict[str, Any]]:
@@ -260,7 +260,7 @@ async def received(talk: Talk, name: str) -> tuple[dict[str, Any], bytes, dict[s
 def test_a_get_sends_metadata_and_then_content(tmp_path: Path) -> None:
     content = os.urandom(LARGE)
 
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         await talk.ask(content, **put("a", LARGE, mode=0o755))
         facts, got, last = await received(talk, "model/a")
@@ -268,11 +268,11 @@ def test_a_get_sends_metadata_and_then_content(tmp_path: Path) -> None:
         assert got == content
         assert last == {"id": 1}
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_an_interrupted_get_ends_with_an_error_and_the_connection_stays_usable(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         await talk.ask(bytes(LARGE), **put("a", LARGE))
         world.api.get_breaks_after = 1_000_000
@@ -283,11 +283,11 @@ def test_an_interrupted_get_ends_with_an_error_and_the_connection_stays_usable(t
             "there is no artifact model/none"
         )
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_requests_on_one_connection_do_not_wait_for_each_other(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
         world.api.gate.clear()
@@ -296,11 +296,11 @@ def test_requests_on_one_connection_do_not_wait_for_each_other(tmp_path: Path) -
         world.api.gate.set()
         assert (await talk.answer())["id"] == "slow"
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_a_disconnect_cancels_pending_requests(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
         world.api.gate.clear()
@@ -311,11 +311,11 @@ def test_a_disconnect_cancels_pending_requests(tmp_path: Path) -> None:
         await until(lambda: world.api.in_flight == 0)
         assert sorted(world.api.cancelled) == ["flush", "model/a"]
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_a_disconnect_is_noticed_while_reading_is_paused(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         world.api.gate.clear()
         talk = await world.talk()
         for number in range(REQUESTS_MAX + 10):
@@ -324,11 +324,11 @@ def test_a_disconnect_is_noticed_while_reading_is_paused(tmp_path: Path) -> None
         await talk.close()
         await until(lambda: world.api.in_flight == 0)
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_a_half_closed_client_still_gets_its_responses(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
         world.api.gate.clear()
@@ -341,4 +341,4 @@ def test_a_half_closed_client_still_gets_its_responses(tmp_path: Path) -> None:
         assert (await talk.answer())["id"] == 1
         assert await talk.answer() is None
 
-    run(tmp_path, story)
+    run(tmp_path, body)

@@ -19,26 +19,26 @@ STRANGER = 54_321  # neither the agent's user nor root
 # --- bad input ---
 
 BAD_LINES = {
-    b"nonsense": "no JSON",
-    b"\xff\xfe\x00": "no JSON",
-    b"[" * 5000: "no JSON",
-    b"[1]": "no JSON object",
-    b'"status"': "no JSON object",
+    b"nonsense": "not JSON",
+    b"\xff\xfe\x00": "not JSON",
+    b"[" * 5000: "not JSON",
+    b"[1]": "not a JSON object",
+    b'"status"': "not a JSON object",
     b'{"id":1}': "there is no command",
     b'{"id":1,"do":["put"]}': "there is no command",
     b'{"id":1,"do":"drop"}': "there is no command 'drop'; use one of put, get",
-    b'{"id":{"a":1},"do":"peers"}': "an id is a number or a text",
+    b'{"id":{"a":1},"do":"peers"}': "an id must be a number or a string",
     b'{"id":1,"do":"peers","x":1}': "peers takes no 'x'",
     b'{"id":1,"do":"where"}': "'name' is missing",
-    b'{"id":1,"do":"where","name":7}': "'name' must be a text",
+    b'{"id":1,"do":"where","name":7}': "'name' must be a string",
     b'{"id":1,"do":"status","cluster":1}': "'cluster' must be true or false",
-    b'{"id":1,"do":"wait","name":"a/b","copies":1.5}': "'copies' must be a whole number",
-    b'{"id":1,"do":"wait","name":"a/b","copies":true}': "'copies' must be a whole number",
+    b'{"id":1,"do":"wait","name":"a/b","copies":1.5}': "'copies' must be an integer",
+    b'{"id":1,"do":"wait","name":"a/b","copies":true}': "'copies' must be an integer",
     b'{"id":1,"do":"wait","name":"a/b","copies":-1}': "'copies' must be between 0 and",
     b'{"id":1,"do":"flush","deadline_seconds":NaN}': "'deadline_seconds' must be between 0 and",
     b'{"id":1,"do":"flush","deadline_seconds":1e999}': "'deadline_seconds' must be between 0 and",
     b'{"id":1,"do":"flush","deadline_seconds":' + b"9" * 400 + b"}": "'deadline_seconds' must be between 0 and",
-    b'{"id":1,"do":"put","kind":"model","name":"a","size":2,"mode":4096}xy': "no JSON",
+    b'{"id":1,"do":"put","kind":"model","name":"a","size":2,"mode":4096}xy': "not JSON",
     b'{"do":"where","name":"' + b"a" * LINE_BYTES_MAX + b'"}': "a request has at most",
     b"x" * (5 * LINE_BYTES_MAX): "a request has at most",
     b"x" * (1 << 20): "a request has at most",
@@ -47,7 +47,7 @@ BAD_LINES = {
 
 @pytest.mark.parametrize("line", BAD_LINES, ids=lambda line: line[:40].decode("latin-1"))
 def test_a_bad_line_gets_an_error_and_the_connection_stays_usable(tmp_path: Path, line: bytes) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         talk.writer.write(line + b"\n")
         refused = await talk.answer()
@@ -55,23 +55,23 @@ def test_a_bad_line_gets_an_error_and_the_connection_stays_usable(tmp_path: Path
         assert refused["exit"] == 2
         assert (await talk.ask(id="next", do="peers"))["id"] == "next"
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_a_put_with_a_bad_argument_is_skipped_with_its_content(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         refused = await talk.ask(b'{"do":"rm"}\n', **put("a", 12, mode=4096))
         assert "'mode' must be between 0 and" in refused["error"]
         assert (await talk.ask(id="next", do="peers"))["id"] == "next"
         assert world.api.puts == []
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 @pytest.mark.parametrize("size", [-1, None, "5", 1.5, True, 1 << 70])
 def test_a_put_whose_length_is_unknown_ends_the_connection(tmp_path: Path, size: Any) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         refused = await talk.ask(b"hello", **(put("a", 0) | {"size": size}))
         assert "'size'" in refused["error"]
@@ -79,7 +79,7 @@ def test_a_put_whose_length_is_unknown_ends_the_connection(tmp_path: Path, size:
         other = await world.talk()
         assert (await other.ask(id=1, do="peers"))["id"] == 1
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 @given(st.binary(max_size=300))
@@ -108,15 +108,18 @@ def test_arbitrary_arguments_raise_only_bad_request_errors(command: str, argumen
 def test_an_unexpected_exception_gets_an_error_and_the_connection_stays_usable(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         world.api.fault = RuntimeError("the cat sat on it")
         talk = await world.talk()
         failed = await talk.ask(id=1, do="status")
-        assert failed["error"] == "the agent failed at this (RuntimeError: the cat sat on it); its log has more"
+        assert (
+            failed["error"]
+            == "the agent failed to handle this request (RuntimeError: the cat sat on it); see the agent's log"
+        )
         assert failed["exit"] == 1
         assert (await talk.ask(id=2, do="status"))["answer"]["node"] == "node-a"
 
-    run(tmp_path, story)
+    run(tmp_path, body)
     assert "the cat sat on it" in caplog.text
 
 
@@ -134,7 +137,7 @@ DESTRUCTIVE: list[dict[str, Any]] = [
 
 @pytest.mark.parametrize("request_fields", DESTRUCTIVE, ids=lambda fields: fields["do"])
 def test_other_users_cannot_send_destructive_commands(tmp_path: Path, request_fields: dict[str, Any]) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
         refused = await talk.ask(id=1, **request_fields)
@@ -144,7 +147,7 @@ def test_other_users_cannot_send_destructive_commands(tmp_path: Path, request_fi
         assert (await talk.ask(id=3, do="verify"))["more"]
         assert request_fields["do"] not in [command for command, argument in world.api.calls if argument is not False]
 
-    run(tmp_path, story, owner=1000, user_of=lambda _: STRANGER)
+    run(tmp_path, body, owner=1000, user_of=lambda _: STRANGER)
 
 
 @pytest.mark.parametrize("user", [1000, 0])
@@ -152,17 +155,17 @@ def test_other_users_cannot_send_destructive_commands(tmp_path: Path, request_fi
 def test_the_owner_and_root_can_send_destructive_commands(
     tmp_path: Path, user: int, request_fields: dict[str, Any]
 ) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         await talk.ask(b"x", **put("a", 1))
         assert "error" not in await talk.ask(id=1, **request_fields)
 
-    run(tmp_path, story, owner=1000, user_of=lambda _: user)
+    run(tmp_path, body, owner=1000, user_of=lambda _: user)
 
 
 def test_the_client_is_identified_by_its_peer_credentials(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         assert "error" not in await talk.ask(id=1, do="revoke", node="node-b")
 
-    run(tmp_path, story)  # the default is SO_PEERCRED, and the test runs as the owner
+    run(tmp_path, body)  # the default is SO_PEERCRED, and the test runs as the owner

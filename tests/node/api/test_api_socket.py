@@ -16,52 +16,52 @@ from tests.support.fake_api import FakeApi
 
 
 def test_the_socket_is_limited_to_user_and_group_and_removed_at_stop(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         assert stat.S_IMODE(world.path.stat().st_mode) == 0o660
 
     old = os.umask(0)
     try:
-        run(tmp_path, story)
+        run(tmp_path, body)
     finally:
         os.umask(old)
     assert list(tmp_path.iterdir()) == []
 
 
 def test_a_second_agent_is_refused_and_the_first_keeps_serving(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         with pytest.raises(SocketBindError, match=r"another agent answers at .*; stop it first"):
             await AdminServer(world.path, FakeApi()).start()
         talk = await world.talk()
         assert (await talk.ask(id=1, do="peers"))["id"] == 1
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_the_socket_of_a_killed_agent_is_replaced(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as left, address_of(tmp_path / "agent.sock") as address:
         left.bind(address)
 
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         assert (await talk.ask(id=1, do="peers"))["id"] == 1
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_a_file_at_the_socket_path_is_not_removed(tmp_path: Path) -> None:
     (tmp_path / "agent.sock").write_text("precious")
-    with pytest.raises(SocketBindError, match="is no socket; move it away"):
+    with pytest.raises(SocketBindError, match="is not a socket; move it away"):
         asyncio.run(AdminServer(tmp_path / "agent.sock", FakeApi()).start())
     assert (tmp_path / "agent.sock").read_text() == "precious"
 
 
 def test_a_missing_directory_raises_a_bind_error(tmp_path: Path) -> None:
-    with pytest.raises(SocketBindError, match="cannot be made"):
+    with pytest.raises(SocketBindError, match="cannot be created"):
         asyncio.run(AdminServer(tmp_path / "none" / "agent.sock", FakeApi()).start())
 
 
 def test_stopping_does_not_remove_the_socket_of_a_successor(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         path = tmp_path / "agent.sock"
         first, second = AdminServer(path, FakeApi()), AdminServer(path, FakeApi())
         await first.start()
@@ -72,7 +72,7 @@ def test_stopping_does_not_remove_the_socket_of_a_successor(tmp_path: Path) -> N
         await second.stop()
         await second.stop()  # a second stop is harmless
 
-    asyncio.run(story())
+    asyncio.run(body())
     assert list(tmp_path.iterdir()) == []
 
 
@@ -81,15 +81,15 @@ def test_a_path_too_long_for_a_socket_works(tmp_path: Path) -> None:
     folder.mkdir()
     assert len(os.fsencode(folder)) > ADDRESS_BYTES_MAX
 
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talk = await world.talk()
         assert (await talk.ask(id=1, do="peers"))["id"] == 1
 
-    run(folder, story)
+    run(folder, body)
 
 
 def test_a_client_above_the_limit_gets_an_error(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+    async def body(world: World) -> None:
         talks = [await world.talk() for _ in range(CONNECTIONS_MAX)]
         for talk in talks:
             assert "answer" in await talk.ask(id=1, do="risk")
@@ -111,11 +111,11 @@ def test_a_client_above_the_limit_gets_an_error(tmp_path: Path) -> None:
             while not await served():  # noqa: ASYNC110 - see `until`
                 await asyncio.sleep(0.01)
 
-    run(tmp_path, story)
+    run(tmp_path, body)
 
 
 def test_stopping_cancels_requests_in_flight(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         api = FakeApi()
         api.gate.clear()
         server = AdminServer(tmp_path / "agent.sock", api)
@@ -130,11 +130,11 @@ def test_stopping_cancels_requests_in_flight(tmp_path: Path) -> None:
         assert await talk.answer() is None
         await world.close()
 
-    asyncio.run(story())
+    asyncio.run(body())
 
 
 def test_stopping_does_not_wait_for_a_client_that_reads_nothing(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def body() -> None:
         api = FakeApi()
         server = AdminServer(tmp_path / "agent.sock", api)
         await server.start()
@@ -148,4 +148,4 @@ def test_stopping_does_not_wait_for_a_client_that_reads_nothing(tmp_path: Path) 
             await server.stop()
         await world.close()
 
-    asyncio.run(story())
+    asyncio.run(body())
