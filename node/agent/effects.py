@@ -52,7 +52,7 @@ class EffectExecutor:
         for timer in self._timers.values():
             timer.cancel()
 
-    def perform(self, effect: f.Effect) -> None:  # noqa: PLR0912, PLR0915 - a line for each effect there is
+    def perform(self, effect: f.Effect) -> None:  # noqa: PLR0912, PLR0915 - one case per effect
         match effect:
             case f.Log() | f.Commit():
                 self.context.committer.add(effect)

@@ -142,7 +142,7 @@ async def sweep(context: AgentContext) -> None:
         await asyncio.sleep(SWEEP_SECONDS)
         await context.in_thread(context.blobstore.sweep, False)
         before = (context.now_ms() - TOMBSTONE_MS) << COUNTER_BITS
-        while await context.manifest.forget_withdrawn(before):  # noqa: ASYNC110 - it lets the others come between
+        while await context.manifest.forget_withdrawn(before):  # noqa: ASYNC110 - the pause lets other writers run
             await asyncio.sleep(PAUSE_SECONDS)
 
 

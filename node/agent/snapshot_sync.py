@@ -91,6 +91,6 @@ class SnapshotSyncDriver:
         for new, known in sifted:
             self.context.post(RowsTaken(new, known))
             await asyncio.sleep(0)
-            while self.context.committer.behind():  # noqa: ASYNC110 - that the disk has caught up is no event
+            while self.context.committer.behind():  # noqa: ASYNC110 - no event signals the catch-up
                 await asyncio.sleep(POLL_SECONDS)
         del self._waiting[: len(group)]

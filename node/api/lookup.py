@@ -14,16 +14,10 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.errors import Code
 from protocol.fleet import RESERVED_KIND
-from protocol.names import (
-    is_folder,
-    is_incomplete,
-)
+from protocol.names import is_folder, is_incomplete
 from protocol.replication.removals import standing
 from protocol.replication.save_times import save_order
-from protocol.values import (
-    Record,
-    State,
-)
+from protocol.values import Record, State
 from storage.blobstore.trash import Dropped
 from storage.blobstore.trash import Reason as TrashReason
 

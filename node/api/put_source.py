@@ -15,7 +15,6 @@ from pathlib import Path
 from urllib.parse import unquote_to_bytes
 
 from node.api import responses as r
-from node.ingest.open_logs import Meta
 from node.ingest.wall_clock import save_time_meta
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import PutRequest
@@ -29,6 +28,8 @@ from storage.blobstore.access import CLOSED_META, real_root, umask_meta
 
 SOURCE_FIELD = "source"
 DIGEST_DIGITS = 12  # as the command line's tables show a digest
+
+Meta = tuple[tuple[str, str | int], ...]
 
 
 def stated_meta(request: PutRequest) -> Meta:

@@ -7,9 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 from node.agent.agent import Agent
-from node.api.lookup import (
-    ask_core,
-)
+from node.api.lookup import ask_core
 from node.api.verified_chunks import VerifiedChunks
 from node.bulk.range_reader import SourceFailed
 from node.bulk.remote_ranges import Elsewhere

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import NotRequired, TypedDict
 
 from node.ipc.interface import JsonObject
-from protocol.errors import Reason
+from protocol.errors import Code, Reason
 from protocol.values import Record
 
 
@@ -374,3 +374,49 @@ class Peer(TypedDict):
     unreachable: str
     authorities: str
     policy: str
+
+
+class Status(Totals):
+    node: str
+    cluster: str
+    role: str
+    provider: str
+    domain: str
+    ephemeral: bool
+    ephemeral_by: str
+    notices: JsonObject
+    survival: JsonObject
+    excluded: bool
+    release: str
+    uptime_seconds: float
+    kinds: dict[str, Totals]
+    at_risk: Totals
+    disk: JsonObject
+    repair: dict[str, int]
+    external: list[JsonObject]
+    store: JsonObject
+    databases: dict[str, Reason]
+    database_codes: dict[str, Code]
+    unprotected: Unprotected
+    members: dict[str, int]
+    catching_up: bool
+    healthy: bool
+    not_running: list[str]
+    not_applied: list[str]
+    draining: bool
+    drain_why: str
+    wal: dict[str, float]
+    transfers: list[JsonObject]
+    sent_bytes: int
+    breakers: list[JsonObject]
+    relays: list[JsonObject]
+    transports: JsonObject
+    scrub: JsonObject
+    port: int
+    issuers: str
+    shut_out: str
+    set_apart: NotRequired[Totals]
+    behind: NotRequired[JsonObject]
+    watcher: NotRequired[dict[str, int]]
+    cluster_members: NotRequired[list[Peer]]
+    cluster_totals: NotRequired[JsonObject]

@@ -40,12 +40,12 @@ from protocol import effects as f
 from protocol import events as e
 from protocol.core import NodeCore
 from protocol.effects import Report
-from protocol.errors import NO_REASON, Code, Reason, reason_of
+from protocol.errors import NO_REASON, Code, Reason, code_in, reason_of
 from protocol.fleet import RESERVED_KIND, Fleet
 from protocol.values import NodeId
 from storage.blobstore.blobstore import BlobStore
 from storage.blobstore.disk_space import DiskSpace, DiskState
-from storage.blobstore.store import Store
+from storage.blobstore.store import Health, Store
 from storage.errors import StoreError
 from storage.manifest.manifest import Manifest, ManifestFailedError
 from storage.wal.log import Wal
@@ -235,12 +235,14 @@ class AgentContext:
 
     def store_trouble(self) -> Reason:
         """Return why the store is unusable according to the latest probe, or "" if it is healthy. Never blocks."""
-        return self.halted or self.store_monitor.health().trouble
+        return self._trouble(self.store_monitor.health())
 
     async def probe_store(self, seconds: float) -> Reason:
         """Like `store_trouble`, from a probe that begins now. Returns within `seconds` even if the root hangs."""
-        health = await self.store_monitor.probe(seconds)
-        return self.halted or health.trouble
+        return self._trouble(await self.store_monitor.probe(seconds))
+
+    def _trouble(self, health: Health) -> Reason:
+        return self.halted or Reason(code_in(health.trouble, Code.STORE_UNAVAILABLE), health.trouble)
 
     async def space_state(self) -> DiskState:
         """Measure the disk space, or return the last known figures if the root hangs."""

@@ -75,7 +75,7 @@ class GroupCommitter:
     async def committed(self) -> None:
         """Wait until all effects added so far are durable or have failed."""
         added = self._added
-        while self._ended < added:  # noqa: ASYNC110 - rarely asked: an event would cost every group
+        while self._ended < added:  # noqa: ASYNC110 - rarely used; an event would slow every group
             await asyncio.sleep(POLL_SECONDS)
 
     def behind(self) -> bool:

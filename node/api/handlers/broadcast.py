@@ -7,10 +7,7 @@ from dataclasses import dataclass, replace
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.policy import PolicyHandler
-from node.api.lookup import (
-    ask_core,
-    newest_version,
-)
+from node.api.lookup import ask_core, newest_version
 from node.api.responses import version_of
 from node.ipc.errors import ApiError
 from protocol import events as e

@@ -9,12 +9,9 @@ from pathlib import Path
 
 from node.agent.agent import Agent
 from node.api import responses as r
-from node.api.lookup import (
-    ask_core,
-    newest_version,
-)
+from node.api.lookup import ask_core, newest_version
+from node.api.put_source import Meta
 from node.api.responses import version_of
-from node.ingest.open_logs import Meta
 from node.ingest.stability import has_log, look
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject

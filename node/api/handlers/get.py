@@ -13,11 +13,7 @@ from blake3 import blake3
 
 from node.agent.agent import Agent
 from node.api import responses as r
-from node.api.lookup import (
-    newest_matching,
-    newest_version,
-    version_by_digest,
-)
+from node.api.lookup import newest_matching, newest_version, version_by_digest
 from node.api.permissions import require_readable
 from node.api.reader import Copy, open_copy, other_holders
 from node.api.responses import version_of
@@ -29,10 +25,10 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.errors import Code, code_of, reason_of
 from protocol.names import called, folder_name, is_folder
 from protocol.values import Record, State
-from storage.archive.headers import Entry
 from storage.archive.layout import Layout, read_listing
 from storage.blobstore.blobs import Blob
 from storage.errors import StoreError
+from storage.portable.headers import Entry
 
 
 @dataclass(frozen=True)

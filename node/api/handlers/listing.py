@@ -8,22 +8,12 @@ from dataclasses import dataclass
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.transport import TransportHandler
-from node.api.lookup import (
-    conflict_copies,
-    kept_versions,
-    live_versions,
-    newest_matching,
-    newest_version,
-    not_found,
-)
+from node.api.lookup import conflict_copies, kept_versions, live_versions, newest_matching, newest_version, not_found
 from node.api.responses import version_of
 from protocol.clock import modified_ns
 from protocol.fleet import RESERVED_KIND
 from protocol.names import FOLDER_KIND, called, folder_name, is_folder
-from protocol.values import (
-    Record,
-    stores_of,
-)
+from protocol.values import Record, stores_of
 from storage.manifest.queries import Listed, Queries, check_glob
 
 LIST_PAGE = 1_000

@@ -7,9 +7,7 @@ import time
 from dataclasses import dataclass
 
 from node.agent.agent import Agent
-from node.api.lookup import (
-    ask_core,
-)
+from node.api.lookup import ask_core
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
 from node.pki.identity import IdentityError

@@ -9,10 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from node.api import responses as r
-from node.api.lookup import (
-    ask_core,
-    newest_version,
-)
+from node.api.lookup import ask_core, newest_version
 from node.backup.uploaders import price_between
 from node.config import few_issuers
 from node.ipc.errors import EXIT_USAGE, ApiError

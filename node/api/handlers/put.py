@@ -17,12 +17,9 @@ from typing import Any
 from node.agent.agent import Agent
 from node.api import responses as r
 from node.api.handlers.policy import PolicyHandler
-from node.api.lookup import (
-    ask_core,
-    deadline_ms,
-    trash_logged,
-)
+from node.api.lookup import ask_core, deadline_ms, trash_logged
 from node.api.put_source import (
+    Meta,
     came_from_watched_file,
     notice,
     put_meta,
@@ -31,8 +28,6 @@ from node.api.put_source import (
     stated_meta,
     stated_source,
 )
-from node.api.responses import version_of
-from node.ingest.open_logs import Meta
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject, PutRequest
 from protocol import effects as f
@@ -81,13 +76,13 @@ class PutHandler:
             digest, plain = digest_of(content)
             small = Accepted(digest, plain, len(content), request.mode & 0o777, f.Inline(content), None, ())
             await self._look_up_together(name, digest)  # before the space check: other puts run meanwhile
-        while not self.agent.committer.space():  # noqa: ASYNC110 - the WAL's room is no event
+        while not self.agent.committer.space():  # noqa: ASYNC110 - no event signals free space
             await asyncio.sleep(WAL_WAIT_SECONDS)  # wait first, so that stored bytes never wait for the WAL
         accepted = small or await self._ingest(request, content)
         if request.origin:
             return await self._adopt(request, accepted)
         meta: Meta = (SNAPSHOT_MARK,) if kind.snapshot or request.snapshot else ()
-        asked, in_vain = self.policy.copies_beyond_policy(kind, request)
+        asked, impossible = self.policy.copies_beyond_policy(kind, request)
         meta += ((COPIES_ASKED, asked),) if asked else ()
         meta += stated_meta(request) + accepted.meta
         source = stated_source(request)
@@ -102,7 +97,7 @@ class PutHandler:
             mode=accepted.mode,
             source=accepted.source,
             meta=meta,
-            wait_copies=0 if in_vain else request.wait_copies,
+            wait_copies=0 if impossible else request.wait_copies,
             wait_domains=request.domains,
             deadline_ms=deadline_ms(self.agent, request.timeout_seconds),
         )
@@ -115,11 +110,10 @@ class PutHandler:
                 self.agent.blobstore.unpin(accepted.source.place)
         record = answer.record
         assert record is not None, "the core answers an accepted put with its record"
-        if in_vain:
-            too_few = ApiError(f"{record.name} is accepted here; {in_vain}", code=Code.NOT_ENOUGH_NODES)
+        if impossible:
+            too_few = ApiError(f"{record.name} is accepted here; {impossible}", code=Code.NOT_ENOUGH_NODES)
             raise self._with_notice(too_few, name, accepted.digest, replaced)
-        copies = answer.copies + (not self.agent.core.ctx.excluded)
-        response = r.Put(**version_of(record), kind=record.kind, copies=copies)
+        response = _response(record, answer.copies + (not self.agent.core.ctx.excluded))
         return {**response, "replaced": replaced} if replaced else response
 
     async def _location_meta(self, request: PutRequest, name: str, per_node: bool) -> Meta:
@@ -192,11 +186,10 @@ class PutHandler:
             raise ApiError(f"this record cannot be adopted: {error}", EXIT_USAGE) from error
         finally:
             if isinstance(accepted.source, f.PrivateCopy):
-                await self._end_intake(accepted.source.place)
-        copies = answer.copies or int(not self.agent.core.ctx.excluded)
-        return r.Put(**version_of(record), kind=record.kind, copies=copies)
+                await self._discard_unused(accepted.source.place)
+        return _response(record, answer.copies or int(not self.agent.core.ctx.excluded))
 
-    async def _end_intake(self, place: Place) -> None:
+    async def _discard_unused(self, place: Place) -> None:
         """Unpin a private copy, and delete it unless the core has recorded it."""
         self.agent.blobstore.unpin(place)
         if self.agent.core.ctx.place(place.path) is None:
@@ -227,6 +220,10 @@ async def apply_back_pressure(agent: Agent, timeout_seconds: float) -> None:
         await asyncio.sleep(PRESSURE_POLL_SECONDS)
 
 
+def _response(record: Record, copies: int) -> r.Put:
+    return r.Put(name=record.name, digest=record.digest.hex(), size=record.size, kind=record.kind, copies=copies)
+
+
 def _adopted(request: PutRequest, accepted: Accepted) -> Record:
     """Rebuild the record that the origin created. Raises WireError, ValueError or TypeError."""
     if accepted.digest.hex() != request.digest:
@@ -240,15 +237,8 @@ def _adopted(request: PutRequest, accepted: Accepted) -> Record:
 def _described(row: list[Any]) -> Record:
     """Build a record without content from a row of `missing`. Raises WireError, ValueError or TypeError."""
     name, hlc, origin, digest, meta = row
-    return Record(
-        as_name(name),
-        as_int(hlc, HLC_MAX, "hlc"),
-        as_node(origin),
-        bytes.fromhex(digest),
-        NO_DIGEST,
-        0,
-        meta=as_meta(meta),
-    )
+    key = as_name(name), as_int(hlc, HLC_MAX, "hlc"), as_node(origin)
+    return Record(*key, bytes.fromhex(digest), NO_DIGEST, 0, meta=as_meta(meta))
 
 
 def _blocks(content: AsyncIterator[bytes], loop: asyncio.AbstractEventLoop) -> Iterator[bytes]:
@@ -257,8 +247,5 @@ def _blocks(content: AsyncIterator[bytes], loop: asyncio.AbstractEventLoop) -> I
     async def following() -> bytes | None:
         return await anext(content, None)
 
-    while True:
-        block = asyncio.run_coroutine_threadsafe(following(), loop).result()
-        if block is None:
-            return
+    while (block := asyncio.run_coroutine_threadsafe(following(), loop).result()) is not None:
         yield block

@@ -12,13 +12,7 @@ from typing import Any
 from node.agent.agent import Agent
 from node.agent.trash import glob_matches, is_glob
 from node.api import responses as r
-from node.api.lookup import (
-    ask_core,
-    conflict_copies,
-    live_versions,
-    trash_logged,
-    version_by_digest,
-)
+from node.api.lookup import ask_core, conflict_copies, live_versions, trash_logged, version_by_digest
 from node.api.responses import version_of
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.folder_names import record_names

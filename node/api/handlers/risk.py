@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from node.agent.agent import Agent
 from node.api import responses as r
-from node.api.responses import version_of
 from node.ipc.address import CLUSTER_RISKS_MAX
 from protocol.catalog import HOLDERS_MAX
 from protocol.clock import age_ms
@@ -146,7 +145,9 @@ class RiskHandler:
 
 
 def _row(record: Record, copies: int, needed: int, why: Reason) -> r.RiskRow:
-    return r.RiskRow(**version_of(record), copies=copies, needed=needed, why=why)
+    return r.RiskRow(
+        name=record.name, digest=record.digest.hex(), size=record.size, copies=copies, needed=needed, why=why
+    )
 
 
 def _by_danger(row: r.RiskRow) -> tuple[bool, int, str]:

@@ -19,11 +19,7 @@ from node.api import responses as r
 from node.api.handlers.backup import back_up_all, back_up_version, require_bucket
 from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.unprotected import ROWS_MAX, UnprotectedHandler
-from node.api.lookup import (
-    ask_core,
-    deadline_ms,
-    newest_version,
-)
+from node.api.lookup import ask_core, deadline_ms, newest_version
 from node.api.responses import totals
 from node.ingest.barrier import look
 from node.ipc.errors import EXIT_USAGE, ApiError

@@ -17,7 +17,7 @@ from node.api.handlers.conflict import ConflictHandler
 from node.api.handlers.policy import PolicyHandler
 from node.api.handlers.progress import transfer_row
 from node.api.handlers.transport import TransportHandler
-from node.api.handlers.unprotected import UnprotectedHandler
+from node.api.handlers.unprotected import NOT_SCANNED, UnprotectedHandler
 from node.config import few_issuers
 from node.ipc.errors import EXIT_USAGE, ApiError
 from node.ipc.interface import JsonObject
@@ -43,17 +43,18 @@ class StatusHandler:
     transport: TransportHandler
     notices: Callable[[], JsonObject]
 
-    async def status(self, cluster: bool, brief: bool = False) -> JsonObject:
+    async def status(self, cluster: bool, brief: bool = False) -> r.Status:
+        """Report this node's state. `brief` omits the fields that need a pass over all rows."""
         agent = self.agent
         totals = await agent.manifest.queries.totals()
         space, bounded = await agent.space_state(), agent.store_monitor.unless_hanging
         own = [*(pending.record for pending in agent.core.backlog.own_open()), *agent.core.repair.own_waiting()]
         members, host, waiting = agent.core.members, agent.fleet.host(agent.node), agent.core.repair.waiting()
         databases: dict[str, Reason] = await bounded(agent.ingestor.databases.unsaved, {})
-        kinds = {
+        kinds: dict[str, r.Totals] = {
             k.kind: {"artifacts": k.artifacts, "bytes": k.size_bytes} for k in totals.kinds if k.kind != RESERVED_KIND
         }
-        facts: JsonObject = {
+        facts: r.Status = {
             "node": agent.node,
             "cluster": agent.fleet.cluster,
             "role": host.role,
@@ -76,7 +77,7 @@ class StatusHandler:
             "store": self._store_facts(),
             "databases": databases,
             "database_codes": {name: code_in(why) for name, why in databases.items()},
-            "unprotected": await bounded(self.unprotected.unprotected_sum, {"files": 0, "bytes": 0, "complete": False}),
+            "unprotected": await bounded(self.unprotected.unprotected_sum, NOT_SCANNED),
             "members": {
                 "alive": 1 + len(members.alive),
                 "suspect": sum(members.standing(node) is Standing.SUSPECT for node in members.alive),
@@ -102,8 +103,9 @@ class StatusHandler:
             "port": agent.listener.port,
             "issuers": self._issuers(),
             "shut_out": rejection_reason(agent),
-            **({} if brief else await bounded(self.conflict.conflict_status, {})),
         }
+        if not brief and (conflicts := await bounded(self.conflict.conflict_status, None)):
+            facts["set_apart"], facts["behind"] = conflicts["set_apart"], conflicts["behind"]
         if (watcher := agent.ingestor.watcher) is not None:
             watched = watcher.facts
             facts["watcher"] = {"notified": watched.notified, "waiting": watched.candidates, "scans": watched.scans}
@@ -163,7 +165,7 @@ class StatusHandler:
     async def peers(self) -> list[r.Peer]:
         agent = self.agent
         members = agent.core.members
-        ways = {str(way["peer"]): way["why"] for way in agent.guards.facts()}
+        ways = {str(way["peer"]): str(way["why"]) for way in agent.guards.facts()}
         rows: list[r.Peer] = []
         for node in sorted({*members.peers, *(m.node for m in agent.manifest.members())} - {agent.node}):
             member = members.alive.get(node) or agent.manifest.member(node)

@@ -15,6 +15,7 @@ from protocol.fleet import RESERVED_KIND
 
 ROWS_MAX = 1_000  # the largest groups; the totals include all
 KIND_CHARACTERS_MAX = 28  # a kind's name has at most 32, and may need a numeric suffix
+NOT_SCANNED = r.Unprotected(files=0, bytes=0, complete=False)
 WAL_FULL = Reason(Code.WAL_FULL, "waits for space in the write-ahead log")
 
 
@@ -39,7 +40,7 @@ class UnprotectedHandler:
     async def _survey(self, *, scan: bool) -> tuple[r.Unprotected, list[Group]]:
         watcher = self.agent.ingestor.watcher
         if watcher is None:  # the agent is starting
-            return {"files": 0, "bytes": 0, "complete": False}, []
+            return NOT_SCANNED, []
         found = await watcher.unprotected.now(watcher.rescan if scan else None)
         sums: r.Unprotected = {"files": found.files, "bytes": found.size_bytes, "complete": found.complete}
         return sums, found.groups[:ROWS_MAX]

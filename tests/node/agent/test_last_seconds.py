@@ -15,10 +15,10 @@ from tests.support.cores import Bench
 
 THREADS = """
 import os, threading
-from node.host.priority import go_first
+from node.host.priority import raise_priority
 over = threading.Event()
 threading.Thread(target=over.wait).start()
-go_first()
+raise_priority()
 print({os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in os.listdir("/proc/self/task")})
 over.set()
 """

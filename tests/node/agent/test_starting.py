@@ -40,7 +40,8 @@ def test_commands_show_the_phase_and_progress_of_a_starting_agent(folder: Path, 
         done = asked(folder, command)
         assert done.exit_code == 3
         assert done.stderr == (
-            f"spore: the agent at {folder} is starting and does not answer yet: it is reading its log, 43% done\n"
+            f"spore: the agent at {folder} is starting and does not answer yet: it is reading its log, 43% done"
+            " [agent_starting]\n"
         )
     starting.end()
     assert asked(folder, "status").exit_code == 3
