@@ -1,20 +1,21 @@
-"""Keep checkpoints, models and games alive from Python, through the agent that runs on this machine.
+"""Replicate checkpoints, models and game databases from Python, through the spore agent on this machine.
 
     saved = spore.put("checkpoints/step-1000", wait=2)  # returns when two other stores have it
     spore.get(spore.newest("checkpoint/*"), "resumed")
 
-Every call takes `directory`, the node's folder, and raises a `SporeError` that says what to do. `spore.aio` has the
-same calls to be awaited; `spore.hooks` has what trainers call.
+Calls that use the agent take `directory`, the node's data directory, and raise a `SporeError` with a stable `code`.
+`spore.aio` has async versions of the calls, and `spore.hooks` has integrations for training frameworks.
 
-Standard library alone, Python 3.9 or later. `api` names all that is offered, and is loaded when the first of it is
-used. `headers` and `local_socket` are the agent's own files: links in the repository, copies in a wheel.
+The package needs Python 3.9 or later and only the standard library. `api` lists the public names and is imported on
+first use. `portable`, `local_socket`, `responses` and `sqlite_checks` are shared with the agent: they are symlinks in
+the repository and copies in the wheel.
 """
 
 from importlib import import_module
 
 __version__ = "0.2.0"
 
-TYPE_CHECKING = False  # type checkers take this name for true; `typing` takes longer to import than all of this
+TYPE_CHECKING = False  # type checkers treat this name as true; importing `typing` would be slower than this package
 
 if TYPE_CHECKING:
     from spore import aio as aio

@@ -1,4 +1,4 @@
-"""`start` and `stop`: an agent for those who have a notebook and no service manager."""
+"""`start` and `stop`: run an agent without a service manager, for example from a notebook."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from spore.connection import TICK_SECONDS, Connection, Limit, Location, is_starting, node_folder, pause
+from spore.connection import TICK_SECONDS, Connection, Deadline, Location, is_starting, node_folder, pause
 from spore.errors import Interrupted, NoAgent, NotAllowed, Refused, SporeError, TimedOut
 
 if TYPE_CHECKING:
     import subprocess
 
-LOG_NAME, PROCESS_NAME = "agent.log", "agent.pid"  # as `spore init --start` has them
-LOG_TAIL_BYTES = 2_000  # its last line is among them
+LOG_NAME, PROCESS_NAME = "agent.log", "agent.pid"  # the same names as `spore init --start` uses
+LOG_TAIL_BYTES = 2_000  # enough to include the last line
 
 
 @dataclass(frozen=True)
 class Agent:
-    """One that runs. The end of a `with` block stops it, if it was `started` by this call."""
+    """A running agent. Leaving a `with` block stops it if this call `started` it."""
 
     directory: Path
     started: bool
@@ -47,17 +47,17 @@ def start(
     timeout: float | None = 120.0,
     directory: Location | None = None,
 ) -> Agent:
-    """Start the agent unless it runs, and return once it answers. It outlives this program, and logs to `agent.log`.
+    """Start the agent unless it is running, and return once it responds. It outlives this program.
 
-    A machine that is no node yet joins with `token`, as `node`. `command` is the agent's `spore`, where that is neither
-    beside this Python nor on the path.
+    The agent logs to `agent.log`. A machine that is not a node yet joins with `token`, under the name `node`. `command`
+    is the path of the `spore` executable, if that is neither beside this Python nor on PATH.
     """
-    folder, limit, process = node_folder(directory).absolute(), Limit(timeout), None
-    while not _answers(folder):
+    folder, limit, process = node_folder(directory).absolute(), Deadline(timeout), None
+    while not _responds(folder):
         if process is None and not is_starting(folder):
             process = _launch(_command(command), folder, token, node)
-        elif process is not None and process.returncode is not None and not (is_starting(folder) or _answers(folder)):
-            raise SporeError(f"the agent does not start: {_last_line(folder / LOG_NAME)}", code="startup_failed")
+        elif process is not None and process.returncode is not None and not (is_starting(folder) or _responds(folder)):
+            raise SporeError(f"the agent failed to start: {_last_line(folder / LOG_NAME)}", code="startup_failed")
         if time.monotonic() > limit.until:
             raise TimedOut(f"the agent at {folder} is still starting; `spore status` shows its progress")
         pause(TICK_SECONDS)
@@ -65,9 +65,11 @@ def start(
 
 
 def stop(*, timeout: float | None = 600.0, directory: Location | None = None) -> None:
-    """End the agent, whoever started it, and return once it is gone. It pushes what is at risk first, for as long as
-    `flush_seconds` allows. Where none runs, nothing happens."""
-    folder, limit = node_folder(directory), Limit(timeout)
+    """Stop the agent, no matter who started it, and wait until it exits. Does nothing if no agent is running.
+
+    The agent first uploads its under-replicated artifacts, for at most `flush_seconds`.
+    """
+    folder, limit = node_folder(directory), Deadline(timeout)
     try:
         with closing(Connection(folder)) as agent:
             credentials = agent.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
@@ -82,24 +84,24 @@ def stop(*, timeout: float | None = 600.0, directory: Location | None = None) ->
         with suppress(ProcessLookupError):
             os.kill(process_id, signal.SIGTERM)
     except PermissionError:
-        raise NotAllowed(f"the agent at {folder} is another user's; try `sudo systemctl stop spore`") from None
+        raise NotAllowed(f"the agent at {folder} belongs to another user; try `sudo systemctl stop spore`") from None
     while _runs(process_id):
         if time.monotonic() > limit.until:
-            raise TimedOut(f"the agent at {folder} is still pushing what is at risk; it ends by itself")
+            raise TimedOut(f"the agent at {folder} is still running its final flush; it will exit afterwards")
         pause(TICK_SECONDS)
 
 
-def _answers(folder: Path) -> bool:
+def _responds(folder: Path) -> bool:
     try:
         with closing(Connection(folder)) as agent:
-            agent.ask("limit")  # a question that costs nothing
+            agent.ask("limit")  # the cheapest request
     except (NoAgent, Interrupted):
         return False
     return True
 
 
 def _runs(process_id: int) -> bool:
-    """One that has ended stays listed until its parent asks for it; see proc_pid_stat(5)."""
+    """Return whether a process is alive. A zombie stays in /proc until its parent reaps it; see proc_pid_stat(5)."""
     try:
         return Path(f"/proc/{process_id}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z"
     except (FileNotFoundError, ProcessLookupError):
@@ -113,7 +115,7 @@ def _command(given: Location | Sequence[str] | None) -> list[str]:
     words = [os.path.expanduser(named)] if isinstance(named, (str, os.PathLike)) else list(named)
     if shutil.which(words[0]) is None:
         raise Refused(
-            f"the program `{words[0]}` is not found; install the agent in an environment of its own (Python 3.11 or "
+            f"the program `{words[0]}` is not found; install the agent in its own environment (Python 3.11 or "
             "later), and name its bin/spore with command="
         )
     return words
@@ -123,18 +125,18 @@ def _launch(command: list[str], folder: Path, token: str | None, node: str | Non
     import subprocess
     import threading
 
-    # The agent has a Python of its own, and packages whose names a project may have, too.
+    # The agent has its own Python, and the user's packages could shadow the agent's.
     env = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
     if not os.path.exists(folder / "identity"):
         if not token:
-            raise Refused(f"no node lives at {folder}; give token= from `spore token`, or begin a fleet: `spore init`")
+            raise Refused(f"there is no node at {folder}; give token= from `spore token`, or run `spore init`")
         joining = [*command, "join", "-", str(folder), *(["--node", node] if node else [])]
         done = subprocess.run(joining, input=token, env=env, capture_output=True, text=True, check=False)
         if done.returncode:
             why = done.stderr.strip().removeprefix("spore: ")
             raise SporeError(f"this machine cannot join: {why}", code="startup_failed")
     with open(folder / LOG_NAME, "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as log:
-        # A session of its own: to interrupt a notebook's cell signals its whole group.
+        # Use a new session, because interrupting a notebook cell signals its whole process group.
         running = [*command, "agent", str(folder)]
         process = subprocess.Popen(
             running, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env, start_new_session=True

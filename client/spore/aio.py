@@ -1,8 +1,8 @@
-"""The calls of `spore`, to be awaited: `await spore.aio.put(…)`.
+"""Async versions of the calls of `spore`: `await spore.aio.put(…)`.
 
-Each is the very same function, run in a thread of its own: a wait for copies may take hours, and would keep a thread
-from the loop's few. Cancelling the task ends the call and the agent's request. `progress` is called on the loop,
-and awaited if it is a coroutine function.
+Each call runs the blocking function in a dedicated thread, because a wait for replicas can take hours and would exhaust
+the loop's thread pool. Cancelling the task cancels the call and the request in the agent. `progress` is called on the
+event loop, and awaited if it is a coroutine function.
 """
 
 from __future__ import annotations
@@ -17,45 +17,45 @@ from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from spore import api
-from spore.connection import TICK_SECONDS, abandoned, heed
-from spore.values import Progress, Told
+from spore.connection import TICK_SECONDS, cancelled, check_cancelled
+from spore.values import Progress, ProgressCallback
 
 if TYPE_CHECKING:
-    from typing_extensions import ParamSpec  # type checkers know it; `typing` has it since Python 3.10
+    from typing_extensions import ParamSpec  # `typing` has it only since Python 3.10
 
     Arguments = ParamSpec("Arguments")
 
 Result = TypeVar("Result")
 
 
-def _tell_on(loop: asyncio.AbstractEventLoop, progress: Told, said: Progress) -> None:
-    """The call waits for it, so that what it raises ends the call, and nothing is told after the call's end."""
+def _report_on(loop: asyncio.AbstractEventLoop, progress: ProgressCallback, update: Progress) -> None:
+    """Run `progress` on the loop and wait for it, so that its exception ends the call and it never runs afterwards."""
 
-    async def tell() -> None:
-        if isawaitable(result := progress(said)):
+    async def report() -> None:
+        if isawaitable(result := progress(update)):
             await result
 
-    heed()
-    telling = asyncio.run_coroutine_threadsafe(tell(), loop)
+    check_cancelled()
+    future = asyncio.run_coroutine_threadsafe(report(), loop)
     try:
-        while not futures.wait([telling], TICK_SECONDS).done:
-            heed()
-        telling.result()
+        while not futures.wait([future], TICK_SECONDS).done:
+            check_cancelled()
+        future.result()
     finally:
-        telling.cancel()
+        future.cancel()
 
 
-def _twin(function: Callable[Arguments, Result]) -> Callable[Arguments, Coroutine[Any, Any, Result]]:
+def _as_async(function: Callable[Arguments, Result]) -> Callable[Arguments, Coroutine[Any, Any, Result]]:
     @wraps(function)
     async def awaited(*arguments: Any, **named: Any) -> Result:
         if named.get("progress"):
-            named["progress"] = partial(_tell_on, asyncio.get_running_loop(), named["progress"])
+            named["progress"] = partial(_report_on, asyncio.get_running_loop(), named["progress"])
         outcome: futures.Future[Result] = futures.Future()
         outcome.set_running_or_notify_cancel()
-        given_up = threading.Event()
+        cancel = threading.Event()
 
         def run() -> None:
-            abandoned.set(given_up.is_set)
+            cancelled.set(cancel.is_set)
             try:
                 outcome.set_result(function(*arguments, **named))
             except BaseException as error:
@@ -65,28 +65,28 @@ def _twin(function: Callable[Arguments, Result]) -> Callable[Arguments, Coroutin
         try:
             return await asyncio.wrap_future(outcome)
         finally:
-            given_up.set()
+            cancel.set()
 
     return awaited
 
 
-check_database = _twin(api.check_database)
-checksum = _twin(api.checksum)
-compare = _twin(api.compare)
-configurations = _twin(api.configurations)
-find = _twin(api.find)
-get = _twin(api.get)
-ls = _twin(api.ls)
-newest = _twin(api.newest)
-plan = _twin(api.plan)
-put = _twin(api.put)
-read = _twin(api.read)
-recommend = _twin(api.recommend)
-risk = _twin(api.risk)
-safe = _twin(api.safe)
-start = _twin(api.start)
-status = _twin(api.status)
-stop = _twin(api.stop)
-sync = _twin(api.sync)
-wait = _twin(api.wait)
-where = _twin(api.where)
+check_database = _as_async(api.check_database)
+checksum = _as_async(api.checksum)
+compare = _as_async(api.compare)
+configurations = _as_async(api.configurations)
+find = _as_async(api.find)
+get = _as_async(api.get)
+ls = _as_async(api.ls)
+newest = _as_async(api.newest)
+plan = _as_async(api.plan)
+put = _as_async(api.put)
+read = _as_async(api.read)
+recommend = _as_async(api.recommend)
+risk = _as_async(api.risk)
+safe = _as_async(api.safe)
+start = _as_async(api.start)
+status = _as_async(api.status)
+stop = _as_async(api.stop)
+sync = _as_async(api.sync)
+wait = _as_async(api.wait)
+where = _as_async(api.where)

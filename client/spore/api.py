@@ -1,6 +1,7 @@
-"""All that `import spore` offers."""
+"""The public names of `import spore`."""
 
 from spore.agents import Agent, start, stop
+from spore.download import get, read
 from spore.errors import (
     Damaged,
     Interrupted,
@@ -14,12 +15,11 @@ from spore.errors import (
     TimedOut,
 )
 from spore.games import configurations, find
-from spore.getting import get, read
 from spore.integrity import check_database, checksum, compare
-from spore.looking import ls, newest, plan, recommend, status, where
-from spore.putting import put
+from spore.queries import ls, newest, plan, recommend, status, where
 from spore.safety import risk, safe, wait
 from spore.syncing import sync
+from spore.upload import put
 from spore.values import (
     Artifact,
     Configuration,

@@ -1,7 +1,4 @@
-"""The way to the agent: where its socket is, one connection to it, and calls that outlast its restart.
-
-docs/local-socket.md describes what is said here.
-"""
+"""Finds the agent's socket, speaks its JSON-lines protocol, and retries calls when the agent restarts."""
 
 from __future__ import annotations
 
@@ -22,41 +19,41 @@ from spore.local_socket import SOCKET_NAME, address_of
 from spore.portable.errors import FileError
 from spore.values import JsonObject
 
-SYSTEM_FOLDER = Path("/var/lib/spore")  # where site.yml and spore-spot.sh put a node
-TICK_SECONDS = 0.25  # a call that waits looks up so often: at its time, and at whoever may have given up
-ANSWER_SECONDS = 300.0  # of silence after a plain question; a million artifacts are gone through in less
-LATE_SECONDS = 30.0  # an agent ends a wait by itself; one that is so much later hangs
-BETWEEN_SECONDS = 3.0  # from the end of an agent until a service manager has started the next
-RESTART_SECONDS = 120.0  # for one that starts, or ended during a call: a last flush and a long log take their time
-REPEATS_MAX = 5  # a request that ends the agent each time is not made for ever
-AT_ONCE = 32  # requests in flight: their lines never fill the socket while answers wait
-READ_BYTES = 256 << 10  # as much as the kernel keeps for a socket
+SYSTEM_FOLDER = Path("/var/lib/spore")  # where site.yml and spore-spot.sh install a node
+TICK_SECONDS = 0.25  # how often a blocked call checks its deadline and for cancellation
+ANSWER_SECONDS = 300.0  # timeout of a request without a deadline; listing a million artifacts takes less
+LATE_SECONDS = 30.0  # the agent enforces deadlines itself, so one that is this much late is hung
+RESPAWN_SECONDS = 3.0  # how long a service manager may take to restart the agent
+RESTART_SECONDS = 120.0  # for an agent that is starting or restarting: the final flush and WAL replay take time
+RETRIES_MAX = 5  # bounds the retries of a request that crashes the agent every time
+IN_FLIGHT_MAX = 32  # pipelined requests; few enough that they cannot fill the socket while responses are unread
+READ_BYTES = 256 << 10  # about the size of the kernel's socket buffer
 
 Location = Union[str, "os.PathLike[str]"]
 Result = TypeVar("Result")
 
-abandoned: ContextVar[Callable[[], bool]] = ContextVar("abandoned", default=lambda: False)
+cancelled: ContextVar[Callable[[], bool]] = ContextVar("abandoned", default=lambda: False)
 
 
-class Abandoned(BaseException):
-    """Ends a call whose task was cancelled."""
+class CallCancelled(BaseException):
+    """Unwinds a call whose asyncio task was cancelled."""
 
 
-class Limit:
-    """The time that a call has; None is for ever."""
+class Deadline:
+    """The deadline of a call. None means no deadline."""
 
     def __init__(self, seconds: float | None) -> None:
         if seconds is not None and not seconds > 0:
-            raise Refused(f"{seconds!r} seconds are no time to wait; give more than 0, or None for no limit")
+            raise Refused(f"{seconds!r} is not a valid timeout; give more than 0, or None for no limit")
         self.until = math.inf if seconds is None else time.monotonic() + seconds
 
     def left(self) -> float:
-        """As the agent is told: 0 means for ever."""
+        """Return the remaining seconds for a request. To the agent, 0 means no deadline."""
         return 0.0 if self.until == math.inf else max(0.001, self.until - time.monotonic())
 
 
 def node_folder(directory: Location | None) -> Path:
-    """The folder that was named, else $SPORE_DIR, else the user's node, else the machine's."""
+    """Return the data directory: `directory`, else $SPORE_DIR, else the user's node, else the system-wide node."""
     named = directory or os.environ.get("SPORE_DIR")
     if named:
         return Path(named).expanduser()
@@ -64,49 +61,51 @@ def node_folder(directory: Location | None) -> Path:
     return SYSTEM_FOLDER if not os.path.exists(own / "identity") and os.path.exists(SYSTEM_FOLDER) else own
 
 
-def call(directory: Location | None, work: Callable[[Connection], Result], limit: Limit | None = None) -> Result:
-    """Do work that can be repeated; it begins anew when the agent restarts meanwhile. Without a limit it is a plain
-    question, which is answered soon."""
+def call(directory: Location | None, work: Callable[[Connection], Result], limit: Deadline | None = None) -> Result:
+    """Run idempotent `work` on a new connection, and run it again if the agent restarts meanwhile.
+
+    Without `limit`, the agent must respond within `ANSWER_SECONDS`.
+    """
     folder, repeats = node_folder(directory), 0
     while True:
         try:
-            with closing(_patiently(folder, limit, again=repeats > 0)) as connection:
+            with closing(_connect_retrying(folder, limit, again=repeats > 0)) as connection:
                 return work(connection)
         except FileError as error:
             raise converted(error) from None
         except Interrupted:
             repeats += 1
-            if repeats > REPEATS_MAX:
+            if repeats > RETRIES_MAX:
                 raise
             pause(repeats * repeats * TICK_SECONDS)
 
 
 def ask(directory: Location | None, command: str, **arguments: Any) -> Any:
-    """The answer to a plain question."""
+    """Send one request and return its response."""
     return call(directory, lambda agent: agent.ask(command, **arguments))
 
 
 def pause(seconds: float) -> None:
     until = time.monotonic() + seconds
     while (left := until - time.monotonic()) > 0:
-        heed()
+        check_cancelled()
         time.sleep(min(left, TICK_SECONDS))
 
 
-def heed() -> None:
-    """End a call whose task was cancelled."""
-    if abandoned.get()():
-        raise Abandoned
+def check_cancelled() -> None:
+    """Raise CallCancelled if the task of this call was cancelled."""
+    if cancelled.get()():
+        raise CallCancelled
 
 
-def _patiently(folder: Path, limit: Limit | None, again: bool) -> Connection:
+def _connect_retrying(folder: Path, limit: Deadline | None, again: bool) -> Connection:
     began = time.monotonic()
     while True:
         try:
             return Connection(folder, limit)
         except NoAgent as error:
             coming = again or is_starting(folder)
-            seconds = RESTART_SECONDS if coming else BETWEEN_SECONDS if os.path.exists(folder / "identity") else 0
+            seconds = RESTART_SECONDS if coming else RESPAWN_SECONDS if os.path.exists(folder / "identity") else 0
             if time.monotonic() >= min(began + seconds, limit.until if limit else math.inf):
                 message = f"the agent stopped during this call; {error}" if again else str(error)
                 raise NoAgent(message, code=error.code) from None
@@ -114,7 +113,7 @@ def _patiently(folder: Path, limit: Limit | None, again: bool) -> Connection:
 
 
 def is_starting(folder: Path) -> bool:
-    """An agent keeps its note locked until it answers."""
+    """Return whether an agent is starting: it keeps the file `starting` locked until it accepts requests."""
     try:
         with (folder / "starting").open("rb") as note:
             fcntl.flock(note, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -124,11 +123,11 @@ def is_starting(folder: Path) -> bool:
 
 
 class Connection:
-    """One connection. Its methods raise what the agent says, Interrupted when it ends, and TimedOut when it hangs."""
+    """One connection. Methods raise the agent's errors, Interrupted if it disconnects, and TimedOut if it hangs."""
 
-    def __init__(self, folder: Path, limit: Limit | None = None) -> None:
+    def __init__(self, folder: Path, limit: Deadline | None = None) -> None:
         self.folder, self._limit = folder, limit
-        self.idle: Callable[[], None] = lambda: None  # called now and then while an answer is waited for
+        self.idle: Callable[[], None] = lambda: None  # called on every tick while waiting for a response
         self.sock = _connect(folder)
         self._buffer = bytearray()
 
@@ -136,24 +135,26 @@ class Connection:
         self.sock.close()
 
     def ask(self, command: str, **arguments: Any) -> Any:
-        """The one answer to a request."""
+        """Send a request and return its single response."""
         self.request(command, arguments)
         return self.receive()["answer"]
 
     def rows(self, command: str, **arguments: Any) -> Iterator[JsonObject]:
-        """The answers to a request that has many."""
+        """Send a request and yield its streamed responses."""
         self.request(command, arguments)
         while (line := self.receive()).get("more"):
             yield line["answer"]
 
-    def several(
+    def pipeline(
         self, command: str, requests: Sequence[JsonObject], late: Callable[[], JsonObject] = dict
     ) -> Iterator[tuple[int, JsonObject]]:
-        """Many requests side by side: each line that comes, errors too, with the index of its request. `late` gives
-        arguments at the moment in which one is sent."""
+        """Pipeline requests, and yield each response line, including errors, with the index of its request.
+
+        `late` returns additional arguments at the moment each request is sent.
+        """
         sent = ended = 0
         while ended < len(requests):
-            while sent < min(len(requests), ended + AT_ONCE):
+            while sent < min(len(requests), ended + IN_FLIGHT_MAX):
                 self.request(command, {**requests[sent], **late()}, sent)
                 sent += 1
             line = self._line()
@@ -161,28 +162,28 @@ class Connection:
             yield line["id"], line
 
     def request(self, command: str, arguments: JsonObject, number: int = 0) -> None:
-        """What is None is left out: an older agent may not know it."""
-        said = {name: value for name, value in arguments.items() if value is not None}
-        self.send(json.dumps({"id": number, "do": command, **said}, default=os.fspath).encode() + b"\n")
+        """Send a request. Arguments that are None are omitted, because an older agent may not know them."""
+        given = {name: value for name, value in arguments.items() if value is not None}
+        self.send(json.dumps({"id": number, "do": command, **given}, default=os.fspath).encode() + b"\n")
 
     def send(self, content: bytes | memoryview) -> None:
         view, began = memoryview(content), time.monotonic()
         while view:
-            heed()
+            check_cancelled()
             try:
                 view, began = view[self.sock.send(view, getattr(socket, "MSG_NOSIGNAL", 0)) :], time.monotonic()
             except socket.timeout:
-                self._wait_on(began)
+                self._check_timeout(began)
             except OSError:
-                self.receive()  # an agent that closed may have said why
-                raise self._ended() from None
+                self.receive()  # raises the error that the agent may have sent before it closed the connection
+                raise self._closed_error() from None
 
     def receive(self) -> JsonObject:
-        """The next line, if it is no error."""
+        """Return the next line, or raise it if it is an error."""
         return checked(self._line())
 
     def block(self, size: int) -> bytearray:
-        """So many raw bytes."""
+        """Read exactly `size` raw bytes."""
         while len(self._buffer) < size:
             self._read()
         block = self._buffer[:size]
@@ -190,9 +191,9 @@ class Connection:
         return block
 
     def _line(self) -> JsonObject:
-        looked = 0
-        while (end := self._buffer.find(b"\n", looked)) < 0:
-            looked = len(self._buffer)
+        searched = 0
+        while (end := self._buffer.find(b"\n", searched)) < 0:
+            searched = len(self._buffer)
             self._read()
         line: JsonObject = json.loads(self.block(end + 1))
         return checked(line) if line.get("id") is None else line
@@ -200,30 +201,30 @@ class Connection:
     def _read(self) -> None:
         began = time.monotonic()
         while True:
-            heed()
+            check_cancelled()
             try:
                 piece = self.sock.recv(READ_BYTES)
                 break
             except socket.timeout:
-                self._wait_on(began)
+                self._check_timeout(began)
             except OSError:
-                raise self._ended() from None
+                raise self._closed_error() from None
             self.idle()
         if not piece:
-            raise self._ended()
+            raise self._closed_error()
         self._buffer += piece
 
-    def _wait_on(self, began: float) -> None:
+    def _check_timeout(self, began: float) -> None:
         until = max(self._limit.until, began) + LATE_SECONDS if self._limit else began + ANSWER_SECONDS
         if time.monotonic() > until:
             raise TimedOut(f"the agent at {self.folder} does not answer; see `spore status`, and its log") from None
 
-    def _ended(self) -> Interrupted:
-        return Interrupted(f"the agent at {self.folder} ended before it had answered; its log says why")
+    def _closed_error(self) -> Interrupted:
+        return Interrupted(f"the agent at {self.folder} closed the connection without a response; see its log")
 
 
 def checked(line: JsonObject) -> JsonObject:
-    """A line of the agent's. Raises what it stands for if it is an error."""
+    """Return a response line, or raise the matching exception if it is an error."""
     if "error" in line:
         raise error_of(line)
     return line
@@ -258,7 +259,7 @@ def _unreachable(folder: Path, problem: OSError) -> SporeError:
     if os.path.exists(folder / "identity"):
         return NoAgent(f"no agent runs at {folder}; start it with spore.start() or `spore agent {folder}`")
     return NoAgent(
-        f"no node lives at {folder}; name the node's folder with directory= or $SPORE_DIR, or make one with "
+        f"there is no node at {folder}; give its data directory with directory= or $SPORE_DIR, or create one with "
         "`spore init` or `spore join`"
     )
 

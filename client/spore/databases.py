@@ -1,7 +1,7 @@
-"""What is done with a file that may be an SQLite database, in a process of its own: this file is its program.
+"""Reads files that may be SQLite databases, in a helper process.
 
-A process loses all its locks on a file when it closes any descriptor of it ("How To Corrupt An SQLite Database File",
-2.2). So the program that writes games must never open their database as a file, not even to read a byte.
+A process loses all its locks on a file when it closes any descriptor of that file ("How To Corrupt An SQLite Database
+File", 2.2). The calling program may have the database open, so it must never open the file itself.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from spore.portable.sqlite_files import SQLITE_MAGIC, DatabaseFiles, remove_data
 if TYPE_CHECKING:
     import sqlite3
 
-ENDINGS = (".db", ".db3", ".sqlite", ".sqlite3")  # another thread may open one of these at any moment
-BUSY_SECONDS = 30.0  # for a writer's transaction
-COPIES_MAX = 3  # of a database that changes meanwhile
-PROBLEMS_MAX = 100  # that a check names
+SUFFIXES = (".db", ".db3", ".sqlite", ".sqlite3")  # another thread may open such a file at any moment
+BUSY_SECONDS = 30.0  # how long to wait for a writer's transaction
+COPIES_MAX = 3  # attempts to copy a database that keeps changing
+PROBLEMS_MAX = 100  # reported by one integrity check
 # With -I -S, Python finds this package only through the path in the first argument.
 _HELPER = "import sys; sys.path.append(sys.argv[1]); from spore.databases import _main; _main(*sys.argv[2:])"
 
@@ -30,8 +30,8 @@ Result = TypeVar("Result")
 
 
 def may_be_open(path: Path) -> bool:
-    """Whether this process may hold locks on a file. It is not opened for that."""
-    if path.suffix.lower() in ENDINGS:
+    """Return whether this process may hold locks on a file, without opening the file."""
+    if path.suffix.lower() in SUFFIXES:
         return True
     status = path.stat()
     for number in os.listdir("/proc/self/fd" if os.path.isdir("/proc/self/fd") else "/dev/fd"):
@@ -41,13 +41,13 @@ def may_be_open(path: Path) -> bool:
     return False
 
 
-def gently(function: Callable[..., Result], path: Path, *arguments: str) -> Result:
-    """What a function of this file says of a path: in another process only where that is needed."""
-    return apart(function, path, *arguments) if may_be_open(path) else function(str(path), *arguments)
+def call_safely(function: Callable[..., Result], path: Path, *arguments: str) -> Result:
+    """Call a function of this module on a path, in the helper process if this process may hold locks on it."""
+    return call_in_helper(function, path, *arguments) if may_be_open(path) else function(str(path), *arguments)
 
 
-def apart(function: Callable[..., Result], *arguments: object) -> Result:
-    """What a function of this file returns in another process. Raises OSError, and SporeError."""
+def call_in_helper(function: Callable[..., Result], *arguments: object) -> Result:
+    """Call a function of this module in a helper process. Raises OSError or SporeError."""
     import subprocess
 
     from spore.errors import SporeError
@@ -80,53 +80,54 @@ def digest(path: str, algorithm: str) -> str:
 
 
 def snapshot(path: str, copy: str) -> str:
-    """Copy all that was committed, as of one moment. Returns how: `plain`, the very bytes, or `snapshot`."""
+    """Copy the committed state of a database. Return "plain" if the copy is byte-identical, else "snapshot"."""
     source = Path(path).resolve()
     for _ in range(COPIES_MAX):
-        if how := _copied(source, Path(copy)):
+        if how := _try_snapshot(source, Path(copy)):
             return how
-    raise TimeoutError("it is written all the time by a program that is not on this host; put it where that runs")
+    raise TimeoutError("a program on another host keeps writing it; put it from that host")
 
 
 def problems(path: str, copy: str) -> list[str]:
-    """What `PRAGMA integrity_check` finds in a copy: the database itself gets no lock for so long, and no sidecar."""
+    """Run `PRAGMA integrity_check` on a copy, so that the original is not locked for long and gets no sidecar files."""
     import sqlite3
 
     from spore.sqlite_checks import findings
 
     if not is_database(path):
-        return ["it is no SQLite database"]
+        return ["it is not an SQLite database"]
     try:
         snapshot(path, copy)
         with closing(_connect(Path(copy), "rw")) as database:
             return findings(database, "integrity_check", PROBLEMS_MAX)
     except sqlite3.DatabaseError as error:
-        if isinstance(error, sqlite3.OperationalError):  # locked, or no room: that says nothing of the database
+        if isinstance(error, sqlite3.OperationalError):  # locked, or disk full: not evidence of damage
             raise
         return [str(error)]
 
 
-def _copied(source: Path, copy: Path) -> str:
-    """Nothing where it changed meanwhile."""
+def _try_snapshot(source: Path, copy: Path) -> str:
+    """Make one attempt of `snapshot`. Return "" if the database changed meanwhile."""
     import shutil
 
     from spore.sqlite_checks import execute
 
     remove_database(copy)
     with source.open("rb") as file:
-        logged = file.read(20)[18:19] == b"\2"  # the write version, in the header of the file format
+        is_wal = file.read(20)[18:19] == b"\2"  # write version 2 in the file header means WAL mode
     files = DatabaseFiles(str(source))
     before = files.stat()
-    if not logged:
+    if not is_wal:
         with closing(_connect(source, "ro")) as reader:
             reader.execute("BEGIN")
-            execute(reader, "SELECT 1 FROM sqlite_master LIMIT 1").fetchall()  # takes the lock that keeps writers out
+            # takes the shared lock, which blocks writers
+            execute(reader, "SELECT 1 FROM sqlite_master LIMIT 1").fetchall()
             shutil.copyfile(source, copy)
         return "plain"
     if "-wal" in before and _is_locked_here(source):
         with closing(_connect(source, "ro")) as reader, closing(_connect(copy, "rwc")) as writer:
             reader.backup(writer)
-    else:  # at rest, left by a crash, or in use on another host: SQLite is not to open it here
+    else:  # closed, crashed, or in use on another host: SQLite must not open the original
         if not files.copy(copy, before):
             return ""
         if "-wal" not in before:
@@ -143,7 +144,7 @@ def _connect(path: Path, mode: str) -> sqlite3.Connection:
 
 
 def _is_locked_here(source: Path) -> bool:
-    """Whoever uses a write-ahead log holds a lock all the time; see proc_locks(5). Without that list, we trust."""
+    """Return whether a local process uses a WAL database; each holds a lock (proc_locks(5)). True without /proc."""
     try:
         return f":{source.stat().st_ino} " in Path("/proc/locks").read_text()
     except FileNotFoundError:

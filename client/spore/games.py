@@ -1,4 +1,4 @@
-"""Self-play: where a game is, and how each configuration stands."""
+"""Queries for self-play data: find a game by its id, and summarize each configuration."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ import time
 from collections.abc import Sequence
 from glob import escape
 
-from spore.connection import Connection, Limit, Location, call
+from spore.connection import Connection, Deadline, Location, call
 from spore.errors import OldAgent, Refused
-from spore.looking import dated, listed
+from spore.queries import listed, with_mtimes
 from spore.responses import why_code
-from spore.values import Configuration, Database, Found, JsonObject, made
+from spore.values import Configuration, Database, Found, JsonObject, from_response
 
-USUAL = r"(?<![a-z0-9])[a-z]+\d*_\d+p(?![a-z0-9])"  # a board and a number of players: hex8_2p, hexagonal_4p
+CONFIGURATION_PATTERN = (
+    r"(?<![a-z0-9])[a-z]+\d*_\d+p(?![a-z0-9])"  # a board and a number of players: hex8_2p, hexagonal_4p
+)
 
 
 def find(
@@ -25,15 +27,20 @@ def find(
     timeout: float | None = 60.0,
     directory: Location | None = None,
 ) -> Found:
-    """Which databases, on which nodes, have the row with this id.
+    """Find the databases that contain the row with this id, and the nodes that hold them.
 
-    `rows` is TABLE.COLUMN where the kind does not say it. `glob` narrows the databases; with `fetch`, those that no
-    holder can look into are brought here.
+    `rows` is TABLE.COLUMN, for a kind that does not configure it. `glob` restricts the search. With `fetch`, databases
+    that no holder can search are downloaded to this node.
     """
-    limit, asked = Limit(timeout), {"key": str(key), "glob": glob, "rows": rows, "fetch": fetch}
-    facts = call(directory, lambda agent: agent.ask("find", **asked, timeout_seconds=limit.left()), limit)
-    unsearched = {row["name"]: row["why"] for row in facts["unsearched"]}
-    return made(Found, facts, databases=tuple(made(Database, row) for row in facts["found"]), unsearched=unsearched)
+    limit, asked = Deadline(timeout), {"key": str(key), "glob": glob, "rows": rows, "fetch": fetch}
+    response = call(directory, lambda agent: agent.ask("find", **asked, timeout_seconds=limit.left()), limit)
+    unsearched = {row["name"]: row["why"] for row in response["unsearched"]}
+    return from_response(
+        Found,
+        response,
+        databases=tuple(from_response(Database, row) for row in response["found"]),
+        unsearched=unsearched,
+    )
 
 
 def configurations(
@@ -43,25 +50,32 @@ def configurations(
     timeout: float | None = 60.0,
     directory: Location | None = None,
 ) -> dict[str, Configuration]:
-    """How each configuration stands in the whole fleet: the age of its newest data, and its number of games.
+    """Return the age of the newest data and the number of games of each configuration, across the cluster.
 
-    Without `names`, all are found that read like `hex8_2p`. `rows` is TABLE.COLUMN where the kind does not say it.
+    `names` defaults to all configurations that look like `hex8_2p`. `rows` is TABLE.COLUMN, for a kind that does not
+    configure it.
     """
-    limit = Limit(timeout)
+    limit = Deadline(timeout)
 
     def work(agent: Connection) -> dict[str, Configuration]:
         if names is None:
-            wanted = sorted({found for row in listed(agent, "*_[0-9]*p*") for found in re.findall(USUAL, row["name"])})
+            wanted = sorted(
+                {
+                    found
+                    for row in listed(agent, "*_[0-9]*p*")
+                    for found in re.findall(CONFIGURATION_PATTERN, row["name"])
+                }
+            )
         else:
             wanted = [names] if isinstance(names, str) else list(names)
-        return {name: _standing(agent, name, rows, limit) for name in wanted}
+        return {name: _summary(agent, name, rows, limit) for name in wanted}
 
     return call(directory, work, limit)
 
 
-def _standing(agent: Connection, name: str, rows: str | None, limit: Limit) -> Configuration:
+def _summary(agent: Connection, name: str, rows: str | None, limit: Deadline) -> Configuration:
     glob = f"*{escape(name)}*"
-    artifacts = dated(agent, listed(agent, glob))
+    artifacts = with_mtimes(agent, listed(agent, glob))
     last = max(artifacts, key=lambda row: row["modified_at"], default=None)
     age_hours = max(0.0, time.time() - last["modified_at"]) / 3600 if last else None
     size = sum(row["size"] for row in artifacts)
@@ -70,7 +84,7 @@ def _standing(agent: Connection, name: str, rows: str | None, limit: Limit) -> C
     )
 
 
-def _games(agent: Connection, glob: str, rows: str | None, limit: Limit) -> tuple[int | None, str, str]:
+def _games(agent: Connection, glob: str, rows: str | None, limit: Deadline) -> tuple[int | None, str, str]:
     try:
         counted: list[JsonObject] = list(agent.rows("counts", glob=glob, rows=rows, timeout_seconds=limit.left()))
     except (OldAgent, Refused) as error:

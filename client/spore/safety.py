@@ -1,4 +1,4 @@
-"""Whether things are safe: `wait` for one artifact, `risk` and `safe` for the machine."""
+"""Durability checks: `wait` for one artifact, `risk` and `safe` for the whole node."""
 
 from __future__ import annotations
 
@@ -6,15 +6,25 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from fnmatch import fnmatchcase
 
-from spore.connection import Connection, Limit, Location, ask, call
+from spore.connection import Connection, Deadline, Location, ask, call
+from spore.download import name_of
 from spore.errors import NotFound, OldAgent, SporeError
-from spore.getting import name_of
 from spore.responses import why_code
-from spore.values import Artifact, JsonObject, Progress, Risk, Safety, Saved, Told, Unprotected, made
+from spore.values import (
+    Artifact,
+    JsonObject,
+    Progress,
+    ProgressCallback,
+    Risk,
+    Safety,
+    Saved,
+    Unprotected,
+    from_response,
+)
 
 EVERYTHING = "*"
-NOT_LOOKED = f"the root was not looked at completely; ask again in a while, or say ignore={EVERYTHING!r}"
-CANNOT_LOOK = f"the agent is too old to look for files that it has not taken; upgrade it, or say ignore={EVERYTHING!r}"
+SCAN_INCOMPLETE = f"the scan of the root did not finish; try again later, or pass ignore={EVERYTHING!r}"
+CANNOT_SCAN = f"the agent is too old to scan for unprotected files; upgrade it, or pass ignore={EVERYTHING!r}"
 
 
 def wait(
@@ -24,61 +34,64 @@ def wait(
     domains: int = 0,
     outside: bool = False,
     timeout: float | None = None,
-    progress: Told | None = None,
+    progress: ProgressCallback | None = None,
     directory: Location | None = None,
 ) -> int:
-    """Return once so many other stores hold an artifact (0: as policy says), with how many do. Raises TimedOut.
+    """Wait until `copies` other stores hold an artifact, and return how many do. Raises TimedOut.
 
-    With `outside` it must be verified in every bucket that takes it; other stores then count only with `copies`.
+    `copies=0` means the number that the policy requires. With `outside`, wait until the artifact is verified in every
+    bucket that backs it up, and wait for other stores only if `copies` or `domains` is given.
     """
-    limit, asked = Limit(timeout), name_of(name)
+    limit, asked = Deadline(timeout), name_of(name)
 
     def work(agent: Connection) -> int:
         if not outside:
-            return waited(agent, asked, copies, domains, limit, progress)
+            return wait_for_copies(agent, asked, copies, domains, limit, progress)
         if copies or domains:
-            waited(agent, asked, copies, domains, limit, progress)
+            wait_for_copies(agent, asked, copies, domains, limit, progress)
         agent.ask("outside", name=asked, timeout_seconds=limit.left())
         return int(agent.ask("progress", name=asked)["copies"])
 
     return call(directory, work, limit)
 
 
-def waited(agent: Connection, name: str, copies: int, domains: int, limit: Limit, progress: Told | None) -> int:
-    with telling(agent, name, progress):
+def wait_for_copies(
+    agent: Connection, name: str, copies: int, domains: int, limit: Deadline, progress: ProgressCallback | None
+) -> int:
+    with reporting(agent, name, progress):
         return int(agent.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=limit.left())["copies"])
 
 
 @contextmanager
-def telling(agent: Connection, name: str, progress: Told | None) -> Iterator[None]:
-    """While the agent is silent, say how far the pushes of an artifact are, as another connection hears it."""
+def reporting(agent: Connection, name: str, progress: ProgressCallback | None) -> Iterator[None]:
+    """While `agent` waits for a response, poll an artifact's replication progress over a second connection."""
 
-    def tell() -> None:
-        facts = None
-        with suppress(SporeError), closing(Connection(agent.folder)) as other:  # the call itself hears what is wrong
-            facts = _pushes(other, name)
-        if progress and facts:
-            progress(made(Progress, facts, doing="waiting"))
+    def report() -> None:
+        response = None
+        with suppress(SporeError), closing(Connection(agent.folder)) as other:  # the call itself reports errors
+            response = _progress_of(other, name)
+        if progress and response:
+            progress(from_response(Progress, response, doing="waiting"))
 
     before = agent.idle
-    agent.idle = tell if progress else before
+    agent.idle = report if progress else before
     try:
         yield
     finally:
         agent.idle = before
 
 
-def _pushes(agent: Connection, name: str) -> JsonObject:
+def _progress_of(agent: Connection, name: str) -> JsonObject:
     try:
-        facts: JsonObject = agent.ask("progress", name=name)
-    except NotFound:  # its kind has a name space for each node
-        facts = agent.ask("progress", name=name.replace("/", f"/{agent.ask('status')['node']}/", 1))
-    return facts
+        response: JsonObject = agent.ask("progress", name=name)
+    except NotFound:  # its kind has one namespace per node
+        response = agent.ask("progress", name=name.replace("/", f"/{agent.ask('status')['node']}/", 1))
+    return response
 
 
 def risk(*, cluster: bool = False, directory: Location | None = None) -> list[Risk]:
-    """What would be lost if this node died now; with `cluster`, all that has too few copies anywhere."""
-    return [made(Risk, row) for row in ask(directory, "risk", cluster=cluster)]
+    """List the artifacts that are at risk if this node dies now. With `cluster`, list all under-replicated ones."""
+    return [from_response(Risk, row) for row in ask(directory, "risk", cluster=cluster)]
 
 
 def safe(
@@ -90,63 +103,65 @@ def safe(
     local: bool = False,
     directory: Location | None = None,
 ) -> Safety:
-    """Whether this machine may end now. Ingests what was written, replicates it and has other nodes confirm their
-    copies, for `deadline` seconds at most.
+    """Return whether this machine can be destroyed now without losing data.
 
-    `ignore`: patterns of unprotected files that may be lost, as `logs/*`. With `outside`, all that buckets take must be
-    verified there, too. `together_with`: patterns of nodes that end with this one, as `gpu-*`; their copies do not
-    count, and their data is checked too unless `local`.
+    For at most `deadline` seconds, the agent ingests new files, replicates them, and has other nodes confirm their
+    copies.
+
+    `ignore` has patterns of unprotected files that may be lost, such as `logs/*`. With `outside`, everything that
+    buckets back up must be verified there too. `together_with` has patterns of nodes that will be destroyed with this
+    one, such as `gpu-*`: their copies do not count, and their data is checked too unless `local` is set.
     """
-    limit, patterns = Limit(deadline), _listed(ignore)
+    limit, patterns = Deadline(deadline), _listed(ignore)
     given = {"outside": outside, "ignore": patterns, "ending": _listed(together_with), "local": local}
     arguments = {name: value for name, value in given.items() if value}
-    facts = call(directory, lambda agent: _verdict(agent, limit, arguments), limit)
-    rows = {row["name"]: row for row in (*facts["lost"], *(facts["outside"]["missing"] if outside else ()))}
-    lost = tuple(made(Risk, row) for row in rows.values())
-    left = tuple(made(Unprotected, group) for group in facts["unprotected"])
+    response = call(directory, lambda agent: _verdict(agent, limit, arguments), limit)
+    rows = {row["name"]: row for row in (*response["lost"], *(response["outside"]["missing"] if outside else ()))}
+    lost = tuple(from_response(Risk, row) for row in rows.values())
+    left = tuple(from_response(Unprotected, group) for group in response["unprotected"])
     reasons = [f"{each.name}: {each.why}" for each in lost[:1]] + [f"{each.example}: {each.why}" for each in left[:1]]
-    if facts["safe"]:
+    if response["safe"]:
         why = code = ""
     elif reasons:
         why, code = "; ".join(reasons), lost[0].why_code if lost else left[0].why_code
     else:
-        why, code = facts.get("why", NOT_LOOKED), why_code(facts) or "timeout"
-    return made(Safety, facts, why=why, why_code=code, lost=lost, unprotected=left)
+        why, code = response.get("why", SCAN_INCOMPLETE), why_code(response) or "timeout"
+    return from_response(Safety, response, why=why, why_code=code, lost=lost, unprotected=left)
 
 
 def _listed(patterns: str | Sequence[str]) -> list[str]:
     return [patterns] if isinstance(patterns, str) else list(patterns)
 
 
-def _verdict(agent: Connection, limit: Limit, arguments: JsonObject) -> JsonObject:
+def _verdict(agent: Connection, limit: Deadline, arguments: JsonObject) -> JsonObject:
     try:
-        facts: JsonObject = agent.ask("safe", deadline_seconds=limit.left(), **arguments)
+        response: JsonObject = agent.ask("safe", deadline_seconds=limit.left(), **arguments)
     except OldAgent:
         if "ending" in arguments or "local" in arguments:
             raise
         return _verdict_of_older_agent(agent, limit, arguments.get("outside"), tuple(arguments.get("ignore", ())))
-    return facts
+    return response
 
 
 def _verdict_of_older_agent(
-    agent: Connection, limit: Limit, outside: bool | None, ignore: tuple[str, ...]
+    agent: Connection, limit: Deadline, outside: bool | None, ignore: tuple[str, ...]
 ) -> JsonObject:
-    """Older releases leave `ignore` to their caller, and the first one has no `safe` at all."""
+    """Compute the verdict here. Older agents do not support `ignore`, and the first release has no `safe` request."""
     try:
-        facts: JsonObject = agent.ask("safe", deadline_seconds=limit.left(), outside=outside)
+        response: JsonObject = agent.ask("safe", deadline_seconds=limit.left(), outside=outside)
     except OldAgent:
         if outside:
             raise
         agent.ask("flush", deadline_seconds=limit.left())
-        facts = {"lost": agent.ask("risk"), "unprotected": [], "complete": False, "why": CANNOT_LOOK}
-        facts["why_code"] = OldAgent.code
-    left = [group for group in facts["unprotected"] if not _is_ignored(group, ignore)]
-    missing = outside and facts["outside"]["missing"]
-    is_safe = not (facts["lost"] or left or missing) and (facts["complete"] or EVERYTHING in ignore)
-    return {**facts, "safe": is_safe, "unprotected": left}
+        response = {"lost": agent.ask("risk"), "unprotected": [], "complete": False, "why": CANNOT_SCAN}
+        response["why_code"] = OldAgent.code
+    left = [group for group in response["unprotected"] if not _is_ignored(group, ignore)]
+    missing = outside and response["outside"]["missing"]
+    is_safe = not (response["lost"] or left or missing) and (response["complete"] or EVERYTHING in ignore)
+    return {**response, "safe": is_safe, "unprotected": left}
 
 
 def _is_ignored(group: JsonObject, patterns: tuple[str, ...]) -> bool:
-    """Whether a pattern covers all files of a group, of which one is named."""
+    """Return whether a pattern matches every file of a group, for which the agent names only one example."""
     named = group["example"] if group["files"] == 1 else f"{group['folder']}/\0".lstrip("/")
     return any(fnmatchcase(named, pattern) for pattern in patterns)

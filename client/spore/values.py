@@ -1,4 +1,7 @@
-"""What calls return. Fields are named as in the `--json` of the commands; sizes are bytes, times seconds since 1970."""
+"""The result types. Fields are named as in the CLI's `--json`. Sizes are in bytes and times in Unix seconds.
+
+`why_code` is the stable code of the explanation beside it, and is empty if that is empty.
+"""
 
 from __future__ import annotations
 
@@ -13,33 +16,32 @@ JsonObject = dict[str, Any]
 Value = TypeVar("Value")
 
 
-def made(kind: type[Value], facts: JsonObject, /, **given: Any) -> Value:
-    """A value of an answer. What a newer agent says beyond its fields is passed over; what an older one does not say
-    has its default."""
+def from_response(kind: type[Value], facts: JsonObject, /, **given: Any) -> Value:
+    """Build a dataclass from a response. Unknown fields are ignored, and missing ones keep their defaults."""
     names = (each.name for each in fields(kind))  # type: ignore[arg-type]  # all values here are dataclasses
     facts = {**facts, "why_code": why_code(facts)}
-    said = {name: facts[name] for name in names if name in facts}
-    return kind(**{**{name: tuple(it) if isinstance(it, list) else it for name, it in said.items()}, **given})
+    known = {name: facts[name] for name in names if name in facts}
+    return kind(**{**{name: tuple(it) if isinstance(it, list) else it for name, it in known.items()}, **given})
 
 
 @dataclass(frozen=True)
 class Progress:
-    """How far a call is, for its `progress` callback. `doing` is reading, waiting, fetching or syncing."""
+    """The argument of a `progress` callback. `doing` is reading, waiting, fetching or syncing."""
 
     doing: str
     name: str
     bytes_done: int
     bytes_total: int
-    why: str = ""  # what it waits for
+    why: str = ""  # what the call is waiting for
     why_code: str = ""
 
 
-Told = Callable[[Progress], object]
+ProgressCallback = Callable[[Progress], object]
 
 
 @dataclass(frozen=True)
 class Artifact:
-    """The newest version of a name. `copies` counts all stores that have it, this one too."""
+    """The newest version of an artifact. `copies` counts all stores that have it, including this node's."""
 
     name: str
     kind: str
@@ -49,12 +51,12 @@ class Artifact:
     origin: str = ""  # the node that wrote it
     folder: bool = False
     modified_at: float | None = None
-    set_apart_from: str = ""  # of what another writer had: the name that went on without it
+    set_apart_from: str = ""  # for a conflict copy, the name that it conflicted with
 
 
 @dataclass(frozen=True)
 class Saved:
-    """What `put` has made safe. `copies` counts the stores that had it by then, this one too."""
+    """The result of `put`. `copies` counts the stores that had the artifact on return, including this node's."""
 
     name: str
     kind: str
@@ -66,14 +68,14 @@ class Saved:
 
 @dataclass(frozen=True)
 class Fetched:
-    """What `get` has brought. It can be given to whatever takes a path."""
+    """The result of `get`. It can be used as a path."""
 
     name: str
     path: Path
     digest: str
     size: int
     folder: bool
-    verified: bool  # hashed once more on the way here; else only when it came to the agent
+    verified: bool  # whether this download was hashed; the agent always verifies what it receives from peers
 
     def __fspath__(self) -> str:
         return str(self.path)
@@ -90,7 +92,7 @@ class Holder:
 
 @dataclass(frozen=True)
 class Whereabouts:
-    """Who holds the newest version of a name. `durable`: enough other stores do. `blake3` is what `b3sum` says."""
+    """The holders of an artifact's newest version. `durable` means enough replicas; `blake3` matches `b3sum`."""
 
     name: str
     digest: str
@@ -104,20 +106,20 @@ class Whereabouts:
 
 @dataclass(frozen=True)
 class Risk:
-    """An artifact that has fewer `copies` elsewhere than `needed`, and why."""
+    """An artifact that has fewer remote `copies` than `needed`."""
 
     name: str
     size: int
     why: str
     copies: int = 0
     needed: int = 0
-    lost: bool = False  # of the whole cluster: no node that is up has it
+    lost: bool = False  # with `cluster=True`: no live node has it
     why_code: str = ""
 
 
 @dataclass(frozen=True)
 class Unprotected:
-    """Files in one folder of the root that are no artifacts, for one reason."""
+    """Files in one directory below the root that are not replicated, all for the same reason."""
 
     folder: str
     files: int
@@ -129,13 +131,13 @@ class Unprotected:
 
 @dataclass(frozen=True)
 class Safety:
-    """Whether this machine may end, which is also its truth value. `why` says in a sentence why not."""
+    """The result of `safe`. It is true if this machine can be destroyed; otherwise `why` explains why not."""
 
     safe: bool
     why: str
     lost: tuple[Risk, ...]
     unprotected: tuple[Unprotected, ...]
-    directories: tuple[str, ...] = ()  # that were checked
+    directories: tuple[str, ...] = ()  # the directories that were checked
     ephemeral_only: int = 0  # artifacts whose confirmed copies are all on ephemeral nodes
     why_code: str = ""
 
@@ -145,17 +147,17 @@ class Safety:
 
 @dataclass(frozen=True)
 class Status:
-    """How this node is. `facts` has all of `spore status --json`.
+    """The status of this node. `facts` is the full output of `spore status --json`.
 
-    `fits_bytes`: how much more could be written now and would still get away when the provider ends this machine.
-    None where the machine is not ephemeral, or the pace of its line is not known.
+    `fits_bytes` is how many more bytes could be written now and still be uploaded within a preemption notice. It is
+    None if the node is not ephemeral or its upload bandwidth is unknown.
     """
 
     node: str
     cluster: str
     healthy: bool
     ephemeral: bool
-    nodes_alive: int  # this one too
+    nodes_alive: int  # including this node
     at_risk_artifacts: int
     at_risk_bytes: int
     fits_bytes: int | None
@@ -176,7 +178,7 @@ class Target:
 
 @dataclass(frozen=True)
 class Recommendation:
-    """Something that should move, or be changed. `by_itself`: the agents are at it already."""
+    """A recommended transfer or configuration change. `by_itself` means that the agents are already doing it."""
 
     action: str
     name: str
@@ -189,7 +191,7 @@ class Recommendation:
 
 @dataclass(frozen=True)
 class NotMoved:
-    """An artifact that a sync did not bring to a node; `to` is empty for this one."""
+    """An artifact that `sync` did not copy to the node `to`, which is empty for this node."""
 
     name: str
     size: int
@@ -200,14 +202,14 @@ class NotMoved:
 
 @dataclass(frozen=True)
 class Synced:
-    """What a sync did, true if that is all. An artifact counts once for each node; a folder is one artifact."""
+    """The result of `sync`, true if nothing is left. An artifact, file or directory, counts once per target node."""
 
     moved: int
     moved_bytes: int
     there: int
     there_bytes: int
     left_count: int
-    left: tuple[NotMoved, ...]  # the first thousand for each name and node
+    left: tuple[NotMoved, ...]  # the first 1,000 for each name and node
 
     def __bool__(self) -> bool:
         return not self.left_count
@@ -215,9 +217,10 @@ class Synced:
 
 @dataclass(frozen=True)
 class Configuration:
-    """All artifacts that have a configuration, such as `hex8_2p`, in their names.
+    """A summary of the artifacts that have a configuration, such as `hex8_2p`, in their names.
 
-    `games` is None where the agent cannot count, and `games_why` says what to do. With both, it is a lower bound.
+    `games` is None if the agent cannot count games, and `games_why` gives the reason. If both are set, `games` is a
+    lower bound.
     """
 
     name: str
@@ -232,7 +235,7 @@ class Configuration:
 
 @dataclass(frozen=True)
 class Database:
-    """A version of a database, the number of its `rows`, and the nodes that hold it, those that are alive first."""
+    """A version of a database, with its number of `rows` and its holders, live nodes first."""
 
     name: str
     digest: str
@@ -245,8 +248,10 @@ class Database:
 
 @dataclass(frozen=True)
 class Found:
-    """The databases that have a row, the newest first; true if there are any. `complete`: all could be looked into;
-    else `unsearched` says of some why not."""
+    """The databases that contain a row, newest first. It is true if there are any.
+
+    `complete` means that every database was searched. Otherwise `unsearched` gives the reason for some of the others.
+    """
 
     databases: tuple[Database, ...]
     searched: int
@@ -259,7 +264,7 @@ class Found:
 
 @dataclass(frozen=True)
 class Verdict:
-    """What a check found; true if that is nothing."""
+    """The result of a check. It is true if the check found no problems."""
 
     problems: tuple[str, ...]
 

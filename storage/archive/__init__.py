@@ -1,6 +1,6 @@
-"""A folder as one artifact: the bytes of a tar that nobody stores.
+"""Serves and stores a directory artifact as a virtual tar archive.
 
-`headers` makes the blocks between the files, `layout` says where each piece of a folder stands in its archive, `tree`
-reads a folder from the disk, and makes one. All of it is a function of names, modes, sizes and bytes, so that equal
-folders have equal digests, and any holder can serve any range. The format is in docs/formats.md.
+`layout` maps archive offsets to entries. `tree` reads a directory from disk and creates one from an archive. The
+archive depends only on names, modes, sizes and contents, so equal directories have equal digests and any holder can
+serve any range. `storage.portable` defines the format.
 """

@@ -25,20 +25,20 @@ FOOTER_BYTES = 5 * BLOCK
 _FOOTER = re.compile(tar_format.FOOTER.replace(b"%016d", rb"(\d{16})").replace(b"%012d", rb"(\d{12})"))
 _TYPES = {letter: name for name, letter in tar_format.LETTERS.items()}
 
-Read = Callable[[int, int], bytes]  # (size, offset) → that many bytes, fewer only at the end
+Read = Callable[[int, int], bytes]  # (size, offset) -> bytes; a short read means the end
 
 
 class InvalidListingError(StoreError):
-    """What came is not the listing of a folder, or one that no folder can have."""
+    """A listing is malformed, or describes a directory that cannot be created safely."""
 
     code = Code.DATA_DAMAGED
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """What a folder has: all that its archive is made from, but for the bytes of the files."""
+    """Everything that determines a directory's archive, except the contents of its files."""
 
-    entries: tuple[Entry, ...]  # by path, in bytes
+    entries: tuple[Entry, ...]  # sorted by the bytes of their paths
     mode: int = 0o755  # of the folder itself
 
     def encode(self) -> bytes:
@@ -46,27 +46,25 @@ class Listing:
 
     @classmethod
     def decode(cls, packed: bytes) -> Listing:
-        """Of bytes from anywhere. Raises InvalidListingError unless a folder can be made of it, within itself."""
+        """Parse an untrusted listing. Raises InvalidListingError if it is malformed or escapes its directory."""
         try:
             version, mode, rows = json.loads(packed)
             if version != FORMAT:
-                raise InvalidListingError(
-                    f"a folder of format {version!r} came; this release knows {FORMAT}: upgrade it"
-                )
+                raise InvalidListingError(f"directory format {version!r} is unknown to this release; upgrade it")
             entries = tuple(_entry(row) for row in rows)
         except (ValueError, TypeError, KeyError, RecursionError) as error:
-            raise InvalidListingError("the listing of the folder is garbled") from error
+            raise InvalidListingError("the directory's listing is malformed") from error
         check_entries(entries)
         return cls(entries, _mode(mode))
 
 
 @dataclass(slots=True)
 class Layout:
-    """The archive of a listing: `size` bytes, of which any range can be told apart into headers and pieces of files."""
+    """The offsets of all headers and file contents in the archive of a listing."""
 
     listing: Listing
-    begins: array[int] = field(init=False)  # of each entry with what stands before its content, and of the end
-    contents: array[int] = field(init=False)  # where its content begins
+    begins: array[int] = field(init=False)  # offset of each entry's padding and header, then of the trailer
+    contents: array[int] = field(init=False)  # offset of each entry's content
     end: bytes = field(init=False)
     size: int = field(init=False)
     _indexes: dict[str, int] | None = field(default=None, init=False, compare=False)
@@ -77,54 +75,54 @@ class Layout:
         self.size = self.begins[-1] + len(self.end)
 
     def before(self, index: int) -> bytes:
-        """What stands before the content of an entry."""
+        """Return the padding and header that precede an entry's content."""
         made = header(self.listing.entries[index])
         return padding(self.contents[index] - self.begins[index] - len(made)) + made
 
     def large_files(self) -> list[tuple[int, int]]:
-        """Those that begin at the border of a chunk: offset and size."""
+        """Return the offset and size of each file that is aligned to a chunk boundary."""
         entries = enumerate(self.listing.entries)
         return [(self.contents[index], entry.size) for index, entry in entries if entry.size >= ALIGNED_BYTES]
 
     def index_of(self, path: str) -> int | None:
-        """Which entry has this path."""
+        """Return the index of the entry with this path."""
         if self._indexes is None:
             self._indexes = {entry.path: index for index, entry in enumerate(self.listing.entries)}
         return self._indexes.get(path)
 
     def at(self, offset: int) -> int:
-        """Which entry has this byte, with what stands around its content; their number for the end."""
+        """Return the index of the entry that contains this offset, or the number of entries for the trailer."""
         return bisect_right(self.begins, offset) - 1 if offset < self.begins[-1] else len(self.contents)
 
 
 def find_listing(size: int, read: Read) -> tuple[int, int]:
-    """Where the listing begins in an archive of this size, and its length. Raises InvalidListingError."""
+    """Return the offset and length of the listing in an archive of this size. Raises InvalidListingError."""
     found = _FOOTER.search(read(FOOTER_BYTES, max(0, size - FOOTER_BYTES)))
     if found is None:
         raise InvalidListingError("these are not the bytes of a folder")
     begin, length = map(int, found.groups())
     if not 0 <= begin <= size - FOOTER_BYTES or length > LISTING_BYTES_MAX:
-        raise InvalidListingError("the listing of the folder is not where it should be")
+        raise InvalidListingError("the archive's footer has an invalid offset or length for the listing")
     return begin, length
 
 
 def read_listing(size: int, read: Read) -> Listing:
-    """Of an archive of this size. Raises InvalidListingError."""
+    """Read the listing from an archive of this size. Raises InvalidListingError."""
     begin, length = find_listing(size, read)
     packed = _text_of(read(size - FOOTER_BYTES - begin, begin))
     if len(packed) != length:
-        raise InvalidListingError("the listing of the folder is garbled")
+        raise InvalidListingError("the directory's listing is malformed")
     return Listing.decode(packed)
 
 
 def _text_of(comments: bytes) -> bytes:
-    """The text of comments, as `headers.comment` writes them."""
+    """Return the text that `headers.comment` encoded."""
     pieces, at = [], 0
     while at < len(comments):
         body = at + BLOCK
         length = comments[body : body + 20].partition(b" ")[0]
         if not length.isdigit():
-            raise InvalidListingError("the listing of the folder is garbled")
+            raise InvalidListingError("the directory's listing is malformed")
         record = comments[body : body + int(length)]
         pieces.append(record.partition(b"=")[2][:-1])
         at = body + len(record) + -len(record) % BLOCK
@@ -132,18 +130,20 @@ def _text_of(comments: bytes) -> bytes:
 
 
 def check_entries(entries: Sequence[Entry]) -> None:
-    """Raises InvalidListingError for what would leave the folder, or cannot lie in one."""
+    """Raise InvalidListingError unless the entries are sorted and can all be created inside one directory."""
     if len(entries) > ENTRIES_MAX:
-        raise InvalidListingError(f"the folder has {len(entries)} entries, and {ENTRIES_MAX} is the most; divide it")
+        raise InvalidListingError(
+            f"the directory has {len(entries)} entries, over the limit of {ENTRIES_MAX}; split it"
+        )
     before, leaves, folders = b"", set[bytes](), set[bytes]()
     for entry in entries:
         path = os.fsencode(entry.path)
         problem = tar_format.problem_of(entry)
         if not problem and path <= before:
-            problem = "stands twice in the listing, or at a wrong place"
-        folder = path.rpartition(b"/")[0]  # looked at once: a file of its name would have stood before
+            problem = "is duplicated or out of order in the listing"
+        folder = path.rpartition(b"/")[0]  # checked once, because a file of that name would sort earlier
         if not problem and folder not in folders and any(parent in leaves for parent in _parents(path)):
-            problem = "lies below a file"
+            problem = "has a file as its parent"
         folders.add(folder)
         if problem:
             raise InvalidListingError(f"{entry.path[:80]!r} {problem}")
@@ -163,7 +163,7 @@ def _entry(row: Sequence[object]) -> Entry:
     return Entry(path, _mode(mode), size, _TYPES[letter], target)
 
 
-def _mode(said: object) -> int:
-    if not isinstance(said, int) or not 0 <= said <= 0o777:
+def _mode(value: object) -> int:
+    if not isinstance(value, int) or not 0 <= value <= 0o777:
         raise ValueError
-    return said
+    return value

@@ -1,6 +1,6 @@
-"""A folder on the disk: what lies in it now, and one made from its archive.
+"""Reads a directory tree from disk, and creates one from its archive.
 
-`read_tree` follows nothing: a link is an entry of its own. `with_link_targets` adds the files that links lead to.
+`read_tree` follows no symlinks. `with_link_targets` adds the files that symlinks out of the directory lead to.
 """
 
 from __future__ import annotations
@@ -28,40 +28,40 @@ from storage.portable.scan import MODE_MASK as MODE_MASK  # noqa: PLC0414
 from storage.portable.scan import NO_FILE as NO_FILE  # noqa: PLC0414
 from storage.portable.scan import Scanned, in_archive_order, resolve_links, scan
 
-WRITABLE = 0o700  # of our folders while they are filled
-COPIED_BYTES = 1 << 20  # of a file of this size: the kernel copies, and shares extents where it can
-READ_BYTES = 1 << 20  # of an archive at once
+WRITABLE = 0o700  # added to the mode of new directories, so that the agent can fill them
+COPIED_BYTES = 1 << 20  # the kernel copies files from this size up, sharing extents if it can
+READ_BYTES = 1 << 20  # read-ahead for small files
 
 _AS_IS = ("utf-8", "surrogateescape")
 
 
 class Source(Protocol):
-    """Where the bytes of an archive are."""
+    """Provides the bytes of an archive."""
 
     def read(self, size: int, offset: int) -> bytes: ...
 
     def copy(self, target_fd: int, size: int, offset: int) -> None:
-        """Write so many of them to the beginning of an empty file. Raises OSError, or what the source says."""
+        """Copy a range to the start of an empty file. Raises OSError or the source's own error."""
         ...
 
     def part(self, size: int, offset: int) -> Path | None:
-        """The file that has just these bytes, and others behind them, if it may become one of the folder."""
+        """Return a file that starts with this range, if the caller may truncate it and move it into the directory."""
         ...
 
 
 @dataclass(frozen=True)
 class Tree:
-    """A folder as it is: its listing, and the state of each file, in the same order."""
+    """The state of a directory: its listing, and the inode and mtime of each entry in the same order."""
 
     listing: Listing
-    inodes: array[int]  # of files; 0 for others
+    inodes: array[int]  # 0 unless the entry is a regular file
     mtimes_ns: array[int]
     device: int
-    left_out: dict[str, str]  # path → why it cannot be carried
-    linked: dict[str, LinkTarget] = field(default_factory=dict)  # files that are links in the folder, by path
+    left_out: dict[str, str]  # path -> why it cannot be archived
+    linked: dict[str, LinkTarget] = field(default_factory=dict)  # targets of the symlinks out of the directory
 
     def stamp(self, index: int) -> tuple[int, int, int]:
-        """One state of one file: inode, size, time."""
+        """Return the stat signature of one file: inode, size and mtime."""
         return self.inodes[index], self.listing.entries[index].size, self.mtimes_ns[index]
 
     def file_path(self, folder: Path, path: str) -> Path:
@@ -74,12 +74,12 @@ class Tree:
 
     @property
     def mtime_ns(self) -> int:
-        """When a file in it was last written; 0 where there is none."""
+        """The newest mtime of any file, or 0 if there is none."""
         return max(self.mtimes_ns, default=0)
 
     @cached_property
     def mark(self) -> int:
-        """A number that changes when any file in it does, or its name. It fits where an inode stands."""
+        """A change token over all names and stat signatures. It has 63 bits, so it can be stored as an inode number."""
         hasher = blake3(self.inodes.tobytes())
         hasher.update(self.mtimes_ns.tobytes())
         hasher.update(
@@ -89,7 +89,7 @@ class Tree:
 
 
 def read_tree(folder: str | Path) -> Tree:
-    """Everything in a folder, and below. Raises OSError; what vanishes meanwhile is not in it."""
+    """Scan a directory recursively, skipping files that are deleted meanwhile. Raises OSError."""
     top = os.fspath(folder).rstrip("/")
     status = os.stat(top, follow_symlinks=False)
     if not stat.S_ISDIR(status.st_mode):
@@ -120,13 +120,15 @@ def _tree(
 
 
 def make_tree(files: FileLayer, source: Source, layout: Layout, folder: Path, mtime_ns: int) -> Tree:
-    """Make a new folder from its archive, as `TreeMaker.finish` does."""
+    """Create a directory from its archive; see `TreeMaker.finish`."""
     return TreeMaker(files, layout, folder, mtime_ns).finish(source)
 
 
 class TreeMaker:
-    """Makes a new folder from its archive. Its small files may be made, in any thread, while other parts of the archive
-    are still to come. Syncs nothing."""
+    """Creates a directory from its archive, without syncing it.
+
+    Any thread may create small files with `take` while other parts of the archive are still arriving.
+    """
 
     def __init__(self, files: FileLayer, layout: Layout, folder: Path, mtime_ns: int) -> None:
         files.mkdir(folder, WRITABLE)
@@ -137,8 +139,10 @@ class TreeMaker:
         self._inodes, self._mtimes_ns = array("Q", blank), array("q", blank)
 
     def take(self, piece: memoryview, offset: int) -> None:
-        """Make the small files that stand whole in this piece of the archive. No two pieces may overlap. Raises as
-        `finish` does; then this folder is of no use."""
+        """Create the small files that are entirely within this piece of the archive. Pieces must not overlap.
+
+        Raises the same errors as `finish`, after which the directory must be discarded.
+        """
         begins, entries = self.layout.begins, self.layout.listing.entries
         index = self.layout.at(offset)
         index += begins[min(index, len(entries))] < offset
@@ -148,11 +152,13 @@ class TreeMaker:
             index += 1
 
     def finish(self, source: Source) -> Tree:
-        """Make what is not made yet. Raises OSError, or WrongBytesError when what stands between the files is not
-        what it
-        should be: then nobody could serve these bytes again."""
+        """Create the remaining entries. Raises OSError.
+
+        Raises WrongBytesError if a header or padding differs from the layout, because no node could serve the same
+        bytes again from the directory.
+        """
         layout, small = self.layout, _SmallPieces(source)
-        moved: list[tuple[int, Path]] = []  # in the end: they also have the beginning of what follows them
+        moved: list[tuple[int, Path]] = []  # moved last, because they also hold the start of the next entry
         for index, entry in enumerate(layout.listing.entries):
             if self._inodes[index]:
                 continue
@@ -174,7 +180,7 @@ class TreeMaker:
             else:
                 self._make_file(index, partial(source.copy, size=entry.size, offset=content))
         if source.read(len(layout.end), layout.begins[-1]) != layout.end:
-            raise WrongBytesError("the archive of the folder does not end as its listing says")
+            raise WrongBytesError("the archive's trailer does not match its listing")
         for index, part in moved:
             self._take_part(index, part)
         os.chmod(self.folder, layout.listing.mode | WRITABLE)
@@ -182,12 +188,12 @@ class TreeMaker:
         return Tree(layout.listing, self._inodes, self._mtimes_ns, os.stat(self.folder).st_dev, {})
 
     def _make_small(self, index: int, piece: memoryview) -> None:
-        """From all that the archive has of a file. This runs for each of thousands."""
+        """Create a file from its header, content and padding. This runs for thousands of files."""
         entry = self.layout.listing.entries[index]
         begin = self.layout.contents[index] - self.layout.begins[index]
         end = begin + entry.size
-        stands = piece[:begin] == self.layout.before(index) and piece[end:] == ZEROS[: len(piece) - end]
-        _require(stands, entry)
+        matches = piece[:begin] == self.layout.before(index) and piece[end:] == ZEROS[: len(piece) - end]
+        _require(matches, entry)
         self._make_parents(entry.path)
         self._make_file(index, lambda fd: _write(fd, piece[begin:end]))
 
@@ -220,7 +226,7 @@ class TreeMaker:
 
 
 def sync_tree(files: FileLayer, folder: Path, listing: Listing) -> None:
-    """Make a folder durable, with everything that the listing has of it. Raises OSError."""
+    """Make a directory and all entries of its listing durable. Raises OSError."""
     fd = files.open(folder, os.O_RDONLY)
     try:
         if files.syncfs(fd):
@@ -244,7 +250,7 @@ def sync_tree(files: FileLayer, folder: Path, listing: Listing) -> None:
 
 
 class _SmallPieces:
-    """Pieces of an archive that follow one another, read many at a time."""
+    """Buffers sequential small reads from an archive."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -259,17 +265,17 @@ class _SmallPieces:
 
 
 def _write(fd: int, content: memoryview) -> None:
-    while content:  # mostly once
+    while content:  # usually one iteration
         content = content[os.write(fd, content) :]
 
 
-def _require(stands: bool, entry: Entry) -> None:
-    if not stands:
-        raise WrongBytesError(f"{entry.path[:80]!r} does not stand in the archive as its listing says")
+def _require(matches: bool, entry: Entry) -> None:
+    if not matches:
+        raise WrongBytesError(f"the header or padding of {entry.path[:80]!r} does not match the archive's listing")
 
 
 def make_parents(files: FileLayer, folder: Path, path: str, made: set[str]) -> None:
-    """Make the folders on the way to a path that are not among those `made`."""
+    """Create the parent directories of a path that are not yet in `made`."""
     parent = path.rpartition("/")[0]
     if parent not in made:
         make_parents(files, folder, parent, made)
@@ -279,7 +285,7 @@ def make_parents(files: FileLayer, folder: Path, path: str, made: set[str]) -> N
 
 @dataclass(frozen=True, slots=True)
 class ArchiveFile:
-    """An archive that one file holds."""
+    """An archive that is stored in a single file."""
 
     files: FileLayer
     fd: int
@@ -288,7 +294,7 @@ class ArchiveFile:
         return self.files.pread(self.fd, size, offset)
 
     def copy(self, target_fd: int, size: int, offset: int, to: int = 0) -> None:
-        """Inside the kernel, where it can: a file system that shares extents copies nothing."""
+        """Copy in the kernel if possible, so that a file system with shared extents copies no data."""
         done = 0
         while done < size:
             left, at = size - done, offset + done
@@ -305,6 +311,6 @@ class ArchiveFile:
 
 
 def remove_tree(folder: Path) -> None:
-    """Remove a folder of our own and all in it; what is not there is removed already. Raises OSError."""
+    """Delete a directory that the agent owns, if it exists. Raises OSError."""
     with suppress(FileNotFoundError):
         shutil.rmtree(folder)

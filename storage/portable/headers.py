@@ -1,7 +1,7 @@
-"""The blocks of a tar archive that are not file content (POSIX pax, IEEE Std 1003.1 "pax Interchange Format").
+"""Encodes tar headers, comments and padding (IEEE Std 1003.1, "pax Interchange Format").
 
-Written here and not taken from `tarfile`: every holder of a folder computes these bytes again, with whatever Python it
-has, and they are part of the digest. So nothing in them may ever change.
+This module does not use `tarfile`, whose output may vary between Python versions. Every holder of a directory
+recomputes these bytes and they are part of its digest, so they must never change.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import Literal, NamedTuple
 
 BLOCK = 512
 ZEROS = bytes(BLOCK)
-MTIME = 315_532_800  # 1980: no time of a file travels, and GNU tar warns of those before 1970-01-01 00:00:01
-NAME_BYTES = 100  # of a name or a target in a plain header; longer ones stand in a record
-SIZE_MAX = 8 << 30  # a plain header has eleven octal digits for it
-COMMENT_BYTES_MAX = 400_000  # of one record: bsdtar refuses an archive with one of a megabyte
+MTIME = 315_532_800  # 1980; real mtimes are not archived, and GNU tar warns about a time of 0
+NAME_BYTES = 100  # limit for a name or link target in a plain header; longer ones need a pax record
+SIZE_MAX = 8 << 30  # a plain header has eleven octal digits for the size
+COMMENT_BYTES_MAX = 400_000  # per record; bsdtar rejects an archive with a 1 MB record
 _HEADER = struct.Struct("100s 8s 8s 8s 12s 12s 8s c 100s 8s 32s 32s 8s 8s 155s 12x")
 _OWNER = b"0000000\0"
 
@@ -24,13 +24,13 @@ _FLAGS: dict[Type, bytes] = {"file": b"0", "folder": b"5", "link": b"2"}
 
 
 class Entry(NamedTuple):
-    """One thing in a folder. A name that is not valid UTF-8 has surrogate escapes, as `os.fsdecode` makes them."""
+    """A file, symlink or empty directory. Names that are not UTF-8 have surrogate escapes, as from `os.fsdecode`."""
 
-    path: str  # below the folder, with `/`
+    path: str  # relative, separated by `/`
     mode: int
     size: int = 0
-    type: Type = "file"  # a folder stands only for itself: for an empty one
-    target: str = ""  # of a link
+    type: Type = "file"  # only an empty directory has an entry
+    target: str = ""  # for a symlink
 
 
 _FILE_TIME = b"%011o\0" % MTIME
@@ -39,7 +39,7 @@ _FILE_REST_SUM = sum(_FILE_REST) + 8 * ord(" ")
 
 
 def header(entry: Entry) -> bytes:
-    """What stands before the content of an entry: one block, and records before it for what a block cannot say."""
+    """Return an entry's header block, preceded by pax records for the values that do not fit into it."""
     if entry.type == "file" and is_plain(entry):
         return _plain(entry.path.encode(), entry.mode, entry.size)
     name = os.fsencode(entry.path) + b"/" * (entry.type == "folder")
@@ -60,18 +60,18 @@ def header(entry: Entry) -> bytes:
 
 
 def is_plain(entry: Entry) -> bool:
-    """Whether its header is a single block."""
+    """Return whether an entry's header is a single block."""
     return entry.path.isascii() and len(entry.path) < NAME_BYTES and entry.size < SIZE_MAX and not entry.target
 
 
 def comment(text: bytes, flag: bytes = b"g") -> bytes:
-    """Text that every reader passes over. It must be valid UTF-8."""
+    """Encode valid UTF-8 text as pax comments, which tar readers ignore."""
     pieces = [text[at : at + COMMENT_BYTES_MAX] for at in range(0, len(text), COMMENT_BYTES_MAX)]
     return b"".join(_extended(flag, _record(b"comment", piece)) for piece in pieces)
 
 
 def padding(size: int) -> bytes:
-    """So many bytes that every reader passes over: a multiple of the block, and never a single one."""
+    """Return `size` bytes that tar readers ignore. `size` must be a multiple of `BLOCK`, and not exactly one block."""
     pieces = []
     while size:
         piece = min(size, COMMENT_BYTES_MAX // BLOCK * BLOCK)
@@ -83,7 +83,7 @@ def padding(size: int) -> bytes:
 
 
 def _is_long(name: bytes) -> bool:
-    """Whether a name needs a record. One in another encoding than UTF-8 stands as it is in the block, if it fits."""
+    """Return whether a name needs a pax record. A name that is not UTF-8 goes into the header block if it fits."""
     return len(name) > NAME_BYTES or (not name.isascii() and _is_text(name))
 
 
@@ -103,7 +103,7 @@ def _block(name: bytes, mode: int, size: int, flag: bytes, target: bytes = b"") 
 
 
 def _plain(name: bytes, mode: int, size: int) -> bytes:
-    """As `_block` for most files of most folders, at a third of its time."""
+    """A fast path of `_block` for regular files with short names, three times as fast."""
     start = b"%b%b%07o\0%b%011o\0%b" % (name, ZEROS[: NAME_BYTES - len(name)], mode, 2 * _OWNER, size, _FILE_TIME)
     return b"%b%06o\0 %b" % (start, sum(start) + _FILE_REST_SUM, _FILE_REST)
 
@@ -113,7 +113,7 @@ def _extended(flag: bytes, records: bytes) -> bytes:
 
 
 def _record(key: bytes, value: bytes) -> bytes:
-    """`<length of all of it> key=value\\n`"""
+    r"""Encode a pax record: `<total length> key=value\\n`."""
     length = rest = len(key) + len(value) + 3
     while (total := rest + len(str(length))) != length:
         length = total
@@ -121,6 +121,6 @@ def _record(key: bytes, value: bytes) -> bytes:
 
 
 def _record_of(key: bytes, length: int) -> bytes:
-    """A record of exactly this length, with spaces for a value."""
+    """Encode a pax record of exactly this length, with spaces as its value."""
     start = b"%d %s=" % (length, key)
     return start + b" " * (length - len(start) - 1) + b"\n"

@@ -1,9 +1,7 @@
 """Resolves a symlink that leads out of a checkpoint directory, with the permissions of the users who made it.
 
 The agent can often read more than its users can, so a user must not get a file replicated by linking to it. The target
-counts only if the owner of each link on the way, and the owner of each link's directory, could read it themselves.
-
-The Python client ships this file too, so it must run on Python 3.9 with the standard library alone.
+counts only if the owner of each link in the chain, and the owner of each link's directory, could read it themselves.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from .tar_format import stays_inside
 
 MODE_MASK = 0o777  # setuid, setgid and sticky bits are never replicated
 LEFT_OUT_MAX = 1_000  # bounds the memory for paths that cannot be archived
-NO_FILE = "is no file"
+NO_FILE = "is not a regular file"
 
 Scanned = tuple[Entry, int, int]  # with inode and mtime in nanoseconds, both 0 unless the entry is a regular file
 

@@ -106,7 +106,7 @@ def _require_complete(folder: Path, paths: set[str], left_out: dict[str, str]) -
     if left_out:
         path, why = next(iter(left_out.items()))
         others = f" (and {len(left_out) - 1} more)" if len(left_out) > 1 else ""
-        message = f"{path!r} in {folder} {why}{others}; a folder is put whole, so move it out"
+        message = f"{path!r} in {folder} {why}{others}; a directory is stored as a whole, so move it out"
         raise FileError(message, "unsupported_file")
     if len(paths) > ENTRIES_MAX:
         raise FileError(f"{folder} has more than {ENTRIES_MAX:,} entries; split it", "limit_exceeded")

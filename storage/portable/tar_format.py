@@ -65,9 +65,9 @@ def problem_of(entry: Entry) -> str:
     if not _NOT_NAMES.isdisjoint(parts) or b"\0" in path:
         return "does not stay in the folder"
     if len(path) > PATH_BYTES_MAX or (len(path) > 255 and max(map(len, parts)) > 255):
-        return "is too long a name"
+        return "has a name that is too long"
     if entry.size < 0 or (entry.size and entry.type != "file"):
-        return "has a size that it cannot have"
+        return "has an invalid size"
     if entry.type == "link" and not stays_inside(entry.path, entry.target):
         return "is a link out of the folder"
     return ""

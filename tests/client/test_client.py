@@ -1,4 +1,4 @@
-"""`import spore` against three real agents: what a training program calls, and what it gets."""
+"""Tests the Python client's public API against three real agents."""
 
 from __future__ import annotations
 
@@ -37,35 +37,35 @@ def agents() -> Iterator[LocalFleet]:
 
 @pytest.fixture
 def fleet(agents: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalFleet:
-    """The program runs on `a`, in a folder of its own."""
+    """Make the client use node `a`, from a temporary working directory."""
     monkeypatch.setenv("SPORE_DIR", str(agents.nodes["a"].folder))
     monkeypatch.chdir(tmp_path)
     return agents
 
 
-def heard(fleet: LocalFleet, node: str, name: str) -> Path:
-    """The folder of a node, once it knows that an artifact is durable."""
+def when_durable(fleet: LocalFleet, node: str, name: str) -> Path:
+    """Wait until a node knows that an artifact is durable, and return its data directory."""
     durable(fleet, node, name)
     return fleet.nodes[node].folder
 
 
-def test_a_checkpoint_is_put_on_one_node_and_the_newest_is_got_on_another(fleet: LocalFleet) -> None:
+def test_a_checkpoint_put_on_one_node_is_restored_on_another(fleet: LocalFleet) -> None:
     files = {"weights.bin": os.urandom(3 << 20), "state/é x.json": b"{}", "empty": b""}
     write_folder(Path("checkpoints/step-999"), {"weights.bin": b"older"})
     write_folder(Path("checkpoints/step-1000"), files)
     spore.put("checkpoints/step-999")
-    told: list[spore.Progress] = []
-    saved = spore.put("checkpoints/step-1000", wait=2, progress=told.append)
+    reports: list[spore.Progress] = []
+    saved = spore.put("checkpoints/step-1000", wait=2, progress=reports.append)
     assert (saved.name, saved.kind, saved.copies) == ("checkpoint/step-1000", "checkpoint", 3)
-    read = [each.bytes_done for each in told if each.doing == "reading"]
+    read = [each.bytes_done for each in reports if each.doing == "reading"]
     assert (len(read) > 2, read, read[-1]) == (True, sorted(read), saved.size)
 
-    there = heard(fleet, "b", saved.name)
+    there = when_durable(fleet, "b", saved.name)
     newest = spore.newest("checkpoint/step-*", directory=there)
     assert newest is not None
     assert (newest.name, newest.folder, newest.origin) == (saved.name, True, "a")
-    fetched = spore.get(newest, "new/resumed", directory=there, progress=told.append)
-    assert (fetched.folder, fetched.verified, told[-1].doing) == (True, True, "fetching")
+    fetched = spore.get(newest, "new/resumed", directory=there, progress=reports.append)
+    assert (fetched.folder, fetched.verified, reports[-1].doing) == (True, True, "fetching")
     assert spore.compare("checkpoints/step-1000", fetched)
     assert os.listdir("new") == ["resumed"]
     assert spore.read(f"{saved.name}/state/é x.json") == b"{}"
@@ -76,7 +76,7 @@ def test_a_checkpoint_is_put_on_one_node_and_the_newest_is_got_on_another(fleet:
     assert {target.node for target in spore.plan(saved) if target.holds} >= {"b", "c"}
 
 
-def test_a_file_has_the_kind_of_its_path_and_comes_back_with_its_mode_and_older_versions(fleet: LocalFleet) -> None:
+def test_a_file_gets_its_kind_from_its_path_and_keeps_its_mode_and_older_versions(fleet: LocalFleet) -> None:
     path = write_folder(Path("run7/models"), {"best.pth": b"first"}) / "best.pth"
     path.chmod(0o700)
     first = spore.put(path)
@@ -89,19 +89,19 @@ def test_a_file_has_the_kind_of_its_path_and_comes_back_with_its_mode_and_older_
     assert spore.read(spore.put(b"", kind="npz", name="nothing")) == b""
 
 
-def test_what_lies_where_it_is_watched_is_taken_in_place_under_its_watched_name(fleet: LocalFleet) -> None:
-    told: list[spore.Progress] = []
+def test_a_watched_path_is_ingested_in_place_under_its_watched_name(fleet: LocalFleet) -> None:
+    reports: list[spore.Progress] = []
     folder = write_folder(fleet.nodes["a"].root / "checkpoints/run/checkpoint-500", CHECKPOINT)
-    saved = spore.put(folder, wait=2, progress=told.append)
+    saved = spore.put(folder, wait=2, progress=reports.append)
     assert (saved.name, saved.copies) == ("checkpoint/checkpoints/run/checkpoint-500", 3)
     for content in (b"one", b"two"):
-        model = spore.put(written(fleet, "a", "models/watched.pth", content), progress=told.append)
+        model = spore.put(written(fleet, "a", "models/watched.pth", content), progress=reports.append)
         assert (model.name, spore.read(model)) == ("model/models/watched.pth", content)
-    assert [each for each in told if each.doing == "reading"] == []
+    assert [each for each in reports if each.doing == "reading"] == []
     assert spore.compare(folder, spore.get(saved))
 
 
-def test_take_does_not_look_through_a_link_out_of_the_root(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_take_does_not_follow_a_symlink_out_of_the_root(fleet: LocalFleet, tmp_path: Path) -> None:
     secret, link = write_folder(tmp_path / "closed", {"secret": b"1"}) / "secret", fleet.nodes["a"].root / "way-out"
     link.symlink_to(secret.parent)
     answers = [ask(None, "take", path=f"{link}/secret", inode=inode) for inode in (secret.stat().st_ino, 0)]
@@ -109,15 +109,15 @@ def test_take_does_not_look_through_a_link_out_of_the_root(fleet: LocalFleet, tm
     assert answers[0] == answers[1]
 
 
-def test_the_user_s_word_counts_for_a_folder_in_the_root_that_no_rule_knows(fleet: LocalFleet) -> None:
+def test_put_accepts_a_directory_in_the_root_that_matches_no_framework(fleet: LocalFleet) -> None:
     folder = write_folder(fleet.nodes["a"].root / "checkpoints/mine/step-7", {"state.txt": b"7", "more.txt": b"8"})
     saved = spore.put(folder, wait=2)
     assert saved.name == "checkpoint/checkpoints/mine/step-7"
-    assert spore.compare(folder, spore.get(saved, directory=heard(fleet, "c", saved.name)))
+    assert spore.compare(folder, spore.get(saved, directory=when_durable(fleet, "c", saved.name)))
 
 
 @pytest.mark.parametrize("watched", [False, True], ids=["outside", "watched"])
-def test_the_program_that_writes_games_puts_their_database(fleet: LocalFleet, watched: bool) -> None:
+def test_a_program_can_put_its_own_open_database(fleet: LocalFleet, watched: bool) -> None:
     path = (fleet.nodes["a"].root if watched else Path()) / "games/live.db"
     path.parent.mkdir(exist_ok=True)
     with closing(sqlite3.connect(path, isolation_level=None)) as games:
@@ -128,7 +128,7 @@ def test_the_program_that_writes_games_puts_their_database(fleet: LocalFleet, wa
         assert copy.execute("SELECT count(*) FROM games").fetchone() == (2,)
 
 
-def test_what_cannot_be_done_says_why(fleet: LocalFleet) -> None:
+def test_invalid_calls_raise_specific_errors(fleet: LocalFleet) -> None:
     Path("notes.txt").write_text("x")
     os.mkfifo("pipe")
     write_folder(Path("linked"), {"a": b"a"}).joinpath("out").symlink_to("..")
@@ -147,7 +147,7 @@ def test_what_cannot_be_done_says_why(fleet: LocalFleet) -> None:
         (lambda: spore.get(spore.newest("model/none*")), spore.NotFound, "nothing matches"),
         (lambda: spore.get(spore.put("notes.txt", kind="npz"), "busy/a.db"), spore.Refused, "log of a database"),
         (lambda: spore.sync(to="z"), spore.Refused, "no node z"),
-        (lambda: spore.sync("none.pth", to="b"), spore.NotFound, "named like none.pth"),
+        (lambda: spore.sync("none.pth", to="b"), spore.NotFound, "matches none.pth"),
         (lambda: spore.sync(configuration="hex99_9p"), spore.NotFound, "hex99_9p"),
     ]:
         with pytest.raises(error, match=words):
@@ -156,7 +156,7 @@ def test_what_cannot_be_done_says_why(fleet: LocalFleet) -> None:
 
 
 @pytest.mark.parametrize("as_folder", [False, True], ids=["file", "folder"])
-def test_what_is_written_while_it_is_read_is_not_kept(fleet: LocalFleet, as_folder: bool) -> None:
+def test_a_source_that_changes_during_put_is_not_stored(fleet: LocalFleet, as_folder: bool) -> None:
     file = write_folder(Path("moving"), {"a.bin": bytes(3 << 20)}) / "a.bin"
 
     def write(_: spore.Progress) -> None:
@@ -169,11 +169,11 @@ def test_what_is_written_while_it_is_read_is_not_kept(fleet: LocalFleet, as_fold
     assert spore.ls("npz/moving") == []
 
 
-def test_bytes_that_rotted_on_the_agent_s_disk_come_from_another_holder(fleet: LocalFleet) -> None:
+def test_get_fetches_a_corrupt_local_copy_from_another_holder(fleet: LocalFleet) -> None:
     content = os.urandom(200_000)
     name = spore.put(content, kind="npz", name="rot.npz", wait=2).name
     holds(fleet, "b", "rot.npz", content)
-    there, copy = heard(fleet, "b", name), fleet.nodes["b"].root / "rot.npz"
+    there, copy = when_durable(fleet, "b", name), fleet.nodes["b"].root / "rot.npz"
     before = copy.stat()
     with stopped(fleet, "b"):
         copy.write_bytes(b"x" + content[1:-1] + b"y")
@@ -181,17 +181,19 @@ def test_bytes_that_rotted_on_the_agent_s_disk_come_from_another_holder(fleet: L
     assert spore.get(name, directory=there).path.read_bytes() == content
 
 
-def test_a_configuration_and_given_models_are_brought_to_given_nodes() -> None:
+def test_sync_copies_a_configuration_or_named_models_to_given_nodes() -> None:
     hosts = {name: {"provider": name} for name in "abc"}
     with running(hosts, min_copies=1, sections={"kinds": {"model": {"strategy": "hybrid"}}}) as fleet:
         at = fleet.nodes["a"].folder
         names = {"hex8_2p.npz": "npz", "x/canonical_hex8_2p.pth": "model", "x/[hexagonal_4p].pth": "model"}
         for name, kind in names.items():
             spore.put(name.encode().ljust(1000), kind=kind, name=name, wait=1, directory=at)
-        told: list[spore.Progress] = []
-        done = spore.sync(configuration="hex8_2p", to=["b", "c"], priority="high", progress=told.append, directory=at)
+        reports: list[spore.Progress] = []
+        done = spore.sync(
+            configuration="hex8_2p", to=["b", "c"], priority="high", progress=reports.append, directory=at
+        )
         assert (bool(done), done.moved + done.there, done.moved_bytes + done.there_bytes) == (True, 4, 4000)
-        assert (done.moved, told[-1].bytes_done, told[-1].bytes_total) == (2, 4000, 4000)
+        assert (done.moved, reports[-1].bytes_done, reports[-1].bytes_total) == (2, 4000, 4000)
         done = spore.sync(["canonical_hex8_2p.pth", "*_4p?.pth"], kind="model", to=["b", "c"], directory=at)
         assert (done.moved, done.moved_bytes, done.there) == (1, 1000, 3)
         for node in "bc":
@@ -210,12 +212,12 @@ def test_a_configuration_and_given_models_are_brought_to_given_nodes() -> None:
         spore.put(b"late", kind="npz", name="late", directory=at)
         done = spore.sync("npz/late", to="c", timeout=1, directory=at)
         assert (bool(done), [(each.name, each.to) for each in done.left]) == (False, [("npz/late", "c")])
-        with stopped(fleet, "b"):  # so it stands in the log alone
+        with stopped(fleet, "b"):  # keeps the artifact in the WAL only
             spore.put(b"tiny", kind="npz", name="tiny", directory=at)
             assert "not here" not in spore.sync("npz/tiny", to="b", timeout=1, directory=at).left[0].why
 
 
-def test_a_coordinator_that_holds_nothing_has_a_configuration_brought_to_a_node() -> None:
+def test_a_coordinator_syncs_artifacts_that_it_does_not_hold() -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}, "boss": {"excluded": True}}
     with running(hosts, min_copies=1) as fleet:
         names = [f"npz/hex8_2p-[{number}].npz" for number in range(4)]
@@ -224,20 +226,20 @@ def test_a_coordinator_that_holds_nothing_has_a_configuration_brought_to_a_node(
                 name.encode().ljust(100_000), kind="npz", name=name[4:], wait=1, directory=fleet.nodes["a"].folder
             )
         for name in names:
-            at = heard(fleet, "boss", name)
+            at = when_durable(fleet, "boss", name)
         lacking = [(name, node) for name in names for node in "bc" if node not in holders(fleet, "boss", name)]
-        with stopped(fleet, "a", "b", "c"):  # the user's own pin is not served before the call sees it
+        with stopped(fleet, "a", "b", "c"):  # so that the user's pin is still pending when the call sees it
             fleet.ask("boss", "pin", name=lacking[0][0], node=lacking[0][1])
             late = spore.sync(configuration="hex8_2p", to=["b", "c"], timeout=0.5, directory=at)
         assert sorted((each.name, each.to) for each in late.left) == lacking
         fleet.until(fleet.meshed, "the agents are connected", GENEROUS_SECONDS)
 
         spore.put(b"new", kind="npz", name="hex8_2p-new.npz", wait=1, directory=fleet.nodes["a"].folder)
-        heard(fleet, "boss", "npz/hex8_2p-new.npz")
-        told: list[spore.Progress] = []
-        done = spore.sync(configuration="hex8_2p", to=["b", "c"], progress=told.append, directory=at)
+        when_durable(fleet, "boss", "npz/hex8_2p-new.npz")
+        reports: list[spore.Progress] = []
+        done = spore.sync(configuration="hex8_2p", to=["b", "c"], progress=reports.append, directory=at)
         assert (done.left, done.left_count, done.moved > 0, done.moved + done.there) == ((), 0, True, 10)
-        assert done.moved_bytes + done.there_bytes == told[-1].bytes_done == told[-1].bytes_total == 800_006
+        assert done.moved_bytes + done.there_bytes == reports[-1].bytes_done == reports[-1].bytes_total == 800_006
         assert all((fleet.nodes[node].root / name[4:]).exists() for name, node in lacking)
         pins = [
             (each.name, node) for each in spore.ls(directory=at) for node in ask(at, "plan", name=each.name)["pinned"]
@@ -246,7 +248,7 @@ def test_a_coordinator_that_holds_nothing_has_a_configuration_brought_to_a_node(
 
 
 @pytest.mark.soak
-def test_a_coordinator_has_more_brought_than_one_result_names() -> None:
+def test_a_coordinator_syncs_more_artifacts_than_one_result_lists() -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}, "c": {"provider": "three"}, "boss": {"excluded": True}}
     with running(hosts, min_copies=1) as fleet:
         for number in range(2_400):
@@ -278,7 +280,7 @@ def test_games_are_counted_by_configuration_and_found_by_their_id(fleet: LocalFl
             games.execute("CREATE TABLE played(id PRIMARY KEY)")
             games.executemany("INSERT INTO played VALUES (?)", [(each,) for each in ids])
         saved = spore.put(f"{node}-{name}.db", kind="game", wait=2, directory=fleet.nodes[node].folder)
-        heard(fleet, "a", saved.name)
+        when_durable(fleet, "a", saved.name)
     standing = spore.configurations(["hex9_2p", "hex9_3p"], rows="played.id")
     assert [(each.games, each.games_why) for each in standing.values()] == [(5, ""), (1, "")]
     uncounted = spore.configurations("hex9_2p")["hex9_2p"]
@@ -292,7 +294,7 @@ def test_games_are_counted_by_configuration_and_found_by_their_id(fleet: LocalFl
     assert not spore.find(9, glob="*hex9*", rows="played.id")
 
 
-def test_the_example_of_its_page_runs(fleet: LocalFleet, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_documented_example_runs(fleet: LocalFleet, capsys: pytest.CaptureFixture[str]) -> None:
     page = (ROOT / "docs/python.md").read_text()
     write_folder(Path("checkpoints/step-1000"), {"weights": b"of the page"})
     exec(page.partition("```python\n")[2].partition("```")[0].replace("deadline=30", "deadline=1"), {})
@@ -303,10 +305,14 @@ def test_the_example_of_its_page_runs(fleet: LocalFleet, capsys: pytest.CaptureF
 def test_safe_is_true_only_if_nothing_would_be_lost() -> None:
     with running(only=("a",), sections={"kinds": {"notes": {"namespace": "node"}}}) as fleet:
         at = fleet.nodes["a"].folder
-        told: list[spore.Progress] = []
+        reports: list[spore.Progress] = []
         with pytest.raises(spore.TimedOut, match=r"0 of 2 receipts.*stays accepted"):
-            spore.put(b"notes", kind="notes", name="g", wait=2, timeout=2, progress=told.append, directory=at)
-        assert (told[-1].doing, told[-1].name, "are reachable" in told[-1].why) == ("waiting", "notes/a/g", True)
+            spore.put(b"notes", kind="notes", name="g", wait=2, timeout=2, progress=reports.append, directory=at)
+        assert (reports[-1].doing, reports[-1].name, "are reachable" in reports[-1].why) == (
+            "waiting",
+            "notes/a/g",
+            True,
+        )
         assert [(each.name, each.copies, each.needed) for each in spore.risk(directory=at)] == [("notes/a/g", 0, 2)]
         verdict = spore.safe(deadline=1, directory=at)
         assert (bool(verdict), verdict.why.startswith("notes/a/g: ")) == (False, True)
@@ -322,7 +328,7 @@ def test_safe_is_true_only_if_nothing_would_be_lost() -> None:
         assert spore.safe(ignore="logs/*", directory=at)
 
 
-def test_a_machine_alone_waits_for_its_bucket() -> None:
+def test_a_single_node_waits_for_its_bucket_backup() -> None:
     with s3_store() as store:
         url = store.new_bucket()
         with running({"a": {}}, env=store.env, allowed_external_storage=[{"url": url, "schedule": "live"}]) as fleet:
@@ -338,7 +344,7 @@ def test_a_machine_alone_waits_for_its_bucket() -> None:
             assert (bool(verdict), "npz/two" in [each.name for each in verdict.lost]) == (False, True)
 
 
-def test_every_call_can_be_awaited_side_by_side_and_tells_its_progress_on_the_loop(fleet: LocalFleet) -> None:
+def test_async_calls_run_concurrently_and_report_progress_on_the_loop(fleet: LocalFleet) -> None:
     threads = set()
 
     async def program() -> list[bytes]:
@@ -353,16 +359,16 @@ def test_every_call_can_be_awaited_side_by_side_and_tells_its_progress_on_the_lo
     assert [name for name in spore.__all__ if name.islower() and not hasattr(spore.aio, name)] == []
 
 
-def test_progress_is_awaited_and_what_it_raises_ends_an_awaited_call(fleet: LocalFleet) -> None:
-    async def tell(told: spore.Progress) -> None:
-        raise KeyError(told.doing)
+def test_an_async_progress_callback_is_awaited_and_can_abort_the_call(fleet: LocalFleet) -> None:
+    async def tell(reports: spore.Progress) -> None:
+        raise KeyError(reports.doing)
 
     with pytest.raises(KeyError, match="reading"):
         asyncio.run(spore.aio.put(bytes(3 << 20), kind="npz", name="ended-by-progress", progress=tell))
     assert spore.ls("npz/ended-by-progress") == []
 
 
-def test_errors_speak_of_the_call_s_own_arguments(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_errors_name_python_arguments_instead_of_flags(fleet: LocalFleet, tmp_path: Path) -> None:
     with pytest.raises(spore.Refused, match='give rows="games\\.id"'):
         spore.find("game-123")
     with pytest.raises(spore.Refused, match=r"is not found; install .* command="):
@@ -372,7 +378,7 @@ def test_errors_speak_of_the_call_s_own_arguments(fleet: LocalFleet, tmp_path: P
 def test_a_cancelled_task_ends_its_call(fleet: LocalFleet) -> None:
     async def program() -> None:
         waiting = asyncio.Event()
-        tell = lambda told: told.doing == "waiting" and waiting.set()  # noqa: E731
+        tell = lambda reports: reports.doing == "waiting" and waiting.set()  # noqa: E731
         task = asyncio.create_task(spore.aio.put(b"x", kind="npz", name="given-up", wait=2, progress=tell))
         await waiting.wait()
         task.cancel()
@@ -385,8 +391,8 @@ def test_a_cancelled_task_ends_its_call(fleet: LocalFleet) -> None:
     assert durable(fleet, "a", "npz/given-up")["blake3"] == plain(b"x")
 
 
-def test_fsspec_reads_files_and_looks_into_folders(fleet: LocalFleet) -> None:
-    fsspec.register_implementation("spore", SporeFileSystem, clobber=True)  # as its entry point does, once installed
+def test_fsspec_reads_files_and_lists_directory_artifacts(fleet: LocalFleet) -> None:
+    fsspec.register_implementation("spore", SporeFileSystem, clobber=True)  # replaces the entry point
     write_folder(Path("set"), {"a.csv": b"x,y\n1,2\n", "deep/b.csv": b"x,y\n"}).joinpath("void").mkdir()
     spore.put("set", kind="npz", name="fs/set")
     spore.put(b"0123456789", kind="npz", name="fs/[1].bin")

@@ -1,4 +1,4 @@
-"""`import spore` where the agent is missing, closed to its user, of the first release, or restarts during a call."""
+"""Tests the Python client with an agent that is missing, inaccessible, of the first release, or restarting."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def fleet(agents: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     return agents
 
 
-def test_the_folder_is_the_named_one_else_the_user_s_else_the_machine_s(
+def test_the_data_directory_is_the_given_one_then_the_users_then_the_systems(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("SPORE_DIR", raising=False)
@@ -57,16 +57,16 @@ def test_the_folder_is_the_named_one_else_the_user_s_else_the_machine_s(
 
 
 def test_without_an_agent_the_error_says_how_to_get_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "BETWEEN_SECONDS", 0.1)
+    monkeypatch.setattr(connection, "RESPAWN_SECONDS", 0.1)
     folder = tmp_path / ("long" * 30)
-    with pytest.raises(spore.NoAgent, match=r"no node lives at .*`spore init` or `spore join`"):
+    with pytest.raises(spore.NoAgent, match=r"there is no node at .*`spore init` or `spore join`"):
         spore.status(directory=folder)
     with pytest.raises(spore.Refused, match="give token="):
         spore.start(directory=folder)
     (folder / "identity").mkdir(parents=True)
     with pytest.raises(spore.NoAgent, match=r"start it with spore\.start\(\)"):
         spore.put(b"x", kind="npz", name="x", directory=folder)
-    with pytest.raises(spore.SporeError, match=r"the agent does not start: .*distributed_hosts"):
+    with pytest.raises(spore.SporeError, match=r"the agent failed to start: .*distributed_hosts"):
         spore.start(directory=folder)
 
 
@@ -86,12 +86,12 @@ def restarted(fleet: LocalFleet, node: str) -> None:
     fleet.start(node)
 
 
-def test_a_put_and_a_get_begin_anew_when_the_agent_is_killed_in_the_middle(fleet: LocalFleet) -> None:
+def test_put_and_get_restart_when_the_agent_is_killed_midway(fleet: LocalFleet) -> None:
     folder, beginnings = write_folder(Path("large"), {"weights": os.urandom(12 << 20)}), []
 
-    def kill_once(told: spore.Progress) -> None:
-        if told.doing != "waiting" and told.doing not in beginnings:
-            beginnings.append(told.doing)
+    def kill_once(reports: spore.Progress) -> None:
+        if reports.doing != "waiting" and reports.doing not in beginnings:
+            beginnings.append(reports.doing)
             restarted(fleet, "a")
 
     saved = spore.put(folder, kind="checkpoint", progress=kill_once)
@@ -99,11 +99,11 @@ def test_a_put_and_a_get_begin_anew_when_the_agent_is_killed_in_the_middle(fleet
     assert (beginnings, sorted(os.listdir())) == (["reading", "fetching"], ["back", "large"])
 
 
-def test_a_wait_for_copies_outlasts_a_restart_and_makes_no_second_version(fleet: LocalFleet) -> None:
+def test_a_wait_for_copies_survives_a_restart_without_a_second_version(fleet: LocalFleet) -> None:
     waiting = threading.Event()
     with ThreadPoolExecutor(1) as program:
         with stopped(fleet, "b"):
-            tell = lambda told: told.doing == "waiting" and waiting.set()  # noqa: E731
+            tell = lambda reports: reports.doing == "waiting" and waiting.set()  # noqa: E731
             put = program.submit(spore.put, b"x", kind="npz", name="kept", wait=2, timeout=240, progress=tell)
             assert waiting.wait(GENEROUS_SECONDS)
             fleet.terminate("a")
@@ -112,7 +112,9 @@ def test_a_wait_for_copies_outlasts_a_restart_and_makes_no_second_version(fleet:
     assert len(fleet.ask("a", "versions", name="npz/kept")) == 1
 
 
-def test_an_agent_that_hangs_or_stays_away_ends_the_call(fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_call_fails_if_the_agent_hangs_or_does_not_restart(
+    fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connection, "LATE_SECONDS", 0.3)
     with stopped(fleet, "a"), pytest.raises(spore.TimedOut, match="does not answer"):
         spore.safe(deadline=0.3)
@@ -141,7 +143,7 @@ def test_a_notebook_joins_starts_and_stops_an_agent(
     spore.stop(directory=at)
 
 
-def test_the_agent_of_the_first_release_is_served_as_far_as_it_can(
+def test_the_client_works_with_an_agent_of_the_first_release(
     released_code: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     routing = {name: value for name, value in ROUTING.items() if name != "linger_seconds"}

@@ -1,4 +1,4 @@
-"""What the client does with files by itself: archives equal to the agent's, databases in use, checks of copies."""
+"""Tests the client's local file handling: archives, downloads, snapshots of open databases, and comparisons."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from protocol.chunks import CHUNK_BYTES
 from protocol.values import Place
 from spore import databases
 from spore.errors import converted
-from spore.looking import _fits
 from spore.portable import tar_format
 from spore.portable.destination import save_file
 from spore.portable.errors import ArchiveError, DamagedError, DestinationError
 from spore.portable.extract import extract_blocks
 from spore.portable.sources import Archive
+from spore.queries import _fits
 from storage.archive import layout
 from storage.archive.tree import read_tree
 from storage.blobstore.folder_blob import FolderBlob
@@ -72,7 +72,7 @@ def unpacked(content: bytes, folder: Path, step: int = 1000) -> Path:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_any_folder_has_the_archive_that_the_agent_makes_and_comes_back_from_it(tmp_path: Path, seed: int) -> None:
+def test_a_random_directory_has_the_agents_archive_and_round_trips(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     folder = any_folder(tmp_path / "folder", random)
     assert spore.compare(folder, unpacked(archived(folder), tmp_path / "back", random.randint(1, 5000))).problems == ()
@@ -86,7 +86,7 @@ def test_large_files_begin_where_the_agent_expects_them(tmp_path: Path, before: 
 
 
 @pytest.mark.parametrize(("name", "target"), [("../out", ""), ("/out", ""), ("link", "../out"), ("a/link", "b/../..")])
-def test_nothing_of_an_archive_leaves_its_folder(tmp_path: Path, name: str, target: str) -> None:
+def test_no_archive_member_escapes_the_directory(tmp_path: Path, name: str, target: str) -> None:
     member, content = tarfile.TarInfo(name.replace("/out", f"{tmp_path}/out") if name == "/out" else name), io.BytesIO()
     member.type, member.linkname = tarfile.SYMTYPE if target else tarfile.REGTYPE, target
     with tarfile.open(fileobj=content, mode="w") as archive:
@@ -153,12 +153,12 @@ def games_in(path: Path) -> int:
 
 @pytest.mark.parametrize("journal", ["WAL", "DELETE"])
 @pytest.mark.parametrize("name", ["games.db", "what? #1"])
-def test_a_database_of_this_very_program_is_copied_and_keeps_its_locks(tmp_path: Path, name: str, journal: str) -> None:
+def test_copying_a_database_keeps_the_callers_locks(tmp_path: Path, name: str, journal: str) -> None:
     path, copy = tmp_path / name, tmp_path / "copy"
     with closing(database(path, journal)) as ours:
         ours.executescript("BEGIN IMMEDIATE; INSERT INTO games VALUES ('not committed')")
-        assert databases.gently(databases.is_database, path)
-        databases.apart(databases.snapshot, path, copy)
+        assert databases.call_safely(databases.is_database, path)
+        databases.call_in_helper(databases.snapshot, path, copy)
         assert (games_in(copy), bool(spore.check_database(path)), len(spore.checksum(path))) == (2000, True, 64)
         assert f":{path.stat().st_ino} " in Path("/proc/locks").read_text()
         other = subprocess.run([sys.executable, "-c", WRITE, path], capture_output=True, text=True, check=False)
@@ -166,23 +166,23 @@ def test_a_database_of_this_very_program_is_copied_and_keeps_its_locks(tmp_path:
 
 
 @pytest.mark.parametrize("journal", ["WAL", "DELETE"])
-def test_a_database_at_rest_is_copied_as_it_is_and_gets_no_sidecar(tmp_path: Path, journal: str) -> None:
+def test_a_closed_database_is_copied_verbatim_and_gets_no_sidecar(tmp_path: Path, journal: str) -> None:
     database(tmp_path / "games.db", journal).close()
-    assert databases.apart(databases.snapshot, tmp_path / "games.db", tmp_path / "copy") == "plain"
+    assert databases.call_in_helper(databases.snapshot, tmp_path / "games.db", tmp_path / "copy") == "plain"
     assert spore.compare(tmp_path / "games.db", tmp_path / "copy")
     assert sorted(os.listdir(tmp_path)) == ["copy", "games.db"]
 
 
-def test_what_a_crash_left_in_the_log_is_in_the_copy_and_missed_in_a_plain_one(tmp_path: Path) -> None:
+def test_a_snapshot_includes_the_wal_of_a_crashed_program(tmp_path: Path) -> None:
     with closing(database(tmp_path / "live.db", "WAL")):
         for source, target in (("live.db", "left.db"), ("live.db-wal", "left.db-wal"), ("live.db", "plain.db")):
             subprocess.run(["cp", source, target], cwd=tmp_path, check=True)
-    assert databases.apart(databases.snapshot, tmp_path / "left.db", tmp_path / "copy") == "snapshot"
+    assert databases.call_in_helper(databases.snapshot, tmp_path / "left.db", tmp_path / "copy") == "snapshot"
     assert (games_in(tmp_path / "copy"), (tmp_path / "left.db-shm").exists()) == (2000, False)
     assert "logs" in spore.compare(tmp_path / "left.db", tmp_path / "plain.db").problems[0]
 
 
-def test_a_damaged_database_is_told_from_a_sound_one_even_by_its_equal_copy(tmp_path: Path) -> None:
+def test_a_corrupt_database_fails_the_check_and_the_comparison_with_itself(tmp_path: Path) -> None:
     path = tmp_path / "games.db"
     database(path, "DELETE").close()
     sound = path.read_bytes()
@@ -200,8 +200,8 @@ def test_checksums_and_comparisons_say_what_differs(tmp_path: Path) -> None:
         "second/gone is missing",
         "second/kind/a is not in first",
         "second/new is not in first",
-        "second/bytes has other bytes than first/bytes",
-        "second/kind is a folder, not a file",
+        "second/bytes differs from first/bytes",
+        "second/kind is a directory, not a file",
         "second/size has 1 bytes, not 2",
     ]
     assert spore.checksum(first / "bytes") == hashlib.sha256(b"ab").hexdigest()
@@ -224,7 +224,7 @@ def test_checksums_and_comparisons_say_what_differs(tmp_path: Path) -> None:
         (False, 0, 1000, 10, 7_000),
     ],
 )
-def test_what_still_fits_is_what_the_notice_carries_less_what_is_at_risk(
+def test_fits_bytes_is_the_upload_capacity_of_the_notice_minus_the_bytes_at_risk(
     monkeypatch: pytest.MonkeyPatch, ephemeral: bool, notice: int, rate: int, ends_in: int, fits: int
 ) -> None:
     monkeypatch.setattr("time.time", lambda: 5000.0)

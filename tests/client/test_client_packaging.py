@@ -1,4 +1,4 @@
-"""The client as it is installed: alone, under one name, quick to import; and its pages say what it does."""
+"""Tests that the client installs without dependencies, imports quickly, and matches its documentation."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from tests.support.paths import ROOT
 
 PROJECT = tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]
 SOURCES = sorted([*ROOT.glob("client/spore/*.py"), *ROOT.glob("client/spore/*/*.py")])
-# What is imported only where it is there, by the hook that is for it, or by type checkers.
+# Optional imports, by module: a fallback, a type-checking aid, or the framework of a hook.
 OPTIONAL = {
-    "getting.py": {"blake3"},
+    "download.py": {"blake3"},
     "aio.py": {"typing_extensions"},
     "ranks.py": {"torch"},
     "huggingface.py": {"transformers"},
@@ -46,7 +46,7 @@ def test_a_module_is_python_3_9_and_needs_the_standard_library_alone(path: Path)
     assert foreign == OPTIONAL.get(path.name, set())
 
 
-def test_pip_installs_it_from_git_under_one_name_and_its_import_loads_nothing(tmp_path: Path) -> None:
+def test_pip_installs_one_package_from_git_and_importing_it_loads_nothing(tmp_path: Path) -> None:
     repository, site = tmp_path / "repository", tmp_path / "site"
     for part in ("client", "storage/portable", "node/ipc", "node/ingest"):
         unwanted = shutil.ignore_patterns("__pycache__", "build", "*.egg-info")
@@ -69,7 +69,7 @@ def test_pip_installs_it_from_git_under_one_name_and_its_import_loads_nothing(tm
     assert run(sys.executable, "-c", registered, cwd=site) == "SporeFileSystem\n"
 
 
-def test_the_bundle_has_its_wheel_and_the_agent_does_not_get_it(
+def test_the_bundle_has_both_complete_wheels_and_they_share_no_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pip = bundle._pip
@@ -105,7 +105,7 @@ def test_version_attribute_matches_the_distribution() -> None:
     assert spore.__version__ == PROJECT["version"]
 
 
-def test_its_page_names_all_that_it_offers_and_no_page_names_anything_else() -> None:
+def test_the_docs_name_every_public_name_and_no_others() -> None:
     page = (ROOT / "docs/python.md").read_text()
     assert [name for name in spore.__all__ if not re.search(rf"`(spore\.)?{name}\b", page)] == []
     pages = "".join((ROOT / f"docs/{name}.md").read_text() for name in ("python", "trainers", "coming-from"))

@@ -1,4 +1,4 @@
-"""The hooks under the real libraries, in a training environment that has the client and nothing of the agent."""
+"""Tests the hooks with the real frameworks, in an environment that has the client but not the agent."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ WEIGHTS = {"kinds": KINDS}
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder in which the client is as good as installed."""
+    """Return a directory that looks like an installation of the client."""
     assert PYTHON.exists(), "`make test` makes the training environment, with tests/setup/trainers.sh"
     folder = tmp_path_factory.mktemp("installed")
     (folder / "spore").symlink_to(Path(spore.__file__).parent)
@@ -63,7 +63,7 @@ def fleet(agents: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 
 class Program:
-    """One of `tests/trainers` on a machine of its own: a folder, and a node."""
+    """Runs a program of `tests/trainers` with its own home directory and node."""
 
     def __init__(self, client: Path, machine: Path, node: Path, name: str, *arguments: object) -> None:
         machine.mkdir()
@@ -90,7 +90,7 @@ class Program:
         return self.said()
 
 
-def test_a_real_trainer_dies_with_its_machine_and_goes_on_at_a_new_one(client: Path, tmp_path: Path) -> None:
+def test_a_real_trainer_resumes_on_a_new_node_after_its_node_dies(client: Path, tmp_path: Path) -> None:
     hosts = {
         **HOSTS,
         "a": {"provider": "one", "ephemeral": True, "bandwidth_limit": "8 MB/s"},
@@ -115,9 +115,9 @@ def test_a_real_trainer_dies_with_its_machine_and_goes_on_at_a_new_one(client: P
             "a is missed",
             GENEROUS_SECONDS,
         )
-        fleet.start("d")  # it has never heard of this run
-        last = 20 * (len(said) - 1)  # that the trainer has seen safe; the next one may have got away as well
-        output = fleet.nodes["d"].root / "checkpoints/run7"  # here it is watched, too
+        fleet.start("d")  # a new node, which does not know this run
+        last = 20 * (len(said) - 1)  # the last step reported as replicated; the next one may be replicated too
+        output = fleet.nodes["d"].root / "checkpoints/run7"  # a watched directory
         with Program(client, tmp_path / "second", d, "hugging_face", output, last + 40) as trainer:
             begins, *_, kept, ends = trainer.ended()
         assert begins in (f"begins at {last}", f"begins at {last + 20}")
@@ -125,7 +125,7 @@ def test_a_real_trainer_dies_with_its_machine_and_goes_on_at_a_new_one(client: P
         assert ends == f"ends at {last + 40}"
 
 
-def test_lightning_goes_on_at_another_node(fleet: LocalFleet, client: Path, tmp_path: Path) -> None:
+def test_lightning_resumes_on_another_node(fleet: LocalFleet, client: Path, tmp_path: Path) -> None:
     a, b = fleet.nodes["a"].folder, fleet.nodes["b"].folder
     with Program(client, tmp_path / "machine", a, "with_lightning", "out", a, b) as trainer:
         assert trainer.ended() == [
@@ -136,7 +136,9 @@ def test_lightning_goes_on_at_another_node(fleet: LocalFleet, client: Path, tmp_
         ]
 
 
-def test_ranks_that_share_no_disk_keep_whole_checkpoints(fleet: LocalFleet, client: Path, tmp_path: Path) -> None:
+def test_ranks_without_a_shared_disk_store_complete_checkpoints(
+    fleet: LocalFleet, client: Path, tmp_path: Path
+) -> None:
     a, meeting = fleet.nodes["a"].folder, tmp_path / "meeting"
     with (
         Program(client, tmp_path / "host-0", a, "two_hosts", 0, meeting) as first,
@@ -159,10 +161,8 @@ def test_ranks_that_share_no_disk_keep_whole_checkpoints(fleet: LocalFleet, clie
 
 
 @pytest.mark.parametrize("in_root", [False, True])
-def test_the_trainer_s_node_does_not_fill_with_checkpoints_that_the_trainer_has_removed(
-    fleet: LocalFleet, in_root: bool
-) -> None:
-    """With one copy elsewhere: where there are two, ours is promised to the one that gives up its own, for minutes."""
+def test_the_trainers_node_evicts_checkpoints_that_the_trainer_deleted(fleet: LocalFleet, in_root: bool) -> None:
+    """Uses one remote copy. With two, the local copy stays reserved for minutes for the peer that evicts its own."""
     root, name = fleet.nodes["a"].root, f"rotating-{in_root}"
     run, kept = Run(name, wait=1, required=True, kind="steps"), root / "checkpoints" / name
     for step in range(1, 6):
@@ -176,9 +176,7 @@ def test_the_trainer_s_node_does_not_fill_with_checkpoints_that_the_trainer_has_
     assert spore.read(f"steps/checkpoints/{name}/step-1/weights") == f"{name} 1".encode()
 
 
-def test_what_fails_is_logged_and_training_goes_on_unless_safety_is_required(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_failed_save_is_logged_and_raises_only_if_required(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path, failed = write_folder(tmp_path / "step-1", {"weights": b"1"}), Future[None]()
     with pytest.raises(spore.NoAgent):
         Run("run", directory=tmp_path).check()
@@ -189,11 +187,11 @@ def test_what_fails_is_logged_and_training_goes_on_unless_safety_is_required(
     failed.set_exception(OSError("no room"))
     with pytest.raises(spore.SporeError, match="was not saved: no room"):
         Run("run", directory=tmp_path).after_async_save(failed, path).result()
-    with pytest.raises(spore.Refused, match="no name for a run"):
+    with pytest.raises(spore.Refused, match="not a valid run name"):
         Run("../run")
 
 
-def test_a_run_goes_on_in_a_fleet_of_three_right_after_its_machine_died_with_a_later_checkpoint(
+def test_resume_falls_back_right_after_the_only_holder_of_a_later_checkpoint_dies(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with running() as fleet:
@@ -211,7 +209,7 @@ def test_a_run_goes_on_in_a_fleet_of_three_right_after_its_machine_died_with_a_l
 
         third = write_folder(tmp_path / "step-3", {"w": b"3"})
         assert "c" in {holder.node for holder in spore.where(run.after_save(third) or "", directory=b).holders}
-        assert "step-3 is not safe, and training goes on" in caplog.text
+        assert "step-3 is not safe, but training continues" in caplog.text
         with pytest.raises(spore.TimedOut, match="1 of 2 receipts"):
             Run("run", wait=2, timeout=1.5, required=True, directory=b).after_save(third)
 
@@ -219,13 +217,13 @@ def test_a_run_goes_on_in_a_fleet_of_three_right_after_its_machine_died_with_a_l
 def test_a_run_waits_once_and_also_for_copies_beyond_min_copies(
     fleet: LocalFleet, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A wait begins with a look at the checkpoint, and fails if half of its time is too short for that."""
+    """The whole timeout must go to one wait: a wait first checks the checkpoint, which may take over half of it."""
     timeouts, wait = [], api.wait
 
     def slow(saved: spore.Saved, copies: int, timeout: float, progress: Any = None, **more: Any) -> int:
         timeouts.append(timeout)
         count = wait(saved, copies, timeout=GENEROUS_SECONDS, **more)
-        progress(spore.Progress("waiting", saved.name, 0, 0, ""))  # as if the last receipt were still on its way
+        progress(spore.Progress("waiting", saved.name, 0, 0, ""))  # as if the last receipt were still in flight
         return count
 
     monkeypatch.setattr(api, "wait", slow)
@@ -233,16 +231,16 @@ def test_a_run_waits_once_and_also_for_copies_beyond_min_copies(
     assert (timeouts, "is not safe" in caplog.text) == ([600.0], False)
 
 
-def test_a_node_that_reaches_nobody_does_not_say_that_a_run_has_no_checkpoint(
+def test_an_isolated_node_does_not_report_that_a_run_has_no_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runs, "CONTACT_SECONDS", 0)
-    with running(only=("a",)) as fleet, pytest.raises(spore.TimedOut, match="nobody knows whether run has"):
+    with running(only=("a",)) as fleet, pytest.raises(spore.TimedOut, match="cannot tell whether run has"):
         Run("run", directory=fleet.nodes["a"].folder).resume(tmp_path)
 
 
 def member_of(*moments: tuple[int, bool, int]) -> Iterator[Any]:
-    """The status of an agent that has long been running, look by look: nodes alive, catching up, artifacts."""
+    """Yield successive statuses of a long-running agent from tuples of (nodes alive, catching up, artifacts)."""
     for alive, behind, artifacts in moments:
         facts = {"uptime_seconds": 900, "catching_up": behind, "artifacts": artifacts, "bytes": artifacts}
         yield SimpleNamespace(nodes_alive=alive, facts=facts)
@@ -256,22 +254,22 @@ def member_of(*moments: tuple[int, bool, int]) -> Iterator[Any]:
     ],
     ids=["its network came late", "its backlog is slow"],
 )
-def test_resume_asks_only_once_the_agent_has_heard_what_the_fleet_has(
+def test_resume_waits_until_the_agent_has_caught_up(
     moments: list[tuple[int, bool, int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks = member_of(*moments)
-    monkeypatch.setattr(runs, "STILL_SECONDS", 0)
+    statuses = member_of(*moments)
+    monkeypatch.setattr(runs, "SETTLE_SECONDS", 0)
     monkeypatch.setattr(runs, "ask", lambda *_: [{"state": "down"}])
-    monkeypatch.setattr(api, "status", lambda **_: next(looks))
+    monkeypatch.setattr(api, "status", lambda **_: next(statuses))
     monkeypatch.setattr(api, "newest", lambda *_, **__: None)
     assert Run("run").resume() is None
-    assert list(looks) == []
+    assert list(statuses) == []
 
 
-def test_resume_says_when_a_later_checkpoint_is_out_of_reach(
+def test_resume_warns_if_a_later_checkpoint_is_unavailable(
     fleet: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(runs, "STILL_SECONDS", 0)
+    monkeypatch.setattr(runs, "SETTLE_SECONDS", 0)
     run = Run("passed", required=True)
     for step in (1, 2):
         weights = write_folder(Path(f"step-{step}"), {"weights": b"%d" % step}) / "weights"
@@ -322,7 +320,7 @@ def test_an_engine_gets_the_versions_that_it_needs_and_never_those_of_another_ru
     assert read(4) == {**dict.fromkeys([1, 2, 3, 4], "second"), 5: "first"}
 
 
-def test_vllm_s_workers_are_told_of_a_patch_once_it_lies_at_their_node(fleet: LocalFleet) -> None:
+def test_vllm_workers_get_a_patch_only_after_it_reaches_their_node(fleet: LocalFleet) -> None:
     class Workers:
         def start_weight_update(self) -> str:
             return "started"

@@ -1,4 +1,4 @@
-"""The archive of a folder: what tar programs read of it, and that every release makes the same bytes."""
+"""Tests that tar programs can read a directory's archive, and that its bytes are the same in every release."""
 
 import io
 import os
@@ -37,7 +37,7 @@ def archive_of(listing: Listing, contents: dict[str, bytes]) -> bytes:
 
 
 def listed(contents: dict[str, bytes], mode: int = 0o644) -> Listing:
-    """Of the files that can lie in one folder together."""
+    """Return a listing of those files that can coexist in one directory."""
     below = {path for path in contents if not any(path.startswith(f"{other}/") for other in contents)}
     entries = (Entry(path, mode, len(contents[path])) for path in below if len(path.encode()) < 3000)
     return Listing(tuple(sorted(entries, key=lambda entry: os.fsencode(entry.path))))
@@ -45,7 +45,7 @@ def listed(contents: dict[str, bytes], mode: int = 0o644) -> Listing:
 
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(st.dictionaries(PATHS, st.binary(max_size=1500), max_size=8))
-def test_tar_reads_what_was_in_the_folder(contents: dict[str, bytes]) -> None:
+def test_tarfile_reads_the_directorys_files(contents: dict[str, bytes]) -> None:
     listing = listed(contents)
     archive = archive_of(listing, contents)
     assert read_listing(len(archive), lambda size, offset: archive[offset : offset + size]) == listing
@@ -56,7 +56,7 @@ def test_tar_reads_what_was_in_the_folder(contents: dict[str, bytes]) -> None:
 
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(st.binary(max_size=4000), st.integers(0, 4000))
-def test_garbage_is_refused_and_nothing_else_happens(garbage: bytes, at: int) -> None:
+def test_garbage_raises_only_invalid_listing_error(garbage: bytes, at: int) -> None:
     archive = bytearray(archive_of(listed({"a": b"1"}), {"a": b"1"}))
     archive[at : at + len(garbage)] = garbage
     with suppress(InvalidListingError):
@@ -69,14 +69,14 @@ def test_garbage_is_refused_and_nothing_else_happens(garbage: bytes, at: int) ->
         (Entry("../a", 0), "does not stay in the folder"),
         (Entry("/a", 0), "does not stay in the folder"),
         (Entry("a/./b", 0), "does not stay in the folder"),
-        (Entry("x" * 256, 0), "is too long a name"),
+        (Entry("x" * 256, 0), "has a name that is too long"),
         (Entry("a", 0, 0, "link", "../b"), "is a link out of the folder"),
         (Entry("a", 0, 0, "link", "/b"), "is a link out of the folder"),
         (Entry("a", 0, 0, "link", "b/../.."), "is a link out of the folder"),
-        (Entry("a", 0, 5, "folder"), "has a size that it cannot have"),
+        (Entry("a", 0, 5, "folder"), "has an invalid size"),
     ],
 )
-def test_a_listing_that_lies_is_refused(entry: Entry, why: str) -> None:
+def test_a_listing_with_an_invalid_entry_is_rejected(entry: Entry, why: str) -> None:
     with pytest.raises(InvalidListingError, match=why):
         Listing.decode(Listing((entry,)).encode())
 
@@ -88,10 +88,10 @@ TARGETS = st.lists(st.sampled_from(["..", ".", "a", "b", "l", "m", "n", "o"]), m
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(st.fixed_dictionaries(dict.fromkeys(LINKS, TARGETS)))
 @example({"l": "a/n/../..", "m": ".", "a/n": "..", "a/b/o": "."})
-def test_links_lead_out_of_a_folder_neither_alone_nor_together(
+def test_no_combination_of_symlinks_escapes_the_directory(
     tmp_path_factory: pytest.TempPathFactory, targets: dict[str, str]
 ) -> None:
-    """Where the links of a listing lead, the kernel says."""
+    """The kernel resolves the symlinks, as an independent check."""
     folder = tmp_path_factory.mktemp("links") / "folder"
     (folder / "a/b").mkdir(parents=True)
     for path, target in targets.items():
@@ -100,35 +100,35 @@ def test_links_lead_out_of_a_folder_neither_alone_nor_together(
     for path in tree.left_out:
         (folder / path).unlink()
     for entry in tree.listing.entries:
-        with suppress(OSError):  # it leads nowhere, or in a circle
+        with suppress(OSError):  # a dangling symlink or a loop
             fd = os.open(folder / entry.path, os.O_PATH)
             reached = Path(os.readlink(f"/proc/self/fd/{fd}"))
             os.close(fd)
             assert reached.is_relative_to(folder)
-    for path, target in targets.items():  # and what is left out leads out by itself, or could
+    for path, target in targets.items():  # only symlinks that could escape are excluded
         assert path not in tree.left_out or ".." in target
 
 
-def test_a_file_is_not_also_a_folder_and_no_name_comes_twice() -> None:
+def test_a_listing_with_conflicting_or_unsorted_paths_is_rejected() -> None:
     for paths in (("a", "a/b"), ("a", "a"), ("b", "a")):
         with pytest.raises(InvalidListingError):
             Listing.decode(Listing(tuple(Entry(path, 0o644) for path in paths)).encode())
 
 
-def test_a_large_file_begins_at_the_border_of_a_chunk() -> None:
+def test_a_large_file_starts_on_a_chunk_boundary() -> None:
     for before in (0, 1, 511, 700, CHUNK_BYTES - 1024, CHUNK_BYTES - 1536):
         layout = Layout(Listing((Entry("a", 0o644, before), Entry("b", 0o644, ALIGNED_BYTES))))
         assert layout.contents[1] % CHUNK_BYTES == 0
         assert len(layout.before(1)) == layout.contents[1] - layout.begins[1]
 
 
-def test_the_short_way_to_a_header_makes_the_same_bytes() -> None:
+def test_the_fast_header_path_produces_the_same_bytes() -> None:
     for entry in (Entry("a", 0o644, 5), Entry("d/" + "x" * 97, 0o777, headers.SIZE_MAX - 1), Entry("ab" * 49, 0, 0)):
         assert header(entry) == headers._block(entry.path.encode(), entry.mode, entry.size, b"0")
 
 
 def test_the_bytes_of_a_folder_never_change(tmp_path: Path) -> None:
-    """They are part of its digest, and other releases compute them, too: another value here needs another format."""
+    """The bytes are part of the digest, which other releases compute too. Changing them requires a new format."""
     folder = write_folder(tmp_path / "step", {"a.json": b"{}", "ü": b"1", "n" * 120: b"", "x/y/z": b"deep"})
     (folder / "empty").mkdir(mode=0o755)
     (folder / "latest").symlink_to("x/y")

@@ -1,8 +1,8 @@
-"""What trainers call, so that each checkpoint is safe as soon as it is whole. docs/trainers.md shows each in use.
+"""Integrations that replicate each checkpoint as soon as a trainer has written it.
 
-`Run` keeps and finds the checkpoints of one run, and serves torch.distributed.checkpoint or any other way to save.
-`huggingface` and `lightning` make callbacks of it; `ranks` lets all processes of a job act as one. `slime` and `vllm`
-hand weights to inference; `filesystem` is `spore://` for fsspec. Only a module that is imported imports its library.
+`Run` stores and finds the checkpoints of one training run, however they are saved. `huggingface` and `lightning` wrap
+it in callbacks, and `ranks` coordinates the processes of a distributed job. `slime` and `vllm` deliver weights to
+inference engines. `filesystem` implements `spore://` for fsspec. Each module imports only its own framework.
 """
 
 from spore.hooks.runs import Run

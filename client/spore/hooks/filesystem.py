@@ -1,6 +1,6 @@
-"""`spore://<name>` for fsspec, to read: pandas, pyarrow, torch.distributed.checkpoint and others open such addresses.
+"""A read-only fsspec file system, so that pandas, pyarrow or torch.distributed.checkpoint can open `spore://<name>`.
 
-Names are paths, kinds the top folders, and a folder that is one artifact is looked into.
+Artifact names are paths, kinds are the top-level directories, and directory artifacts can be listed and read by file.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import IO, Any
 
 from fsspec import AbstractFileSystem
 
-from spore.connection import Connection, Limit, Location, call
+from spore.connection import Connection, Deadline, Location, call
+from spore.download import Incoming
 from spore.errors import NotFound
-from spore.getting import Incoming
-from spore.looking import listed
+from spore.queries import listed
 from spore.values import JsonObject
 
 
 class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """Of the agent at `directory`. A file that is opened comes whole and verified, into a temporary one."""
+    """Reads through the agent at `directory`. Opening a file downloads and verifies all of it into a temp file."""
 
     protocol = "spore"
 
@@ -69,7 +69,7 @@ class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
 
         file = tempfile.TemporaryFile(prefix="spore-")  # noqa: SIM115 - its user closes it
         try:
-            call(self.directory, work, Limit(None))
+            call(self.directory, work, Deadline(None))
         except BaseException as error:
             file.close()
             if isinstance(error, NotFound):
@@ -78,20 +78,20 @@ class SporeFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return file
 
     def _refuse(self, path: str, *_: Any, **__: Any) -> None:
-        raise OSError(errno.EROFS, "spore:// is for reading; write with spore.put()", path)
+        raise OSError(errno.EROFS, "spore:// is read-only; write with spore.put()", path)
 
     mkdir = makedirs = rmdir = rm_file = _rm = cp_file = _refuse
 
 
 def _known(agent: Connection, path: str) -> dict[str, JsonObject]:
-    """What is known at and below a path, by name; also of the folder that it is, or lies in."""
+    """Return the entries at and below a path by name, including the contents of a directory artifact that has it."""
     rows = [*listed(agent, escape(path)), *listed(agent, f"{escape(path)}/*")] if path else listed(agent, None)
     found = {row["name"]: _folder(row["name"]) if row.get("folder") else _file(row["name"], row) for row in rows}
     around = path if any(row["name"] == path and row.get("folder") for row in rows) else ""
     above = path
     while not rows and not around and "/" in (above := above.rpartition("/")[0]):
         around = above if any(row.get("folder") for row in listed(agent, escape(above))) else ""
-    with suppress(NotFound):  # it was deleted just now
+    with suppress(NotFound):  # it was just deleted
         for entry in agent.rows("contents", name=f"{around}/") if around else ():
             name = f"{around}/{entry['path']}"
             found[name] = _folder(name) if entry["type"] == "folder" else _file(name, entry)
@@ -99,10 +99,8 @@ def _known(agent: Connection, path: str) -> dict[str, JsonObject]:
 
 
 def _file(name: str, row: JsonObject) -> JsonObject:
-    said: JsonObject = {
-        key: row[key] for key in ("digest", "modified_at") if key in row
-    }  # caches see by them that it is another
-    return {"name": name, "size": row["size"], "type": row.get("type", "file"), **said}
+    version = {key: row[key] for key in ("digest", "modified_at") if key in row}  # lets caches detect a change
+    return {"name": name, "size": row["size"], "type": row.get("type", "file"), **version}
 
 
 def _folder(name: str) -> JsonObject:
@@ -110,4 +108,4 @@ def _folder(name: str) -> JsonObject:
 
 
 def _missing(path: str) -> FileNotFoundError:
-    return FileNotFoundError(errno.ENOENT, "there is no such artifact; `spore ls` shows what there is", path)
+    return FileNotFoundError(errno.ENOENT, "there is no such artifact; `spore ls` lists the artifacts", path)

@@ -11,10 +11,10 @@ from spore.hooks.runs import Run
 
 
 class SporeCallback(Run, TrainerCallback):  # type: ignore[misc]  # checked without the library
-    """Keeps each checkpoint of a `Trainer`; takes what `Run` takes.
+    """Replicates each checkpoint of a `Trainer`. Takes the arguments of `Run`.
 
-    `on_save` comes on every rank after `_save_checkpoint`, which has written `checkpoint-<step>` and removed older ones
-    (transformers/trainer.py). Other ranks may still be writing then: `Run` waits for them.
+    The trainer calls `on_save` on every rank after `_save_checkpoint` has written `checkpoint-<step>` and deleted older
+    ones (transformers/trainer.py). Other ranks may still be writing at that point, so `Run` waits for them.
     """
 
     pattern = "checkpoint-*/"

@@ -1,4 +1,4 @@
-"""The callback for PyTorch Lightning, under either of its names."""
+"""The callback for PyTorch Lightning, whether imported as `lightning` or as `pytorch_lightning`."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ from typing import Any
 
 from spore.hooks.runs import Run
 
-# A trainer takes only callbacks of its own package.
+# A trainer accepts only callbacks that derive from its own package's `Callback`.
 _IN_USE = [name for name in ("lightning.pytorch", "pytorch_lightning") if name in sys.modules]
 _PACKAGES = _IN_USE or ["lightning.pytorch" if find_spec("lightning") else "pytorch_lightning"]
 
 
 class SporeCallback(Run, *(import_module(name).Callback for name in _PACKAGES)):  # type: ignore[misc]
-    """Keeps each checkpoint that a `Trainer` saves while it fits; takes what `Run` takes.
+    """Replicates each checkpoint that a `Trainer` saves during `fit`. Takes the arguments of `Run`.
 
-    Lightning tells callbacks of a checkpoint before it is written, and not after. But all go through
-    `Trainer.save_checkpoint`, on every rank (lightning/pytorch/trainer/trainer.py): so that is wrapped.
+    Lightning notifies callbacks before it writes a checkpoint, but not afterwards. Every save goes through
+    `Trainer.save_checkpoint` on every rank (lightning/pytorch/trainer/trainer.py), so this callback wraps that method.
     """
 
     pattern = "*.ckpt"
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         self.check()
-        self.on_fit_end(trainer, module)  # of a fit that an exception ended
+        self.on_fit_end(trainer, module)  # remove the wrapper of an earlier fit that raised
         save = trainer.save_checkpoint
 
         @wraps(save)
         def save_checkpoint(filepath: Any, *arguments: Any, **named: Any) -> None:
             save(filepath, *arguments, **named)
-            # `AsyncCheckpointIO` writes in its one thread (lightning/pytorch/plugins/io/async_plugin.py).
+            # `AsyncCheckpointIO` writes in a single thread (lightning/pytorch/plugins/io/async_plugin.py).
             plugin = trainer.strategy.checkpoint_io
             if getattr(plugin, "_executor", None) is None:
                 self.after_save(filepath)
-            else:  # waited for: the next save may replace the file, or remove it
+            else:  # block, because the next save may replace or delete the file
                 self.after_async_save(plugin._executor.submit(_raise_failure, plugin), filepath).result()
 
         trainer.save_checkpoint = save_checkpoint

@@ -1,8 +1,8 @@
-"""The processes of a distributed job as one: all call, the first acts, and all get its result or its error.
+"""Coordinates the ranks of a distributed job: all ranks call, rank 0 acts, and all get its result or its error.
 
-Ranks on several hosts without a shared file system each have only their part of a checkpoint, and half a checkpoint is
-worse than none. So what the first rank lacks is sent to it, over a gloo group of our own: that also lets the others
-wait for longer than NCCL's watchdog would, and in another thread than the one that trains.
+Without a shared file system, each host has only part of a checkpoint, which is useless alone. The other ranks therefore
+send their files to rank 0 over a dedicated gloo group. That group also lets them wait longer than NCCL's watchdog
+allows, and outside the training thread.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from typing import Any, NamedTuple, TypeVar
 
 from spore.errors import SporeError
 
-WAIT_MAX = timedelta(days=1)  # for the first rank, which has its own time limit; one that dies is noticed at once
-PIECE_BYTES = 16 << 20  # of a file that is sent
+WAIT_MAX = timedelta(days=1)  # rank 0 has its own timeout, and gloo notices at once if it dies
+PIECE_BYTES = 16 << 20  # files are sent in pieces of this size
 
 Result = TypeVar("Result")
 
 
 class File(NamedTuple):
-    """One file of a folder, as a rank sees it."""
+    """The metadata of one checkpoint file on one rank."""
 
     mtime_ns: int
     size: int
@@ -34,7 +34,7 @@ class File(NamedTuple):
 
 
 class Ranks:
-    """All processes of this job, or this one alone. Every rank makes it at the same point of its program."""
+    """The processes of this job, or this process alone. Every rank must create it at the same point in its program."""
 
     def __init__(self) -> None:
         self._dist: Any = sys.modules.get("torch.distributed", False)
@@ -44,25 +44,27 @@ class Ranks:
         self._group = _group_beside(self._dist.group.WORLD) if self.count > 1 else None
 
     def later(self, work: Callable[[], Result]) -> Future[Result]:
-        """In the one thread that speaks in our group, so that all ranks do so in the same order."""
+        """Queue `work` on the only thread that uses the group, so that all ranks run collectives in the same order."""
         return _thread(os.getpid()).submit(work)
 
     def now(self, work: Callable[[], Result]) -> Result:
-        """After all that was to be done later. Alone, it is done in this thread, where Ctrl-C ends it."""
+        """Run `work` after all queued work. A single process runs it in the calling thread, where Ctrl-C stops it."""
         if self.count > 1:
             return self.later(work).result()
         self.later(lambda: None).result()
         return work()
 
     def each(self, work: Callable[[], Result]) -> list[Result]:
-        """What it returned on each rank. An error of any is raised on all: else those would wait for ever."""
+        """Return the result of `work` on each rank. An error on one rank is raised on all, which would otherwise
+        hang.
+        """
         if self.count == 1:
             return [work()]
         outcome: tuple[Any, Exception | None]
         try:
             outcome = work(), None
         except Exception as error:
-            known = isinstance(error, (SporeError, OSError))  # others may not get through pickle
+            known = isinstance(error, (SporeError, OSError))  # other exceptions may not be picklable
             outcome = None, error if known else SporeError(f"rank {self.rank} failed: {error!r}", code="internal_error")
         outcomes: list[Any] = [None] * self.count
         self._dist.all_gather_object(outcomes, outcome, group=self._group)
@@ -72,12 +74,12 @@ class Ranks:
         return [result for result, _ in outcomes]
 
     def first(self, work: Callable[[], Result]) -> Result:
-        """What it returned on the first rank."""
+        """Run `work` on rank 0, and return its result on every rank."""
         results: list[Any] = self.each(work if self.rank == 0 else lambda: None)
         return results[0]  # type: ignore[no-any-return]  # of `work`
 
     def assemble(self, folder: Path) -> None:
-        """Once all ranks have written, give the first the newest version of each file that any has in a folder."""
+        """Wait until all ranks have written a directory, then give rank 0 the newest version of each file in it."""
         if self.count == 1:
             return
         self.each(lambda: None)
@@ -90,7 +92,7 @@ class Ranks:
         lacking = [(path, rank, file) for path, (rank, file) in sorted(newest.items()) if rank]
         try:
             failures = [
-                self._carry(folder / path, rank, file) for path, rank, file in lacking if self.rank in (0, rank)
+                self._send_file(folder / path, rank, file) for path, rank, file in lacking if self.rank in (0, rank)
             ]
             self.each(lambda: _raise_any(failures))
             self.first(lambda: _publish({folder / path: file for path, _, file in lacking}))
@@ -99,8 +101,8 @@ class Ranks:
                 with suppress(OSError):
                     _temp_file(folder / path).unlink()
 
-    def _carry(self, path: Path, sender: int, file: File) -> OSError | None:
-        """One file into its draft at the first rank. Whatever a disk says, all pieces travel: both stay in step."""
+    def _send_file(self, path: Path, sender: int, file: File) -> OSError | None:
+        """Send one file to a temp file on rank 0. After a disk error, keep transferring, so both ranks stay in step."""
         import torch
 
         failure = None
@@ -124,12 +126,12 @@ def _group_beside(_world: object) -> Any:
 
 @cache
 def _thread(_process_id: int) -> ThreadPoolExecutor:
-    """A forked process has none of its parent's threads."""
+    """Return this process's worker thread. The cache key is the pid, because threads do not survive a fork."""
     return ThreadPoolExecutor(1, thread_name_prefix="spore")
 
 
 def _files(folder: Path) -> dict[str, File]:
-    """None where it is a file, or this rank's host has nothing of it."""
+    """Return the files below a directory. The result is empty if the path is a file or is missing on this host."""
     found = {}
     for above, _, names in os.walk(folder):
         for path in (Path(above, name) for name in names):
@@ -147,7 +149,7 @@ def _read_into(piece: bytearray, path: Path, at: int) -> None:
     with path.open("rb") as file:
         file.seek(at)
         if file.readinto(piece) != len(piece):
-            raise OSError(f"{path} was cut off while it was sent to the first rank")
+            raise OSError(f"{path} was truncated while it was sent to rank 0")
 
 
 def _write(piece: bytearray, temp_file: Path, at: int) -> None:
@@ -157,7 +159,7 @@ def _write(piece: bytearray, temp_file: Path, at: int) -> None:
 
 
 def _publish(files: dict[Path, File]) -> None:
-    """Each with its writer's time: by that, the next save into this folder is known to be newer."""
+    """Rename the temp files into place. Each keeps its writer's mtime, so that the next save counts as newer."""
     for path, file in files.items():
         temp_file = _temp_file(path)
         temp_file.chmod(file.mode)

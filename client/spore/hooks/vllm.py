@@ -1,8 +1,8 @@
-"""Patches of weights from a trainer to vLLM's workers, without a shared directory.
+"""Delivers weight patches from a trainer to vLLM's workers, without a shared directory.
 
-vLLM's backend `sparse_disk` writes each patch to a file, names its path in `update_weights` of a client, and deletes it
-(vllm/distributed/weight_transfer/sparse_disk_engine.py). The workers have no hook; so the file is brought to their
-nodes first, and they are told the path that it has there.
+vLLM's `sparse_disk` backend writes each patch to a file, passes its path to a client's `update_weights`, and deletes it
+(vllm/distributed/weight_transfer/sparse_disk_engine.py). The workers have no hook, so this wrapper first copies the
+file to their nodes and then passes them its path there.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from spore.connection import Location, ask
 
 
 class SporeClient:
-    """Stands in for vLLM's weight sync `client`. `nodes` run the workers, which see their node's root at `root`."""
+    """Wraps vLLM's weight sync `client`. The workers run on `nodes` and see their node's root at the path `root`."""
 
     def __init__(
         self,
@@ -35,20 +35,20 @@ class SporeClient:
         self._timeout, self._directory = timeout, directory
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # pickle asks before there is a client
+        if name.startswith("_"):  # pickle looks up attributes before `_client` is set
             raise AttributeError(name)
         return getattr(self._client, name)
 
     def update_weights(self, update_info: dict[str, Any]) -> Any:
         patch = Path(update_info["patch_path"])
         below = f"patches/{patch.name}"
-        # As bytes, its replicas have mode 0644, however private the file is. The workers may run as another user.
+        # Put bytes, so that replicas get mode 0644 even if the file is private. The workers may run as another user.
         saved = api.put(patch.read_bytes(), kind=self._kind, name=below, directory=self._directory)
         try:
             terms: dict[str, Any] = {"priority": "critical", "timeout": self._timeout, "directory": self._directory}
             for left in api.sync(saved.name, to=self._nodes, **terms).left:
-                raise api.SporeError(f"{left.name} has not come to {left.to}: {left.why}", code=left.why_code)
+                raise api.SporeError(f"{left.name} did not reach {left.to}: {left.why}", code=left.why_code)
             return self._client.update_weights({**update_info, "patch_path": str(self._root / below)})
         finally:
-            with suppress(api.SporeError):  # only the agent's user may; else the kind's `expire_after` does it
+            with suppress(api.SporeError):  # only the agent's user may delete; otherwise `expire_after` does
                 ask(self._directory, "rm", name=saved.name)

@@ -1,10 +1,8 @@
-"""Copy a database that SQLite cannot be asked to open: a process on another host may have it open, or its own program
-keeps it locked.
+"""Copies a database that SQLite cannot open, because another host may be using it or its program keeps it locked.
 
-Its files are read like any others: no lock is taken or waited for, no memory shared. Database and log together are one
-moment's state if neither changed while they were read, and that is certain only where nobody has written for a moment:
-what another host writes may show here as much as a minute late. The copies are then opened, and recovered from their
-log as after a crash, in a place of our own.
+The files are copied without locks or shared memory. The copies are consistent if no file changed meanwhile. That is
+certain only if the files were also idle for a while before, because writes from another host can take a minute to
+become visible. SQLite then recovers the private copy from its log, as it does after a crash.
 """
 
 from __future__ import annotations
@@ -30,12 +28,12 @@ from node.ingest.sqlite.snapshot import (
 from protocol.errors import Code
 from storage.portable.sqlite_files import DatabaseFiles, remove_database
 
-QUIET_SECONDS = 120.0  # NFS clients keep what they know of a file for at most a minute
-LOCAL_QUIET_SECONDS = 1.0  # well above the tick of the clock that stamps files
+QUIET_SECONDS = 120.0  # NFS clients cache file attributes for up to a minute
+LOCAL_QUIET_SECONDS = 1.0  # well above the resolution of file timestamps
 
 
 class InUseElsewhereError(SnapshotError):
-    """It is written by nobody here, and was written lately."""
+    """No local process is known to use the database, but it was modified recently."""
 
     code = Code.FILE_IN_USE
 
@@ -48,8 +46,7 @@ def copy_in_use(
     busy_seconds: float = BUSY_SECONDS,
     stop: Callable[[], bool] = lambda: False,
 ) -> SnapshotFacts:
-    """As `snapshot_database`, also where a program keeps the database locked for as long as it runs, or works at a long
-    transaction: what was committed before is read past the lock, in a moment without writes."""
+    """Call `snapshot_database`. If a program holds a lock for too long, fall back to `copy_quiet`."""
     try:
         return snapshot_database(source, destination, busy_seconds=busy_seconds, stop=stop)
     except SourceBusyError as locked:
@@ -67,20 +64,23 @@ def copy_quiet(
     quiet_seconds: float = QUIET_SECONDS,
     stop: Callable[[], bool] = lambda: False,
 ) -> SnapshotFacts:
-    """As `snapshot_database`, without opening `source`. `draft` is where its files are copied to on the way, and is
-    gone afterwards. Raises InUseElsewhereError unless all of them are old enough."""
+    """Take a snapshot like `snapshot_database`, without opening `source` in SQLite.
+
+    `temp_file` holds the raw copy and is deleted afterwards. Raises InUseElsewhereError if a file was modified within
+    `quiet_seconds` or during the copy.
+    """
     begun_seconds, source = time.monotonic(), Path(os.path.realpath(source))
     files = DatabaseFiles(str(source))
     before = files.stat()
     state = state_of(source)
     if any(time.time() - status.st_mtime < quiet_seconds for status in before.values()):
         raise InUseElsewhereError(
-            f"{source} is in use, and no process of this host is known to have it open: if one on another host has, "
-            "SQLite forbids to open it here; name the host that is to copy it with snapshot_host in the hosts file"
+            f"{source} is in use, but not by a known process on this host, and SQLite cannot share a database between "
+            "hosts; set snapshot_host in the hosts file to the host that writes it"
         )
     try:
         if not files.copy(temp_file, before):
-            raise InUseElsewhereError(f"{source} changed while it was copied; it is copied once it is quiet")
+            raise InUseElsewhereError(f"{source} changed while it was copied; it can be copied once it is idle")
         _recover(source, temp_file)
         facts = snapshot_database(temp_file, destination, stop=stop)
         return replace(facts, source=state, seconds=time.monotonic() - begun_seconds)
@@ -89,7 +89,7 @@ def copy_quiet(
 
 
 def _recover(source: Path, temp_file: Path) -> None:
-    """Undo what a crash left half done: the first that opens a database for writing does it."""
+    """Apply the WAL or roll back the journal, which SQLite does on the first open for writing."""
     try:
         with closing(sqlite3.connect(temp_file)) as copy:
             copy.execute("PRAGMA locking_mode=EXCLUSIVE")

@@ -1,7 +1,4 @@
-"""`spore put` of an SQLite database: as the file that it is while nobody has it open, else as a snapshot taken here.
-
-The command line has its user's rights, which the agent may lack, so it takes the snapshot itself.
-"""
+"""Takes snapshots of SQLite databases for `spore put`. It is slow to import, so `sources` loads it on demand."""
 
 from __future__ import annotations
 
@@ -20,13 +17,13 @@ from storage.mounts import network_file_system
 
 
 def is_closed(descriptor: int, path: Path) -> bool:
-    """Whether an opened database is at rest: nobody has it open for writing, and nothing of it stands in a log."""
+    """Return whether the database file is complete by itself: it has no log, and no process has it open for writing."""
     return not has_log(os.path.realpath(path)) and writer_of(descriptor) is OpenState.NONE
 
 
 @contextmanager
 def snapshot(path: Path) -> Iterator[int]:
-    """A descriptor of a consistent copy of a database in use, which is gone afterwards. Raises SnapshotError."""
+    """Yield a descriptor of a temporary, consistent copy of a database in use. Raises SnapshotError."""
     with TemporaryDirectory(prefix="spore-put-") as folder:
         temp_file, copy = Path(folder, "temp"), Path(folder, "copy")
         if network_file_system(path) is None or opened_here(path):

@@ -1,7 +1,7 @@
-"""Many puts over one connection: this thread reads files and sends, another reads the answers.
+"""Pipelines many puts over one connection: the calling thread sends files, and a second thread reads the responses.
 
-The agent reads ahead as far as its bounds allow and answers in any order; nothing is asked twice. Small files leave in
-batches, so that ten thousand of them cost a few hundred system calls on the socket.
+The agent reads ahead within its limits and responds in any order. No request is retried. Small files are sent in
+batches, so ten thousand of them take only a few hundred system calls on the socket.
 """
 
 from __future__ import annotations
@@ -18,52 +18,54 @@ from node.ipc.client import Client, request_line, response_error
 from node.ipc.errors import CommandError
 from node.workflows.put.sources import Opened, Source, SourceError, opened
 
-BATCH_BYTES = 128 << 10  # what is sent at once; the kernel's buffer of a UNIX socket holds about 200 KiB
+BATCH_BYTES = 128 << 10  # a UNIX socket's buffer holds about 200 KiB
 
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """What every put of a command asks for beside its content."""
+    """The wait options that apply to every put of a command."""
 
     wait_copies: int = 0
     domains: int = 0
     timeout_seconds: float = 0.0
 
     def arguments(self) -> dict[str, Any]:
-        """Those that are not the default: ten thousand lines are shorter without."""
+        """Return the request arguments. Defaults are omitted to keep thousands of request lines short."""
         terms = {"wait_copies": self.wait_copies, "domains": self.domains, "timeout_seconds": self.timeout_seconds}
         return {name: value for name, value in terms.items() if value}
 
 
 @dataclass(slots=True)
 class Tally:
-    """How far a command is; written by both threads, read by whoever draws it."""
+    """Progress counters. Both threads write them, and the progress display reads them."""
 
     files: int
-    total_bytes: int = 0  # of the files read so far; of one file, its size
+    total_bytes: int = 0  # the total size of the sources opened so far
     read_bytes: int = 0
     answered: int = 0
-    oldest: Source | None = None  # of those not yet answered
+    oldest: Source | None = None  # the oldest source without a response
 
 
 @dataclass(slots=True)
-class _Asked:
-    """The requests on one connection, by their place in the command."""
+class _Pending:
+    """The unanswered requests of one connection by source index, and the error that closed the connection."""
 
     waiting: dict[int, Source] = field(default_factory=dict)
     ended: CommandError | None = None
 
 
 class Pipeline:
-    """Puts sources in order. `outcomes[i]` is the answer to source i, or why there is none."""
+    """Puts sources in order. `outcomes[i]` is the response or the error for source i."""
 
-    def __init__(self, directory: Path, terms: Terms, sources: list[Source], look: Callable[[Tally], None]) -> None:
-        self._directory, self._terms, self._sources, self._look = directory, terms, sources, look
+    def __init__(
+        self, directory: Path, terms: Terms, sources: list[Source], on_progress: Callable[[Tally], None]
+    ) -> None:
+        self._directory, self._terms, self._sources, self._on_progress = directory, terms, sources, on_progress
         self.outcomes: dict[int, dict[str, Any] | CommandError] = {}
         self.tally = Tally(len(sources))
 
     def run(self) -> None:
-        """Put everything. Raises NoAgent when nobody answers at first; later failures are outcomes."""
+        """Put all sources. Raises NoAgent if it cannot connect, and records other failures in `outcomes`."""
         start = 0
         while start < len(self._sources):
             with Client(self._directory) as client:
@@ -71,43 +73,41 @@ class Pipeline:
 
 
 class _Run:
-    """One connection of a pipeline: until all is answered, or a file spoils the connection."""
+    """One connection of a pipeline. It ends when all requests are answered, or when an upload must be aborted."""
 
     def __init__(self, pipeline: Pipeline, client: Client) -> None:
         self._pipeline, self._client = pipeline, client
         self._sources, self._outcomes, self._tally = pipeline._sources, pipeline.outcomes, pipeline.tally
-        self._asked = _Asked()
+        self._pending = _Pending()
         self._changed = threading.Condition()
         self._closing = False
         self._batch = bytearray()
 
     def go(self, start: int) -> int:
-        """Put from source `start` on; returns the first that is still to be put."""
+        """Put the sources from index `start`, and return the index at which the next connection continues."""
         reader = threading.Thread(target=self._read, daemon=True)
         reader.start()
         following = len(self._sources)
         try:
             following = self._send_all(start)
             self._flush()
-            self._await(lambda: not self._asked.waiting)
+            self._await(lambda: not self._pending.waiting)
         except (BrokenPipeError, ConnectionResetError):
-            self._await(lambda: False)  # the agent closed; the reader learns why
+            self._await(lambda: False)  # the agent closed the connection; the reader gets the reason
         finally:
             self._closing = True
             with suppress(OSError):
                 self._client.sock.shutdown(socket.SHUT_RDWR)  # wakes the reader
             reader.join()
-        if self._asked.ended is not None:
+        if self._pending.ended is not None:
             for index in range(start, len(self._sources)):
-                self._outcomes.setdefault(index, self._asked.ended)
+                self._outcomes.setdefault(index, self._pending.ended)
             return len(self._sources)
         return following
 
-    # --- sending ---
-
     def _send_all(self, start: int) -> int:
         for index in range(start, len(self._sources)):
-            if self._asked.ended is not None:
+            if self._pending.ended is not None:
                 return len(self._sources)
             try:
                 with opened(self._sources[index]) as found:
@@ -120,7 +120,7 @@ class _Run:
         return len(self._sources)
 
     def _send(self, index: int, found: Opened) -> bool:
-        """Send one file; False when it changed after its beginning was sent, so that the connection must end."""
+        """Send one source. Return False if it failed midway: only closing the connection aborts an upload."""
         self._expect(index, found)
         if found.inline is not None:
             self._batch += found.inline
@@ -133,10 +133,10 @@ class _Run:
             for block in found.blocks():
                 self._client.sock.sendall(block)
                 self._tally.read_bytes += len(block)
-                self._pipeline._look(self._tally)
+                self._pipeline._on_progress(self._tally)
         except SourceError as error:
             with self._changed:
-                self._asked.waiting.pop(index, None)
+                self._pending.waiting.pop(index, None)
             self._outcomes[index] = error
             return False
         return True
@@ -144,7 +144,7 @@ class _Run:
     def _expect(self, index: int, found: Opened) -> None:
         source = self._sources[index]
         with self._changed:
-            self._asked.waiting[index] = source
+            self._pending.waiting[index] = source
         self._tally.total_bytes += found.size
         header = {"kind": source.kind, "name": source.name, "size": found.size, "mode": found.mode}
         # An older agent ignores unknown meta fields, but it would refuse an unknown argument.
@@ -159,35 +159,33 @@ class _Run:
         if self._batch:
             self._client.sock.sendall(self._batch)
             self._batch.clear()
-        self._pipeline._look(self._tally)
-
-    # --- answers ---
+        self._pipeline._on_progress(self._tally)
 
     def _await(self, condition: Callable[[], bool]) -> None:
-        """Wait for answers until the condition holds or the connection ends, showing how far it is."""
+        """Update the progress display until the condition holds or the connection closes."""
         with self._changed:
-            while not condition() and self._asked.ended is None:
+            while not condition() and self._pending.ended is None:
                 self._changed.wait(0.2)
-                self._tally.oldest = next(iter(self._asked.waiting.values()), None)
-                self._pipeline._look(self._tally)
+                self._tally.oldest = next(iter(self._pending.waiting.values()), None)
+                self._pipeline._on_progress(self._tally)
 
     def _read(self) -> None:
-        """In the reading thread: file every answer until the connection ends."""
+        """Record each response until the connection closes. Runs in the reader thread."""
         try:
             while True:
-                self._file(self._client.read_line())
+                self._record(self._client.read_line())
         except (CommandError, OSError, ValueError) as error:
             with self._changed:
                 if not self._closing:
-                    self._asked.ended = error if isinstance(error, CommandError) else self._client.gone()
+                    self._pending.ended = error if isinstance(error, CommandError) else self._client.gone()
                 self._changed.notify()
 
-    def _file(self, line: dict[str, Any]) -> None:
+    def _record(self, line: dict[str, Any]) -> None:
         index = line.get("id")
         with self._changed:
             if index is None:
                 raise response_error({"error": "the agent sent a response without an id"} | line)
-            if self._asked.waiting.pop(index, None) is None:
+            if self._pending.waiting.pop(index, None) is None:
                 return
             self._outcomes[index] = response_error(line) if "error" in line else line["answer"]
             self._tally.answered += 1

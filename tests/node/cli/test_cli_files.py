@@ -1,4 +1,4 @@
-"""The command line carries files: put and get, their progress, and what an interruption leaves."""
+"""Tests `spore put` and `spore get` of files, their progress display, and their cleanup after an interruption."""
 
 import asyncio
 import json
@@ -77,7 +77,7 @@ def test_the_kind_follows_from_the_globs_of_the_hosts_file(agent: Agent, file: s
     assert (json.loads(result.stdout)["kind"] if result.exit_code == 0 else None) == kind
 
 
-def test_without_a_usable_hosts_file_the_kind_must_be_said(agent: Agent) -> None:
+def test_put_needs_a_kind_if_the_hosts_file_is_invalid(agent: Agent) -> None:
     (agent.directory / "distributed_hosts.yaml").write_text("cluster: 7 7 7\n")
     Path("a").write_bytes(b"x")
     result = spore("put", "a")
@@ -102,7 +102,7 @@ def test_files_that_cannot_be_put_are_named_and_the_others_are_put(agent: Agent)
     ]
 
 
-def test_one_reason_for_many_files_is_told_once(agent: Agent) -> None:
+def test_an_error_shared_by_many_files_is_printed_once(agent: Agent) -> None:
     for number in range(50):
         Path(f"{number}").write_bytes(b"x")
     result = spore("put", *[f"{number}" for number in range(50)], "--kind", "nothing")
@@ -119,16 +119,16 @@ def test_a_large_file_that_changes_while_it_is_read_is_not_put_and_the_others_ar
     agent.call(agent.api.gate.clear)
     agent.api.reads = 1
     putting = process("put", "changing", "z", "--kind", "model", "--json")
-    until(lambda: agent.api.in_flight == 1)  # its first block has arrived, and the pipe to the agent is full
+    until(lambda: agent.api.in_flight == 1)  # the first block has arrived and the socket buffer is full
     with Path("changing").open("r+b") as file:
         if change == "cut":
             file.truncate(32 << 20)
         else:
             file.write(b"a byte of the beginning, read long ago; size and all that is still to be read stay")
     agent.call(agent.api.gate.set)
-    printed_json, told = putting.communicate(timeout=60)
+    printed_json, stderr = putting.communicate(timeout=60)
     assert putting.returncode == 1
-    assert told.decode() == "spore: changing changed while it was read; put it once its writer is done\n"
+    assert stderr.decode() == "spore: changing changed while it was read; put it once its writer is done\n"
     assert [answer["name"] for answer in json.loads(printed_json)] == ["model/z"]
     assert set(agent.api.held) == {"model/z"}
 
@@ -167,40 +167,40 @@ def test_a_database_in_use_that_cannot_be_copied_is_refused_with_the_reason(agen
 def test_standard_input_is_put_from_a_pipe_or_a_file(agent: Agent, size: int) -> None:
     content = os.urandom(size)
     piped = process("put", "-", "--kind", "model", "--name", "piped", stdin=subprocess.PIPE)
-    _, told = piped.communicate(content, timeout=60)
-    assert (piped.returncode, told) == (0, b"")
+    _, stderr = piped.communicate(content, timeout=60)
+    assert (piped.returncode, stderr) == (0, b"")
     Path("given").write_bytes(content)
     with Path("given").open("rb") as file:
         redirected = process("put", "-", "--kind", "model", "--name", "redirected", stdin=file)
-        _, told = redirected.communicate(timeout=60)
-    assert (redirected.returncode, told) == (0, b"")
+        _, stderr = redirected.communicate(timeout=60)
+    assert (redirected.returncode, stderr) == (0, b"")
     assert agent.api.held == {"model/piped": content, "model/redirected": content}
 
 
-def test_an_interrupted_put_is_one_sentence_and_exit_1(agent: Agent) -> None:
+def test_an_interrupted_put_prints_one_line_and_exits_with_1(agent: Agent) -> None:
     Path("a").write_bytes(b"x")
     agent.call(agent.api.gate.clear)
     putting = process("put", "a", "--kind", "model", "--wait", "2")
     until(lambda: agent.api.in_flight == 1)
     putting.send_signal(signal.SIGINT)
-    _, told = putting.communicate(timeout=60)
+    _, stderr = putting.communicate(timeout=60)
     assert putting.returncode == 1
-    assert told.strip() == b"spore: interrupted; what was accepted before stays accepted"
+    assert stderr.strip() == b"spore: interrupted; what was accepted before stays accepted"
     until(lambda: agent.api.cancelled == ["a"])
 
 
-def test_an_agent_that_dies_during_a_put_fails_what_was_not_answered(agent: Agent) -> None:
+def test_unanswered_puts_fail_when_the_agent_dies(agent: Agent) -> None:
     for number in range(20):
         Path(f"{number}").write_bytes(b"x")
     agent.call(agent.api.gate.clear)
     putting = process("put", *[f"{number}" for number in range(20)], "--kind", "model", "--json")
     until(lambda: agent.api.in_flight == 20)
     asyncio.run_coroutine_threadsafe(agent._server.stop(), agent._loop).result(60)
-    printed_json, told = putting.communicate(timeout=60)
+    printed_json, stderr = putting.communicate(timeout=60)
     assert putting.returncode == 1
     assert json.loads(printed_json) == []
-    assert "stopped before it had answered" in told.decode()
-    assert "(and so for 19 more files)" in told.decode()
+    assert "stopped before it had answered" in stderr.decode()
+    assert "(and so for 19 more files)" in stderr.decode()
 
 
 # --- get ---
@@ -242,24 +242,27 @@ def test_get_replaces_a_file_and_refuses_a_folder(agent: Agent) -> None:
     assert result.stderr.startswith("spore: none/a cannot be written (No such file or directory)")
 
 
-def test_get_never_replaces_what_is_no_regular_file(agent: Agent) -> None:
-    """Root may rename over anything: `-o /dev/null` must not take that from the machine."""
+def test_get_never_replaces_a_special_file(agent: Agent) -> None:
+    """Root can rename over anything, and `-o /dev/null` must not replace the device."""
     name = put(agent, "a", b"new")
     os.mkfifo("pipe")
     result = spore("get", name, "-o", "pipe")
     assert result.exit_code == 2
-    assert result.stderr == "spore: pipe is not a regular file; name another file with -o, or redirect the output of -o -\n"
+    assert (
+        result.stderr
+        == "spore: pipe is not a regular file; name another file with -o, or redirect the output of -o -\n"
+    )
     assert Path("pipe").is_fifo()
 
 
 @pytest.mark.parametrize("trouble", ["wrong bytes", "breaks", "unknown name"])
-def test_a_get_that_fails_leaves_the_old_file_and_nothing_else(agent: Agent, trouble: str) -> None:
+def test_a_get_that_fails_leaves_the_old_file_and_nothing_else(agent: Agent, fault: str) -> None:
     name = put(agent, "a", os.urandom(LARGE))
     Path("a").write_bytes(b"old")
-    agent.api.wrong_bytes = trouble == "wrong bytes"
-    agent.api.get_breaks_after = 1_000_000 if trouble == "breaks" else None
+    agent.api.wrong_bytes = fault == "wrong bytes"
+    agent.api.get_breaks_after = 1_000_000 if fault == "breaks" else None
     before = sorted(os.listdir())
-    result = spore("get", "model/none" if trouble == "unknown name" else name, "-o", "a")
+    result = spore("get", "model/none" if fault == "unknown name" else name, "-o", "a")
     assert result.exit_code == 1
     assert len(result.stderr.splitlines()) == 1
     assert Path("a").read_bytes() == b"old"
@@ -278,10 +281,10 @@ def test_an_interrupted_get_leaves_no_partial(agent: Agent) -> None:
     assert sorted(os.listdir()) == before
 
 
-# --- what people see move ---
+# --- progress ---
 
 
-def test_a_put_says_when_it_waits_for_room_in_the_agents_log() -> None:
+def test_put_shows_that_it_waits_for_space_in_the_wal() -> None:
     class Asked:
         def ask(self, command: str, **_: object) -> dict[str, Any]:
             assert command == "status"
@@ -292,7 +295,7 @@ def test_a_put_says_when_it_waits_for_room_in_the_agents_log() -> None:
     assert "log is full: waiting 12 s" in display.ask(Asked()).why  # type: ignore[arg-type]
 
 
-def test_progress_tells_rate_time_left_and_why_it_stalls() -> None:
+def test_progress_shows_rate_remaining_time_and_the_reason_for_a_stall() -> None:
     now = [0.0]
     line = ProgressLine("put", clock=lambda: now[0])
     assert line.describe(Position(0, 100 << 20)) == "0 B of 100.0 MiB"

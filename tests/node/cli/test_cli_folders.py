@@ -1,4 +1,4 @@
-"""Folders at the command line: put as one artifact, listed, and fetched whole or not at all."""
+"""Tests that the CLI puts a directory as one artifact, lists it, and downloads it atomically."""
 
 import gzip
 import io
@@ -23,7 +23,7 @@ def below(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-def test_a_folder_arrives_under_its_own_name_with_all_that_lies_in_it(agent: Agent) -> None:
+def test_get_of_a_prefix_downloads_everything_below_it(agent: Agent) -> None:
     saved(agent)
     facts = printed("get", "model/run/step-500/")
     assert facts == {"name": "model/run/step-500/", "files": 3, "size": 15, "path": "step-500"}
@@ -33,13 +33,13 @@ def test_a_folder_arrives_under_its_own_name_with_all_that_lies_in_it(agent: Age
     assert below(Path("empty")) == FILES
 
 
-def test_a_name_that_holds_a_pattern_means_itself(agent: Agent) -> None:
+def test_glob_characters_in_a_prefix_are_literal(agent: Agent) -> None:
     saved(agent, "run[1]/*")
     put(agent, "run1/x/a", b"no such name")
     assert printed("get", "model/run[1]/*/", "-o", "there")["files"] == len(FILES)
 
 
-def test_what_another_writer_had_under_a_name_stays_out(agent: Agent) -> None:
+def test_get_of_a_prefix_skips_conflict_copies(agent: Agent) -> None:
     saved(agent)
     apart = put(agent, "run/step-500/model.safetensors~node-b", b"theirs")
     agent.api.set_apart = {apart: "model/run/step-500/model.safetensors"}
@@ -47,19 +47,19 @@ def test_what_another_writer_had_under_a_name_stays_out(agent: Agent) -> None:
     assert printed("get", "model/run/step-500/")["files"] == len(FILES) + 1
 
 
-@pytest.mark.parametrize("trouble", ["wrong bytes", "nothing there", "a file lies there", "a full folder lies there"])
-def test_a_folder_that_cannot_be_had_whole_is_not_there_at_all(agent: Agent, trouble: str) -> None:
-    if trouble != "nothing there":
+@pytest.mark.parametrize("trouble", ["wrong bytes", "nothing there", "a file exists", "a full folder exists"])
+def test_a_failed_directory_download_changes_nothing(agent: Agent, fault: str) -> None:
+    if fault != "nothing there":
         saved(agent)
-    agent.api.wrong_bytes = trouble == "wrong bytes"
-    if trouble == "a file lies there":
+    agent.api.wrong_bytes = fault == "wrong bytes"
+    if fault == "a file exists":
         Path("step-500").write_bytes(b"mine")
-    if trouble == "a full folder lies there":
+    if fault == "a full folder exists":
         Path("step-500").mkdir()
         Path("step-500/mine").write_bytes(b"mine")
     before = sorted(os.walk("."))
     result = spore("get", "model/run/step-500/")
-    assert result.exit_code == (2 if trouble.endswith("lies there") else 1)
+    assert result.exit_code == (2 if fault.endswith("exists") else 1)
     assert len(result.stderr.splitlines()) == 1
     assert sorted(os.walk(".")) == before
 
@@ -70,7 +70,7 @@ def test_many_files_do_not_go_to_standard_output(agent: Agent) -> None:
     assert (result.exit_code, "is many files; name a new directory" in result.stderr) == (2, True)
 
 
-def test_who_forgets_the_slash_is_told(agent: Agent) -> None:
+def test_get_suggests_the_missing_trailing_slash(agent: Agent) -> None:
     saved(agent)
     result = spore("get", "model/run/step-500")
     assert result.exit_code == 1
@@ -88,7 +88,7 @@ def written(folder: str = "run/step-500") -> Path:
     return Path(folder)
 
 
-def test_a_folder_is_one_artifact_and_comes_back_whole(agent: Agent) -> None:
+def test_a_directory_round_trips_as_one_artifact(agent: Agent) -> None:
     written().joinpath("latest").symlink_to("optimizer")
     assert printed("put", "run/step-500", "--kind", "model")["name"] == "model/step-500"
     assert agent.api.puts[0].folder
@@ -98,14 +98,14 @@ def test_a_folder_is_one_artifact_and_comes_back_whole(agent: Agent) -> None:
     assert spore("get", "model/step-500").stdout.startswith("step-500  3 files, ")
 
 
-def test_all_below_a_name_has_whole_folders_as_well(agent: Agent) -> None:
+def test_get_of_a_prefix_includes_directory_artifacts(agent: Agent) -> None:
     printed("put", str(written()), "--kind", "model", "--name", "run/step-500")
     put(agent, "run/events.log", b"1")
     assert printed("get", "model/run/", "-o", "all")["files"] == len(FILES) + 1
     assert below(Path("all")) == {f"step-500/{path}": content for path, content in FILES.items()} | {"events.log": b"1"}
 
 
-def test_what_is_in_a_folder_is_listed(agent: Agent) -> None:
+def test_ls_lists_the_files_of_a_directory_artifact(agent: Agent) -> None:
     printed("put", str(written()), "--kind", "model")
     assert "model/step-500/ " in spore("ls").stdout
     assert {row["path"]: row["size"] for row in printed("ls", "model/step-500/")} == {
@@ -113,7 +113,7 @@ def test_what_is_in_a_folder_is_listed(agent: Agent) -> None:
     }
 
 
-def test_the_kind_of_a_folder_is_told_by_the_files_in_it(agent: Agent) -> None:
+def test_the_kind_of_a_directory_is_inferred_from_its_files(agent: Agent) -> None:
     (agent.directory / "distributed_hosts.yaml").write_text("cluster: test\nhosts: {a: {}}\n")
     Path("run/models").mkdir(parents=True)
     Path("run/models/a.pth").write_bytes(b"x")
@@ -124,13 +124,13 @@ def test_the_kind_of_a_folder_is_told_by_the_files_in_it(agent: Agent) -> None:
     assert (result.exit_code, result.stderr.startswith("spore: no kind's globs match run; say which")) == (2, True)
 
 
-def test_a_folder_that_cannot_be_carried_whole_is_not_put(agent: Agent) -> None:
+def test_a_directory_that_cannot_be_archived_completely_is_rejected(agent: Agent) -> None:
     folder = written()
     (folder / "shards").symlink_to("/etc")
     result = spore("put", str(folder), "--kind", "model")
     assert (result.exit_code, agent.api.puts) == (2, [])
     assert result.stderr.startswith(
-        "spore: 'shards' in run/step-500 is a link out of the folder; a folder is put whole"
+        "spore: 'shards' in run/step-500 is a link out of the folder; a directory is stored"
     )
     (folder / "shards").unlink()
     (folder / "games.db").write_bytes(b"x")
@@ -139,7 +139,7 @@ def test_a_folder_that_cannot_be_carried_whole_is_not_put(agent: Agent) -> None:
 
 
 def archive(*members: tuple[str, bytes | None], **more: object) -> bytes:
-    """A tar archive: names with their contents, None for a folder."""
+    """Return a gzipped tar archive of (name, content) pairs. A content of None is a directory."""
     made = io.BytesIO()
     with tarfile.open(fileobj=made, mode="w:gz") as tar:
         for name, content in members:
@@ -152,7 +152,7 @@ def archive(*members: tuple[str, bytes | None], **more: object) -> bytes:
     return made.getvalue()
 
 
-def test_an_archive_is_put_as_the_folder_that_it_holds(agent: Agent) -> None:
+def test_a_tar_archive_on_standard_input_is_put_as_a_directory(agent: Agent) -> None:
     words = ("put", "-", "--folder", "--kind", "model", "--name", "step-1")
     packed = archive(("./", None), ("./a/b", b"1"), ("empty", None))
     assert spore(*words, input=packed).exit_code == 0
@@ -188,13 +188,13 @@ def test_an_archive_is_put_as_the_folder_that_it_holds(agent: Agent) -> None:
         "hard link",
     ],
 )
-def test_an_archive_that_leaves_its_folder_is_refused_in_a_sentence(agent: Agent, content: bytes, why: str) -> None:
+def test_an_unsafe_or_malformed_archive_is_rejected_in_one_line(agent: Agent, content: bytes, why: str) -> None:
     result = spore("put", "-", "--folder", "--kind", "model", "--name", "x", input=content)
     assert (result.exit_code, len(result.stderr.splitlines()), agent.api.puts) == (2, 1, [])
     assert why in result.stderr
 
 
-def test_a_file_with_two_names_in_an_archive_has_both(agent: Agent) -> None:
+def test_a_hard_link_in_an_archive_is_extracted(agent: Agent) -> None:
     second = gzip.decompress(archive(("./b", b""), type=tarfile.LNKTYPE, linkname="./a"))
     packed = gzip.decompress(archive(("./a", b"1")))[:1024] + second
     assert spore("put", "-", "--folder", "--kind", "model", "--name", "x", input=packed).exit_code == 0

@@ -1,21 +1,21 @@
-"""Questions: what there is, where it is and should be, and how this node is."""
+"""Read-only queries: artifacts, their holders and placement, and the status of this node."""
 
 from __future__ import annotations
 
 import time
 
 from spore.connection import Connection, Location, ask, call
+from spore.download import name_of
 from spore.errors import NotFound, OldAgent
-from spore.getting import name_of
-from spore.values import Artifact, Holder, JsonObject, Recommendation, Saved, Status, Target, Whereabouts, made
+from spore.values import Artifact, Holder, JsonObject, Recommendation, Saved, Status, Target, Whereabouts, from_response
 
-USABLE = 0.8  # of notice times uplink, as the agent reckons it (docs/spot.md)
-COUNTER_BITS = 16  # of a stamp, below its milliseconds
-SCANNED_MAX = 1 << 34  # stamps below this are seconds: those of files that a first scan found
+USABLE = 0.8  # the share of (notice period * upload bandwidth) that the agent counts on
+COUNTER_BITS = 16  # the low bits of a hybrid timestamp, below its milliseconds
+SCANNED_MAX = 1 << 34  # smaller timestamps are in seconds, and belong to files found by the first scan
 
 
 def ls(glob: str | None = None, *, directory: Location | None = None) -> list[Artifact]:
-    """The artifacts of the fleet whose names match; a `*` goes over slashes, too."""
+    """List the cluster's artifacts whose names match `glob`. A `*` also matches slashes."""
     return call(directory, lambda agent: [artifact_of(row) for row in listed(agent, glob)])
 
 
@@ -24,14 +24,14 @@ def listed(agent: Connection, glob: str | None) -> list[JsonObject]:
 
 
 def artifact_of(row: JsonObject) -> Artifact:
-    return made(Artifact, row, set_apart_from=row.get("set_apart_from") or "")
+    return from_response(Artifact, row, set_apart_from=row.get("set_apart_from") or "")
 
 
-def dated(agent: Connection, rows: list[JsonObject]) -> list[JsonObject]:
-    """Rows of `ls` with `modified_at`, for which an older agent is asked name by name."""
+def with_mtimes(agent: Connection, rows: list[JsonObject]) -> list[JsonObject]:
+    """Return rows of `ls` with `modified_at`. An older agent omits that field, so it is asked about each name."""
     undated = [row for row in rows if "modified_at" not in row]
-    for index, line in agent.several("where", [{"name": row["name"]} for row in undated]):
-        if "answer" in line:  # else it was deleted just now
+    for index, line in agent.pipeline("where", [{"name": row["name"]} for row in undated]):
+        if "answer" in line:  # otherwise it was just deleted
             stamp = line["answer"]["version"]
             undated[index]["modified_at"] = stamp if stamp < SCANNED_MAX else (stamp >> COUNTER_BITS) / 1000
             undated[index]["away"] = all(holder["state"] != "alive" for holder in line["answer"]["holders"])
@@ -39,9 +39,9 @@ def dated(agent: Connection, rows: list[JsonObject]) -> list[JsonObject]:
 
 
 def newest(glob: str, *, directory: Location | None = None) -> Artifact | None:
-    """Of what matches, the one that was written last, is complete, and did not die with its machine; else None.
+    """Return the most recently written complete match that was not lost with its node, or None.
 
-    Folders come before files, such as the logs beside them; with a `/` at the end only folders count.
+    Directories take precedence over files, such as the logs beside them. If `glob` ends in `/`, only directories match.
     """
 
     def work(agent: Connection) -> Artifact | None:
@@ -50,40 +50,42 @@ def newest(glob: str, *, directory: Location | None = None) -> Artifact | None:
         except NotFound:
             return None
         except OldAgent:
-            rows = dated(agent, [row for row in listed(agent, glob.rstrip("/")) if _counts(row, glob)])
+            rows = with_mtimes(agent, [row for row in listed(agent, glob.rstrip("/")) if _is_candidate(row, glob)])
             ranked = sorted(rows, key=lambda row: (not row.get("away"), row.get("folder", False), row["modified_at"]))
             return artifact_of(ranked[-1]) if ranked else None
 
     return call(directory, work)
 
 
-def _counts(row: JsonObject, glob: str) -> bool:
+def _is_candidate(row: JsonObject, glob: str) -> bool:
     whole = not (row.get("set_apart_from") or row["name"].endswith("~incomplete"))
     return whole and (row.get("folder", False) or not glob.endswith("/"))
 
 
 def where(name: str | Artifact | Saved, *, directory: Location | None = None) -> Whereabouts:
-    """Who holds the newest version of a name."""
+    """Return the nodes that hold the newest version of an artifact."""
     facts = ask(directory, "where", name=name_of(name))
-    return made(Whereabouts, facts, holders=tuple(made(Holder, row) for row in facts["holders"]))
+    return from_response(Whereabouts, facts, holders=tuple(from_response(Holder, row) for row in facts["holders"]))
 
 
 def plan(name: str | Artifact | Saved, *, directory: Location | None = None) -> list[Target]:
-    """The nodes that should hold an artifact, in their order."""
-    return [made(Target, row) for row in ask(directory, "plan", name=name_of(name))["holders"]]
+    """Return the nodes that should hold an artifact, in order of preference."""
+    return [from_response(Target, row) for row in ask(directory, "plan", name=name_of(name))["holders"]]
 
 
 def recommend(*, directory: Location | None = None) -> list[Recommendation]:
-    """What should move from where to where, or be changed, and why."""
+    """Return the recommended transfers and configuration changes, with their reasons."""
     rows = ask(directory, "recommend")
-    return [made(Recommendation, row, source=row["from"], target=row["to"], reason=row["why"]) for row in rows]
+    return [from_response(Recommendation, row, source=row["from"], target=row["to"], reason=row["why"]) for row in rows]
 
 
 def status(*, directory: Location | None = None) -> Status:
-    """How this node is."""
+    """Return the status of this node."""
     facts = ask(directory, "status")
     at_risk = {"at_risk_artifacts": facts["at_risk"]["artifacts"], "at_risk_bytes": facts["at_risk"]["bytes"]}
-    return made(Status, facts, **at_risk, nodes_alive=facts["members"]["alive"], fits_bytes=_fits(facts), facts=facts)
+    return from_response(
+        Status, facts, **at_risk, nodes_alive=facts["members"]["alive"], fits_bytes=_fits(facts), facts=facts
+    )
 
 
 def _fits(facts: JsonObject) -> int | None:

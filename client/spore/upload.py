@@ -1,4 +1,4 @@
-"""`put`: a file, a folder or bytes become an artifact."""
+"""`put`: store a file, a directory or bytes as an artifact."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from itertools import islice
 from pathlib import Path
 
 from spore import databases
-from spore.connection import Connection, Limit, Location, call
+from spore.connection import Connection, Deadline, Location, call
 from spore.errors import OldAgent, Refused
 from spore.local_socket import BLOCK_BYTES
 from spore.portable.sources import SOURCE_PATH_MAX, Archive, encode_source_path, file_blocks, signature
-from spore.safety import telling, waited
-from spore.values import JsonObject, Progress, Saved, Told, made
+from spore.safety import reporting, wait_for_copies
+from spore.values import JsonObject, Progress, ProgressCallback, Saved, from_response
 
-INSIDE_MAX = 20  # files of a folder by which its kind is told; their paths must fit into one request
+INSIDE_MAX = 20  # file paths sent to infer a directory's kind; they must fit into one request
 NUMBERS_MAX = 400  # characters; a directory with more checkpoints than this lists is not being rotated
-# For agents that cannot be asked: the folders of the default kinds.
-USUAL_KINDS = {"games": "game", "models": "model", "training": "npz", "data": "npz", "checkpoints": "checkpoint"}
+# The directories of the default kinds, for agents that are too old to infer a kind.
+DEFAULT_KINDS = {"games": "game", "models": "model", "training": "npz", "data": "npz", "checkpoints": "checkpoint"}
 
 
 @dataclass(frozen=True)
 class Content:
-    """What follows the line of a put, and what that line says of it."""
+    """The content of a put, and the request fields that describe it."""
 
     size: int
     mode: int
@@ -49,29 +49,29 @@ def put(
     domains: int = 0,
     rotated: bool = False,
     timeout: float | None = None,
-    progress: Told | None = None,
+    progress: ProgressCallback | None = None,
     directory: Location | None = None,
 ) -> Saved:
-    """Make a file, a whole folder or bytes safe on this node, and with `wait` in so many other stores too.
+    """Store a file, a directory or bytes durably on this node, and wait until `wait` other stores have a copy.
 
-    `kind` follows from the globs of the hosts file unless it is said. `name`, which stands below the kind, is the path
-    below the node's root, or else the file's own name. A database in use is copied as of one moment. Raises TimedOut
-    when the copies are not there after `timeout` seconds; it stays accepted.
+    `kind` defaults to the kind whose globs in the hosts file match. `name` is the name below the kind, and defaults to
+    the path below the node's root, or else the file name. A database in use is stored as a consistent snapshot. Raises
+    TimedOut if the copies do not exist after `timeout` seconds; the agent keeps the artifact and replicates it later.
 
     Replacing a version that came from a different source path logs a warning and sets `Saved.replaced`.
 
-    This node keeps its copy for good, unless it is `rotated`: then that goes, as those of other nodes do, once newer
-    ones of its series are durable.
+    This node keeps its copy permanently, unless `rotated` is set. Then it evicts the copy as other nodes do, once newer
+    artifacts of the series are durable.
     """
     if domains and not wait:
-        raise Refused("domains= says how to wait; give wait= with it")
+        raise Refused("domains= requires wait=")
     if isinstance(source, (bytes, bytearray, memoryview)):
         if not (kind and name):
             raise Refused("bytes have no name; give kind= and name=")
         given: Path | memoryview = memoryview(source).cast("B")
     else:
         given = Path(os.path.abspath(source))
-    limit = Limit(timeout)
+    limit = Deadline(timeout)
 
     def work(agent: Connection) -> Saved:
         named: JsonObject = {"kind": kind, "name": name}
@@ -79,8 +79,8 @@ def put(
             named = _named(agent, given, kind, name, limit)
         taken = named.get("taken")
         if taken and (max(wait, domains) <= taken["needed"] or taken["database"]):
-            others = waited(agent, taken["name"], wait, domains, limit, progress) if wait else 0
-            return made(Saved, taken, copies=max(taken["copies"], others + taken["held"]))
+            others = wait_for_copies(agent, taken["name"], wait, domains, limit, progress) if wait else 0
+            return from_response(Saved, taken, copies=max(taken["copies"], others + taken["held"]))
         asked = {"kind": named["kind"], "name": named["name"], "wait_copies": wait, "domains": domains}
         with _opened(given) as content:
             meta = _metadata(given, content.mtime_ns, named["name"], rotated)
@@ -118,11 +118,11 @@ def _saved(answer: JsonObject) -> Saved:
         import logging
 
         logging.getLogger("spore").warning("spore: %s", replaced["message"])
-    return made(Saved, answer, replaced=replaced["digest"] if replaced else "")
+    return from_response(Saved, answer, replaced=replaced["digest"] if replaced else "")
 
 
-def _named(agent: Connection, path: Path, kind: str | None, name: str | None, limit: Limit) -> JsonObject:
-    """`kind` and `name`; and `taken`, where the agent watches this very path and has no need of its bytes."""
+def _named(agent: Connection, path: Path, kind: str | None, name: str | None, limit: Deadline) -> JsonObject:
+    """Return `kind` and `name`. The result also has `taken` if the agent watches this path and ingested it in place."""
     status = path.stat()
     files = (os.path.join(at, each) for at, _, names in os.walk(path) for each in sorted(names))
     inside = [os.path.relpath(file, path) for file in islice(files, INSIDE_MAX)]
@@ -130,16 +130,18 @@ def _named(agent: Connection, path: Path, kind: str | None, name: str | None, li
     try:
         named: JsonObject = agent.ask("take", **seen, kind=kind, name=name, timeout_seconds=limit.left())
     except OldAgent:
-        usual = next((USUAL_KINDS[part] for part in reversed(path.parts) if part in USUAL_KINDS), None)
-        named = {"kind": kind or usual, "name": name or path.name, "kinds": sorted({*USUAL_KINDS.values()})}
+        usual = next((DEFAULT_KINDS[part] for part in reversed(path.parts) if part in DEFAULT_KINDS), None)
+        named = {"kind": kind or usual, "name": name or path.name, "kinds": sorted({*DEFAULT_KINDS.values()})}
     if not named["kind"]:
         kinds = ", ".join(named["kinds"])
         raise Refused(f"no kind's globs match {path}; say which with kind= ({kinds})", code="no_matching_kind")
     return named
 
 
-def _send(agent: Connection, asked: JsonObject, content: Content, limit: Limit, progress: Told | None) -> JsonObject:
-    said = {
+def _send(
+    agent: Connection, asked: JsonObject, content: Content, limit: Deadline, progress: ProgressCallback | None
+) -> JsonObject:
+    request = {
         **asked,
         "size": content.size,
         "mode": content.mode,
@@ -148,28 +150,30 @@ def _send(agent: Connection, asked: JsonObject, content: Content, limit: Limit, 
         "timeout_seconds": limit.left(),
     }
     try:
-        return _stream(agent, said, content, progress)
+        return _stream(agent, request, content, progress)
     except OldAgent:
         if content.folder:
-            raise OldAgent("the agent is too old to keep folders; upgrade it, or put the files one by one") from None
+            raise OldAgent(
+                "the agent is too old to store directories; upgrade it, or put the files one by one"
+            ) from None
         if not content.snapshot:
             raise
-    return _stream(agent, {**said, "snapshot": None}, content, progress)
+    return _stream(agent, {**request, "snapshot": None}, content, progress)
 
 
-def _stream(agent: Connection, said: JsonObject, content: Content, progress: Told | None) -> JsonObject:
-    name, done = f"{said['kind']}/{said['name']}", 0
+def _stream(agent: Connection, request: JsonObject, content: Content, progress: ProgressCallback | None) -> JsonObject:
+    name, done = f"{request['kind']}/{request['name']}", 0
     answers = select.poll()
     answers.register(agent.sock, select.POLLIN)
-    agent.request("put", said)
+    agent.request("put", request)
     for block in content.blocks():
         if done and not content.snapshot and answers.poll(0):
-            agent.receive()  # before the last byte it can only be a refusal: the rest would be sent in vain
+            agent.receive()  # a response before the last byte can only be an error, so stop sending
         agent.send(block)
         done += len(block)
         if progress:
             progress(Progress("reading", name, done, content.size))
-    with telling(agent, name, progress if said["wait_copies"] else None):
+    with reporting(agent, name, progress if request["wait_copies"] else None):
         answer: JsonObject = agent.receive()["answer"]
     return answer
 
@@ -186,12 +190,12 @@ def _opened(source: Path | memoryview) -> Iterator[Content]:
         yield Content(archive.size, archive.mode, archive.mtime_ns, archive.blocks, folder=True)
     elif not stat.S_ISREG(status.st_mode):
         raise Refused(f"{source} is not a regular file; read it, and put the bytes", code="unsupported_file")
-    elif databases.gently(databases.is_database, source):
+    elif databases.call_safely(databases.is_database, source):
         from tempfile import TemporaryDirectory
 
         with TemporaryDirectory(prefix="spore-put-") as folder:
             copy = Path(folder, "copy")
-            live = databases.apart(databases.snapshot, source, copy) == "snapshot"
+            live = databases.call_in_helper(databases.snapshot, source, copy) == "snapshot"
             made_as, mtime_ns = copy.stat(), 0 if live else status.st_mtime_ns
             yield Content(made_as.st_size, status.st_mode & 0o777, mtime_ns, lambda: _read(copy, made_as), False, live)
     else:

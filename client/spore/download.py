@@ -8,10 +8,10 @@ from contextlib import suppress
 from pathlib import Path, PurePath
 from typing import Any
 
-from spore.connection import Connection, Limit, Location, call
+from spore.connection import Connection, Deadline, Location, call
 from spore.errors import NotFound, OldAgent
 from spore.portable.destination import Block, new_folder, save_file, verified
-from spore.values import Artifact, Fetched, JsonObject, Progress, Saved, Told
+from spore.values import Artifact, Fetched, JsonObject, Progress, ProgressCallback, Saved
 
 
 def get(
@@ -19,7 +19,7 @@ def get(
     to: Location | None = None,
     *,
     version: str | None = None,
-    progress: Told | None = None,
+    progress: ProgressCallback | None = None,
     directory: Location | None = None,
 ) -> Fetched:
     """Download an artifact, or one file of a directory artifact, to the path `to`.
@@ -44,7 +44,7 @@ def get(
             save_file(target, incoming.blocks(), header["mode"], any_sidecar=True)
         return Fetched(header["name"], target, header["digest"], header["size"], folder, incoming.verified)
 
-    return call(directory, work, Limit(None))
+    return call(directory, work, Deadline(None))
 
 
 def read(
@@ -52,7 +52,7 @@ def read(
 ) -> bytes:
     """Return the bytes of an artifact, or of one file of a directory artifact. A directory gives its tar archive."""
     artifact = name_of(name)
-    return call(directory, lambda agent: b"".join(Incoming(agent, artifact, version).blocks()), Limit(None))
+    return call(directory, lambda agent: b"".join(Incoming(agent, artifact, version).blocks()), Deadline(None))
 
 
 def name_of(name: str | Artifact | Saved | None) -> str:
@@ -64,7 +64,9 @@ def name_of(name: str | Artifact | Saved | None) -> str:
 class Incoming:
     """The response to a `get`. The agent checks the hash; if it is too old, the package `blake3` does, if installed."""
 
-    def __init__(self, agent: Connection, name: str, version: str | None = None, progress: Told | None = None) -> None:
+    def __init__(
+        self, agent: Connection, name: str, version: str | None = None, progress: ProgressCallback | None = None
+    ) -> None:
         self._agent, self._progress = agent, progress
         self._hasher: Any = None
         self.verified = True
