@@ -32,7 +32,7 @@ READ_BYTES = 256 << 10  # about the size of the kernel's socket buffer
 Location = Union[str, "os.PathLike[str]"]
 Result = TypeVar("Result")
 
-cancelled: ContextVar[Callable[[], bool]] = ContextVar("abandoned", default=lambda: False)
+cancelled: ContextVar[Callable[[], bool]] = ContextVar("cancelled", default=lambda: False)
 
 
 class CallCancelled(BaseException):

@@ -27,9 +27,7 @@ UNPIN_SECONDS = 10.0  # how long to wait for an agent that is down
 
 
 class Pins:
-    """The pins of one `sync` call. They are kept across agent restarts, so a retry does not take them for the
-    user's.
-    """
+    """The pins of one `sync` call. It outlives agent restarts, so a retry does not mistake them for the user's."""
 
     def __init__(self, directory: Location | None, limit: Deadline) -> None:
         self._directory, self._limit = directory, limit

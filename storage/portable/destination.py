@@ -15,7 +15,7 @@ from typing import Any, Union
 from .errors import DamagedError, DestinationError
 from .sqlite_files import SIDECARS, SQLITE_MAGIC
 
-Block = Union[bytes, bytearray, memoryview]  # noqa: UP007 - Python 3.9 evaluates this
+Block = Union[bytes, bytearray, memoryview]
 HOLE_BYTES_MIN = 4096  # a shorter run of zeros saves no disk block
 
 

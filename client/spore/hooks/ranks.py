@@ -55,9 +55,7 @@ class Ranks:
         return work()
 
     def each(self, work: Callable[[], Result]) -> list[Result]:
-        """Return the result of `work` on each rank. An error on one rank is raised on all, which would otherwise
-        hang.
-        """
+        """Return the result of `work` on each rank. An error on one rank is raised on all, so that none hangs."""
         if self.count == 1:
             return [work()]
         outcome: tuple[Any, Exception | None]

@@ -102,8 +102,7 @@ def _is_delta(folder: Path) -> bool:
 
 def _remove_before(whole: Path) -> None:
     """Delete the versions before a full one, except the last, which an engine may still be loading."""
-    for marker in sorted(marker for marker in whole.with_name(MARKERS).glob("weight_v*") if marker.name < whole.name)[
-        :-1
-    ]:
+    older = sorted(marker for marker in whole.with_name(MARKERS).glob("weight_v*") if marker.name < whole.name)
+    for marker in older[:-1]:
         marker.unlink()
         shutil.rmtree(whole.with_name(marker.name), ignore_errors=True)

@@ -96,9 +96,9 @@ def test_files_that_cannot_be_put_are_named_and_the_others_are_put(agent: Agent)
     assert result.exit_code == 2
     assert [answer["name"] for answer in json.loads(result.stdout)] == ["model/a", "model/z"]
     assert result.stderr.splitlines() == [
-        "spore: none cannot be read (No such file or directory); check its name and permissions",
-        "spore: folder is a symlink to a directory; put that directory itself",
-        "spore: pipe is not a regular file; pipe it into `spore put - --kind KIND --name NAME`",
+        "spore: none cannot be read (No such file or directory); check its name and permissions [file_missing]",
+        "spore: folder is a symlink to a directory; put that directory itself [unsupported_file]",
+        "spore: pipe is not a regular file; pipe it into `spore put - --kind KIND --name NAME` [unsupported_file]",
     ]
 
 
@@ -108,7 +108,7 @@ def test_an_error_shared_by_many_files_is_printed_once(agent: Agent) -> None:
     result = spore("put", *[f"{number}" for number in range(50)], "--kind", "nothing")
     assert result.exit_code == 2
     expected = "0: there is no kind 'nothing'; use one of game, model (and so for 49 more files)"
-    assert result.stderr == f"spore: {expected}\n"
+    assert result.stderr == f"spore: {expected} [unknown_kind]\n"
 
 
 @pytest.mark.parametrize("change", ["cut", "rewritten"])
@@ -128,7 +128,9 @@ def test_a_large_file_that_changes_while_it_is_read_is_not_put_and_the_others_ar
     agent.call(agent.api.gate.set)
     printed_json, stderr = putting.communicate(timeout=60)
     assert putting.returncode == 1
-    assert stderr.decode() == "spore: changing changed while it was read; put it once its writer is done\n"
+    assert (
+        stderr.decode() == "spore: changing changed while it was read; put it once its writer is done [file_changing]\n"
+    )
     assert [answer["name"] for answer in json.loads(printed_json)] == ["model/z"]
     assert set(agent.api.held) == {"model/z"}
 
@@ -185,7 +187,7 @@ def test_an_interrupted_put_prints_one_line_and_exits_with_1(agent: Agent) -> No
     putting.send_signal(signal.SIGINT)
     _, stderr = putting.communicate(timeout=60)
     assert putting.returncode == 1
-    assert stderr.strip() == b"spore: interrupted; what was accepted before stays accepted"
+    assert stderr.strip() == b"spore: interrupted; data that was already accepted is kept [cancelled]"
     until(lambda: agent.api.cancelled == ["a"])
 
 
@@ -235,7 +237,7 @@ def test_get_replaces_a_file_and_refuses_a_folder(agent: Agent) -> None:
         result = spore("get", name, "-o", target)
         assert (result.exit_code, result.stderr) == (
             2,
-            f"spore: {target} is a directory; name the file to write with -o\n",
+            f"spore: {target} is a directory; name the file to write with -o [conflict]\n",
         )
     result = spore("get", name, "-o", "none/a")
     assert result.exit_code == 2
@@ -249,13 +251,13 @@ def test_get_never_replaces_a_special_file(agent: Agent) -> None:
     result = spore("get", name, "-o", "pipe")
     assert result.exit_code == 2
     assert (
-        result.stderr
-        == "spore: pipe is not a regular file; name another file with -o, or redirect the output of -o -\n"
+        result.stderr == "spore: pipe is not a regular file; name another file with -o, or redirect the output of -o - "
+        "[unsupported_file]\n"
     )
     assert Path("pipe").is_fifo()
 
 
-@pytest.mark.parametrize("trouble", ["wrong bytes", "breaks", "unknown name"])
+@pytest.mark.parametrize("fault", ["wrong bytes", "breaks", "unknown name"])
 def test_a_get_that_fails_leaves_the_old_file_and_nothing_else(agent: Agent, fault: str) -> None:
     name = put(agent, "a", os.urandom(LARGE))
     Path("a").write_bytes(b"old")

@@ -47,7 +47,7 @@ def test_get_of_a_prefix_skips_conflict_copies(agent: Agent) -> None:
     assert printed("get", "model/run/step-500/")["files"] == len(FILES) + 1
 
 
-@pytest.mark.parametrize("trouble", ["wrong bytes", "nothing there", "a file exists", "a full folder exists"])
+@pytest.mark.parametrize("fault", ["wrong bytes", "nothing there", "a file exists", "a full folder exists"])
 def test_a_failed_directory_download_changes_nothing(agent: Agent, fault: str) -> None:
     if fault != "nothing there":
         saved(agent)
@@ -75,7 +75,8 @@ def test_get_suggests_the_missing_trailing_slash(agent: Agent) -> None:
     result = spore("get", "model/run/step-500")
     assert result.exit_code == 1
     assert result.stderr == (
-        "spore: model/run/step-500 is a folder; `spore get model/run/step-500/` fetches all that lies in it\n"
+        "spore: model/run/step-500 is a directory; `spore get model/run/step-500/` downloads its contents "
+        "[invalid_name]\n"
     )
     assert "there is no artifact model/run/step;" in spore("get", "model/run/step").stderr
 
