@@ -218,7 +218,7 @@ def test_a_task_is_restarted_after_a_transient_disk_error(tmp_path: Path, monkey
             await until(lambda: not (problems and agent.healthy()), "the disk to work again")
             assert (problems, agent.not_running()) == ([], [])
             agent.manifest.queries.list_artifacts = revoked  # type: ignore[method-assign]
-            agent.perform(Report("warning", "revoked", "c is shut out"))
+            agent.perform(Report("warning", "revoked", "c is revoked"))
             await until(lambda: len(asked) >= 2, "the revocations to be read after all")
         finally:
             await agent.stop()
