@@ -61,7 +61,7 @@ def download(folder: Path, name: str, content: bytes) -> None:
 def test_a_transfer_writes_a_database_only_beside_a_log_from_the_same_bucket(tmp_path: Path) -> None:
     (tmp_path / "stale.db-wal").write_bytes(b"frames")
     os.utime(tmp_path / "stale.db-wal", ns=(0, 1_700_000_000_123_456_789))
-    with pytest.raises(Refusal, match="whose log would damage"):
+    with pytest.raises(Refusal, match="its log would damage"):
         download(tmp_path, "stale.db", DATABASE)
     download(tmp_path, "pair.db-wal", b"frames")
     download(tmp_path, "pair.db", DATABASE)

@@ -99,7 +99,8 @@ def _known(agent: Connection, path: str) -> dict[str, JsonObject]:
 
 
 def _file(name: str, row: JsonObject) -> JsonObject:
-    version = {key: row[key] for key in ("digest", "modified_at") if key in row}  # lets caches detect a change
+    # fsspec caches detect a new version by these keys.
+    version: JsonObject = {key: row[key] for key in ("digest", "modified_at") if key in row}
     return {"name": name, "size": row["size"], "type": row.get("type", "file"), **version}
 
 
