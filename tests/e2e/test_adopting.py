@@ -47,10 +47,10 @@ def test_what_a_lost_node_had_accepted_is_delivered_by_another_under_its_own_nam
                 GENEROUS_SECONDS,
             )
         # Taken twice, it is delivered once, whether its node is back or not.
-        assert "nothing there is missed" in fleet.spore("b", "adopt", str(volume)).stdout
+        assert "nothing to adopt" in fleet.spore("b", "adopt", str(volume)).stdout
         started(fleet, "a")
         fleet.until(lambda: fleet.ask("b", "status")["members"]["alive"] == 3, "b sees a", GENEROUS_SECONDS)
-        assert "2 artifacts left alone: live nodes have them" in fleet.spore("b", "adopt", str(volume)).stdout
+        assert "2 artifacts skipped: live nodes have them" in fleet.spore("b", "adopt", str(volume)).stdout
         durable(fleet, "a", "npz/large.npz")
         assert not any("fault" in line for line in lines(fleet, "b"))
 
@@ -68,11 +68,11 @@ def test_a_disk_gives_back_what_was_durable_once_and_says_what_it_has_lost_itsel
         started(fleet, "c")
         result = fleet.spore("c", "adopt", str(fleet.nodes["a"].folder), check=False)
         assert result.returncode == 1
-        assert "has changed since it was accepted; `spore put` it to have it as it is now" in result.stderr
+        assert "has changed since it was accepted; use `spore put` to store it" in result.stderr
         assert "2 artifacts adopted" in result.stdout
         moved = fleet.spore("c", "adopt", str(fleet.nodes["a"].folder), "--root", str(fleet.folder), check=False)
-        assert "2 artifacts left alone: live nodes have them" in moved.stdout
-        assert "1 artifact not taken over: npz/torn.npz: " in moved.stderr
+        assert "2 artifacts skipped: live nodes have them" in moved.stdout
+        assert "1 artifact not adopted: npz/torn.npz: " in moved.stderr
         assert "No such file or directory" in moved.stderr
         for name in ("small.npz", "large.npz"):
             fleet.until(lambda name=name: copies_below(fleet, "c", artifacts[name]), "c has it", GENEROUS_SECONDS)  # type: ignore[misc]
@@ -136,7 +136,7 @@ def test_a_copy_outside_the_fleet_gives_back_what_nobody_has_and_outranks_nothin
             GENEROUS_SECONDS,
         )
         fleet.until(
-            lambda: "nothing there is missed" in fleet.spore("c", "adopt", str(copy)).stdout,
+            lambda: "nothing to adopt" in fleet.spore("c", "adopt", str(copy)).stdout,
             "c has all that was copied, or newer",
             GENEROUS_SECONDS,
         )

@@ -93,8 +93,8 @@ def test_every_version_goes_once_from_the_cheapest_node_and_a_new_fleet_gets_all
         holds(fleet, "y", "models/best é+.pt", b"two")
         holds(fleet, "x", "checkpoints/step-1/config.json", b"{}")
         assert read_folder(fleet.nodes["x"].root / "checkpoints/step-1") == folder
-        assert "2 artifacts left alone: live nodes have them" in fleet.spore("y", "adopt", url).stdout
-        assert "no agent has put anything" in fleet.spore("y", "adopt", f"{url}2", check=False).stderr
+        assert "2 artifacts skipped: live nodes have them" in fleet.spore("y", "adopt", url).stdout
+        assert "there is no spore backup" in fleet.spore("y", "adopt", f"{url}2", check=False).stderr
 
 
 def test_when_the_uploader_dies_another_goes_on_where_it_was(store: Store) -> None:

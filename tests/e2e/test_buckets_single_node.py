@@ -52,7 +52,7 @@ def test_what_a_job_removes_or_replaces_leaves_the_disk_once_the_bucket_has_it(s
 def test_a_bucket_that_was_emptied_or_removed_is_not_taken_at_its_earlier_word(store: Store) -> None:
     url, files = store.new_bucket(), {"one": b"1", "two": b"2"}
     with fleet_with(store, {"url": url, "folder": "outputs"}, ALONE, flush_seconds=GENEROUS_SECONDS) as fleet:
-        assert f"nothing was written here that goes to {url}" in safe(fleet, "--outside")
+        assert f"no artifact written here is configured for backup to {url}" in safe(fleet, "--outside")
         for name, content in files.items():
             written(fleet, "a", f"outputs/{name}", content)
         safe(fleet, "--outside")
@@ -89,7 +89,7 @@ def test_the_next_run_in_one_prefix(store: Store, monkeypatch: pytest.MonkeyPatc
             written(second, "a", "outputs/log", b"second")
             done = second.spore("a", "safe", "--outside", "--deadline", LONG, check=False)
         assert (done.returncode, "(output/outputs/result)" in done.stderr) == (1, True)
-        assert "another run has written output/outputs/log later" in safe(first, "--outside")
+        assert "another run overwrote output/outputs/log" in safe(first, "--outside")
     empty(store, url, ".spore/versions/")
     store.write(f"{url}/of another program", b"?")
     for name, value in store.env.items():
@@ -100,7 +100,7 @@ def test_the_next_run_in_one_prefix(store: Store, monkeypatch: pytest.MonkeyPatc
         safe(third, "--outside")
         assert readable(store, url)["result"] == b"third, before the agent"
         said = third.spore("a", "adopt", url).stdout
-        assert ("2 artifacts adopted" in said, "1 object left alone" in said) == (True, True)
+        assert ("2 artifacts adopted" in said, "1 object skipped" in said) == (True, True)
         holds(third, "a", "outputs/kept", b"first kept")
         written(third, "a", "outputs/kept", b"third")
         safe(third, "--outside")

@@ -99,7 +99,7 @@ def test_a_game_is_found_from_a_node_that_holds_nothing_and_what_is_out_of_reach
         assert [(d["name"], d["newest"], d["rows"]) for d in older["found"]] == [("game/a/other.db", False, 1)]
         lost = find(fleet, "game-8")
         assert (lost["found"], lost["complete"]) == ([], False)
-        assert lost["unsearched"] == [{"name": "game/a/other.db", "why": "a: it is down"}]
+        assert lost["unsearched"] == [{"name": "game/a/other.db", "why": "a: it is down", "why_code": "unavailable"}]
         assert lost["not_asked"] == [{"node": "a", "why": "it is down"}]
         said = fleet.spore("desk", "find", "game-8", check=False).stdout
         assert "but it may be there" in said

@@ -35,7 +35,7 @@ def test_a_node_joins_and_gets_copies_where_all_addresses_are_ipv6(tmp_path: Pat
 @pytest.mark.skipif(os.geteuid() != 0 or not all(map(shutil.which, ("unshare", "ip"))), reason="needs root and ip")
 def test_a_first_node_finds_its_own_address_where_it_has_no_other() -> None:
     network = "ip link set lo up && ip address add 2001:db8:5::7/64 dev lo && ip -6 route add default dev lo"
-    ask = "from node.cli.cmd.setup import _own_address; print(_own_address())"
+    ask = "from node.workflows.create_cluster import _own_address; print(_own_address())"
     enclosed = ["unshare", "--net", "sh", "-c", f'{network} && exec "$0" -c "$1"', sys.executable, ask]
     done = subprocess.run(enclosed, capture_output=True, text=True, check=False, timeout=60)
     assert (done.stdout.strip(), done.stderr) == ("[2001:db8:5::7]", "")

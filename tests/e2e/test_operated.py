@@ -43,4 +43,4 @@ def test_what_a_locale_cannot_print_is_escaped(tmp_path: Path) -> None:
 
 def test_rotate_warns_of_a_second_issuer() -> None:
     with running({"a": {}, "b": {"issuer": True}}) as fleet:
-        assert "b would go on signing with the old key" in fleet.spore("a", "rotate", "begin").stderr
+        assert "b would keep signing with the old key" in fleet.spore("a", "rotate", "begin").stderr

@@ -72,7 +72,7 @@ def test_who_waits_for_more_copies_than_policy_makes_gets_them_or_is_told_at_onc
     assert json.loads(fleet.spore("a", *put, "3").stdout)["copies"] == 4
     refused = fleet.spore("a", *put, "4", "--name", "too-many", check=False)
     assert refused.returncode == 1
-    assert "accepted here; 4 copies elsewhere cannot be had: 3 other stores" in one_sentence(refused.stderr)
+    assert "accepted here; 4 remote copies are impossible: only 3 other stores" in one_sentence(refused.stderr)
     durable(fleet, "a", "npz/too-many")
     file.write_bytes(b"ordinary" * 100)
     fleet.spore("a", "put", str(file), "--kind", "npz", "--name", "ordinary", "--wait", "1")

@@ -32,7 +32,7 @@ def test_a_drained_node_is_left_with_nothing_that_depends_on_it_and_can_be_remov
         )
         written(fleet, "c", "checkpoints/step-2", b"later weights" * 50_000)
         durable(fleet, "c", "checkpoint/checkpoints/step-2")
-        assert "drained  it takes no copies for others" in fleet.spore("c", "status").stdout
+        assert "drained  this node accepts no replicas" in fleet.spore("c", "status").stdout
         alive = spore("remove", "c", "--dir", fleet.nodes["a"].folder)
         assert "c is alive; drain and stop it first" in alive.stderr
 
@@ -78,9 +78,9 @@ def test_a_node_that_is_shut_out_says_why_and_which_command_brings_it_back() -> 
             assert spore("rotate", step, "--dir", fleet.nodes["a"].folder).returncode == 0
             fleet.spore("a", "renew")
         fleet.start("b")
-        fleet.until(lambda: "shut out" in fleet.spore("b", "status", check=False).stdout, "b knows", GENEROUS_SECONDS)
+        fleet.until(lambda: "rejected " in fleet.spore("b", "status", check=False).stdout, "b knows", GENEROUS_SECONDS)
         said = fleet.spore("b", "status").stdout
-        assert "was away while the cluster's authority was replaced" in said
+        assert "was offline while the cluster's CA was rotated" in said
         assert f"`spore join TOKEN {fleet.nodes['b'].folder} --anew`" in said
 
 

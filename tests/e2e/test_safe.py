@@ -74,7 +74,7 @@ def test_an_answer_holds_for_every_game_that_was_committed_before_the_question(
 
 def test_safe_answers_for_a_file_that_was_just_closed_and_names_one_that_is_being_written(fleet: LocalFleet) -> None:
     content = written_late(fleet, "models/just.pth")
-    assert "may end" in fleet.spore("a", "safe").stdout
+    assert "safe to destroy this machine" in fleet.spore("a", "safe").stdout
     assert all(copies_below(fleet, node, content) for node in ("b", "c"))
     with (fleet.nodes["a"].root / "models/growing.pth").open("wb") as growing:
         growing.write(b"half")

@@ -125,7 +125,7 @@ def test_wait_ends_when_it_is_durable_and_fails_when_it_cannot_be(fleet: LocalFl
     assert fleet.spore("a", "wait", "checkpoint/waited", "--copies", "2", "--timeout", "90").returncode == 0
     too_many = fleet.spore("a", "wait", "checkpoint/waited", "--copies", "3", "--timeout", "1", check=False)
     assert too_many.returncode == 1
-    assert "is to lie in 2 stores beside its origin's, so 3 copies will never come" in too_many.stderr
+    assert "will get only 2 remote copies, so 3 copies will never come" in too_many.stderr
 
 
 def test_flush_says_that_all_is_durable(fleet: LocalFleet, tmp_path: Path) -> None:

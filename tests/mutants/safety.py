@@ -561,7 +561,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         RESTORE,
         "gives the checkpoint that was ingested last as the newest",
-        "node/api/handlers/folder.py",
+        "node/api/lookup.py",
         "save_order(record), record.order",
         "record.hlc, record.order",
         "-x tests/e2e/test_folders_in_use.py -k survives",
