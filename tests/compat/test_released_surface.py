@@ -73,14 +73,15 @@ def commands() -> Table:
 
 def requests() -> Table:
     """By command of the local socket: its arguments."""
-    from node.ipc.requests import COMMANDS
+    from node.ipc.requests import ROUTES
 
     return {
         command: {
             "needs": [name for name, argument in arguments.items() if argument.default is ...],
             **{name: argument.type.__name__ for name, argument in arguments.items()},
         }
-        for command, arguments in COMMANDS.items()
+        for command, route in ROUTES.items()
+        for arguments in [getattr(route, "arguments", route)]  # the release has the arguments without a route
     }
 
 
@@ -97,10 +98,23 @@ def metrics() -> Table:
     return dict.fromkeys(GAUGES, True)
 
 
+RELEASED_IMPORTS = {
+    "node.cli.app": "node.cli.commands",
+    "node.ipc.requests import ROUTES": "node.admin.requests import COMMANDS as ROUTES",
+    "node.agent.metrics": "node.metrics",
+}
+
+
 @pytest.mark.parametrize("table", [commands, requests, settings, metrics])
 def test_nothing_that_the_released_version_has_is_gone(table: Callable[[], Table], released_code: Path) -> None:
     program = f"from __future__ import annotations\nimport json\n{inspect.getsource(table)}\n"
-    released = json.loads(python(released_code, "-c", f"{program}print(json.dumps({table.__name__}()))"))
+    for current, then in RELEASED_IMPORTS.items():
+        program = program.replace(current, then)
+    # An editable install would supply a module that the release lacks, and the test would compare this tree with
+    # itself.
+    foreign = "[m for n, m in sys.modules.items() if n.startswith('node.') and not m.__file__.startswith(os.getcwd())]"
+    ending = f"import os, sys\nprint(json.dumps({table.__name__}()))\nassert not {foreign}"
+    released = json.loads(python(released_code, "-c", program + ending))
     assert len(released) > 10
     assert lost(released, json.loads(json.dumps(table()))) == []
 
