@@ -174,7 +174,7 @@ class Feed:
     async def _status(self) -> JsonObject:
         async with self._status_lock:  # an older response must not overwrite a newer one
             began, before = time.time(), self._evidence.status
-            status = await self._api.status(False, brief=True)
+            status: JsonObject = await self._api.status(False, brief=True)
             if self._evidence.update_status(status):
                 self._hurry(self._own_check, self._risk, self._ages)
         for key, query in (("members", self._fleet), ("unprotected", self._unprotected), ("bytes", self._ages)):

@@ -19,6 +19,14 @@ def print_json(value: Any) -> None:
     print(json.dumps(with_codes(value), indent=2, allow_nan=False))
 
 
+def print_result(value: Any, as_json: bool, message: str) -> None:
+    """Print a command's result: `value` as JSON, or else a one-line message."""
+    if as_json:
+        print_json(value)
+    else:
+        print(plain(message))
+
+
 def print_json_rows(rows: Iterable[Fields]) -> None:
     """Stream a JSON array of any length, one row per line."""
     before = "["

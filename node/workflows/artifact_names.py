@@ -40,9 +40,8 @@ def _fleet(directory: Path) -> Fleet:
         return load_fleet(directory / HOSTS_FILE)
     except ConfigError as error:
         first = str(error).splitlines()[0]
-        raise CommandError(
-            f"the kinds cannot be read ({first}); pass --kind", EXIT_USAGE, code=Code.INVALID_CONFIG
-        ) from error
+        message = f"the kinds cannot be read ({first}); pass --kind"
+        raise CommandError(message, EXIT_USAGE, code=Code.INVALID_CONFIG) from error
 
 
 def _kind_of(path: Path, fleet: Fleet | None) -> str:
@@ -59,9 +58,8 @@ def _kind_of(path: Path, fleet: Fleet | None) -> str:
     if kind is not None:
         return kind
     kinds = ", ".join(kind.name for kind in fleet.kinds)
-    raise CommandError(
-        f"no kind's globs match {path}; say which with --kind ({kinds})", EXIT_USAGE, code=Code.NO_MATCHING_KIND
-    )
+    message = f"no kind's globs match {path}; say which with --kind ({kinds})"
+    raise CommandError(message, EXIT_USAGE, code=Code.NO_MATCHING_KIND)
 
 
 def _matching(path: Path, fleet: Fleet) -> str | None:

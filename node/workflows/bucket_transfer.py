@@ -105,9 +105,7 @@ def _run(options: Options, stack: ExitStack) -> None:
 def _job(options: Options) -> Order | None:
     if options.retry and options.places:
         raise Refusal("--retry takes source and destination from its report; omit them")
-    order = (
-        order_to_retry(_read(options.retry, options), options.retry) if options.retry else _job_from_arguments(options)
-    )
+    order = order_to_retry(_read(options.retry, options), options.retry) if options.retry else _new_job(options)
     if order is None:
         return None
     order = replace(
@@ -126,13 +124,13 @@ def _job(options: Options) -> Order | None:
     except re.error as error:
         raise Refusal(f"--match takes a regular expression, such as '\\.pt$'; this one has {error.msg}") from None
     if order.nodes and (options.endpoint or options.region or options.profile or options.anonymous):
-        raise Refusal("with --nodes, set the endpoint and credentials for their own agents and hosts files")
+        raise Refusal("nodes use the endpoint and credentials of their own agent and hosts file; set them there")
     if options.background and (not order.nodes or options.report or order.dry):
         raise Refusal("--background needs --nodes, and cannot be combined with --report or --dry-run")
     return order
 
 
-def _job_from_arguments(options: Options) -> Order:
+def _new_job(options: Options) -> Order:
     if len(options.places) != 2:
         raise Refusal("name one source and one destination, as in `spore transfer data s3://bucket/data`")
     source, destination = options.places
@@ -210,17 +208,13 @@ def _run_locally(order: Order, node: str, location: Location, line: Line | None,
         if not work.done():
             return {node: state}, [Failure(EVERYTHING, STOPPED, node)]
     ending = work.result()
-    if (
-        isinstance(ending, BucketUnusableError | Refusal) and not state.chunks[-1].size_bytes
-    ):  # a usage error, not a transient failure
-        raise ending
+    if isinstance(ending, BucketUnusableError | Refusal) and not state.chunks[-1].size_bytes:
+        raise ending  # a usage error, not a transient failure
     return {node: state}, state.failures
 
 
 def _run_on_nodes(order: Order, line: Line, options: Options) -> Outcome | None:
-    """Run the job on the nodes. A job that was already running listed the source earlier, so a second job follows
-    it.
-    """
+    """Run the job on the nodes. If it was already running, run it again afterwards: its listing may be outdated."""
     place, standing, is_new = _submit(order, line)
     if options.background:
         note("the nodes have started; run the same command without --background to see their progress")
@@ -265,7 +259,7 @@ def _watch(place: str, standing: Standing, line: Line, options: Options) -> Outc
         except KeyboardInterrupt:
             note("stopping the nodes; the files already copied are kept")
             silent = standing.silent()
-    # an interrupt may have left a partial message on the old connection
+    # An interrupt may have left a partial message on the old connection.
     with closing(Line(options.directory)) as fresh:
         fresh.ask("end", place=place, run=run)
     failures = [failure for failure in standing.failures() if failure.node not in silent]
@@ -331,9 +325,8 @@ def _write(target: str, report: Report, options: Options, line: Line | None) -> 
         except (BucketError, ValueError) as error:
             path = Path(f"result_all-{time.strftime('%Y%m%d-%H%M%S')}.json")
             path.write_bytes(content)
-            raise CommandError(
-                f"the report is in {path}, because its upload failed: {error}", code=Code.BUCKET_ERROR
-            ) from None
+            message = f"the report is in {path}, because its upload failed: {error}"
+            raise CommandError(message, code=Code.BUCKET_ERROR) from None
     path = path / FILE_NAME if path.is_dir() or target.endswith("/") else path
     try:
         path.parent.mkdir(exist_ok=True)

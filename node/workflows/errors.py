@@ -26,8 +26,9 @@ def usage_errors(*kinds: type[Exception], writing: Path | None = None) -> Iterat
 
 def row_code(row: dict[str, Any], default: Code) -> Code:
     """Return the code of a row's `why`, or `default` if it has none that this release knows."""
-    code = row["why"].code if isinstance(row.get("why"), Reason) else Code.__members__.get(why_code(row).upper())
-    return default if code in (None, Code.UNSPECIFIED) else Code(code)
+    why = row.get("why")
+    code = why.code if isinstance(why, Reason) else Code.__members__.get(why_code(row).upper(), default)
+    return default if code is Code.UNSPECIFIED else code
 
 
 def read_limit(text: str | None) -> int | None:

@@ -60,12 +60,8 @@ def _command_errors() -> Iterator[None]:
     except BrokenPipeError:
         raise
     except OSError as error:
-        raise CommandError(
-            plain(f"{error.filename or 'a file'} cannot be used: {reason(error)}"), code=code_of(error)
-        ) from None
-
-
-# --- mirror ---
+        message = plain(f"{error.filename or 'a file'} cannot be used: {reason(error)}")
+        raise CommandError(message, code=code_of(error)) from None
 
 
 @_command_errors()
@@ -86,11 +82,7 @@ def run_mirror(once: bool, dry: bool, take_over: bool, as_json: bool, **options:
         raise CommandError(f"no node matches {unmatched[0]}; `spore peers` lists them", code=Code.UNKNOWN_NODE)
     for source in mirror.sources if dry and not options["task"] else ():
         if not source.tree.only:
-            how = (
-                "with a trailing slash, the contents of"
-                if source.typed.endswith("/")
-                else "without a trailing slash, the directory"
-            )
+            how = "with a slash, the contents of" if source.typed.endswith("/") else "without a slash, the directory"
             note(f"as with rsync: {how} {source.typed} will be copied into the destination")
     _run_once([[lane] for lane in lanes], "mirror")
     return MirrorResult([lane.facts(None) for lane in lanes], left)
@@ -175,17 +167,13 @@ def _has_started(status: Fields) -> bool:
     return bool(status) and not states & {"connecting", "sending"}
 
 
-# --- mirrors ---
-
-
 @_command_errors()
 def run_mirrors(action: str | None, names: Sequence[str], directory: Path) -> tuple[list[Fields], list[Fields]]:
     """Apply the action, if any. Return the status of each mirror and of each `send_to` target."""
     known = {mirror.name: mirror for mirror in registered(*folders_of(directory))}
     if unknown := [name for name in names if name not in known]:
-        raise CommandError(
-            plain(f"there is no mirror {unknown[0]}; there are: {', '.join(known) or 'none'}"), code=Code.NOT_FOUND
-        )
+        message = plain(f"there is no mirror {unknown[0]}; there are: {', '.join(known) or 'none'}")
+        raise CommandError(message, code=Code.NOT_FOUND)
     if action == "stop" and not names and len(known) > 1:
         raise MirrorError(f"name the mirror to stop: {', '.join(known)}")
     if action == "resume" and is_laptop(directory):
@@ -221,9 +209,8 @@ def _await(mirror: Registered, state: str) -> None:
     until = time.monotonic() + REACTION_SECONDS
     while mirror.is_running() and mirror.status().get("state") != state:
         if time.monotonic() > until:
-            raise CommandError(
-                f"process {mirror.status().get('pid')} of {mirror.name} does not respond", code=Code.TIMEOUT
-            )
+            message = f"process {mirror.status().get('pid')} of {mirror.name} does not respond"
+            raise CommandError(message, code=Code.TIMEOUT)
         time.sleep(REDRAW_SECONDS)
 
 
@@ -233,11 +220,9 @@ def _status(mirror: Registered) -> Fields:
     return row | (mirror.status() if mirror.is_running() else ended)
 
 
-# --- fetch ---
-
-
 @_command_errors()
 def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path) -> Fields:
+    """Copy a remote path here, and return the result in the form of a mirror's destination row."""
     address = read_address(remote, _ssh_command(ssh))
     if address.is_glob:
         raise MirrorError(f"{address.host} may match several nodes; name one")
@@ -260,9 +245,6 @@ def run_fetch(remote: str, local: str, dry: bool, ssh: str, directory: Path) -> 
     facts |= {"bytes_per_second": round(channel.moved_bytes / (time.monotonic() - began))}
     facts |= {"changed_at": time.time() if end["changes"] and not dry else None}
     return row | facts | listed(Outcome(end["changes"], end["kept"], end["left"]))
-
-
-# --- send ---
 
 
 @_command_errors()
@@ -299,9 +281,8 @@ def run_send(
             if parts[load.is_metadata]
         ]
         if not lanes[target.name]:
-            raise CommandError(
-                plain(f"these options leave nothing to send to {target.name}"), code=Code.INVALID_REQUEST
-            )
+            message = plain(f"these options leave nothing to send to {target.name}")
+            raise CommandError(message, code=Code.INVALID_REQUEST)
     _run_once([each[at::CONNECTIONS_MAX] for each in lanes.values() for at in range(CONNECTIONS_MAX)], "send")
     if links := sorted({path for each in lanes.values() for lane in each for path in _links_out(lane.tree)}):
         note(f"{counted(len(links), 'symlink')} such as {links[0]} point outside; their targets are not sent")
@@ -312,15 +293,10 @@ def run_send(
 
 
 def _links_out(tree: Tree) -> Iterator[str]:
-    """Yield the symlinks that point outside the tree, as `wandb.save` creates. Every run's debug log link is
-    skipped.
-    """
+    """Yield the symlinks that leave the tree, as `wandb.save` creates, except every run's debug log link."""
     for path, entry in tree.entries.items():
         if entry.kind == LINK and not path.endswith("/logs/debug-core.log"):
             yield from [path] * (os.path.normpath(os.path.join(os.path.dirname(path), entry.mark)) not in tree.entries)
-
-
-# --- shared ---
 
 
 def _run_once(queues: list[list[Lane]], label: str) -> None:

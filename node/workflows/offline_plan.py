@@ -18,9 +18,7 @@ from protocol.values import NodeId
 
 
 def plan_offline(name: str, hosts_file: Path, origin: str | None) -> dict[str, Any]:
-    """Return the placement plan for `name`. The content digest breaks ties and is unknown, so the name's hash is
-    used.
-    """
+    """Return the plan for `name`. The name's hash replaces the unknown content digest, which breaks ties."""
     with usage_errors(ConfigError, InvalidNameError):
         fleet = load_fleet(hosts_file)
         check_name(name)
@@ -34,7 +32,7 @@ def plan_offline(name: str, hosts_file: Path, origin: str | None) -> dict[str, A
     store = next((member.store for member in members if member.node == writer), b"")
     copies = fleet.min_copies(kind, writer)
     made = plan(digest_of(name.encode())[0], kind, copies, candidates_of(fleet, members, kind.name), writer, store)
-    return plan_facts(name, kind, made)
+    return dict(plan_facts(name, kind, made))
 
 
 def _origin(fleet: Fleet, kind: Kind, name: str, stated: str | None) -> NodeId:
@@ -42,9 +40,6 @@ def _origin(fleet: Fleet, kind: Kind, name: str, stated: str | None) -> NodeId:
     named = name.split("/")[1] if kind.namespace == "node" else None
     origin = stated or (named if named in fleet.hosts else None)
     if stated and stated not in fleet.hosts:
-        raise CommandError(
-            f"the hosts file has no node {stated}; pass one of its nodes to --origin",
-            EXIT_USAGE,
-            code=Code.UNKNOWN_NODE,
-        )
+        message = f"--origin {stated} is not in the hosts file"
+        raise CommandError(message, EXIT_USAGE, code=Code.UNKNOWN_NODE)
     return origin or ""

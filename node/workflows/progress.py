@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from textwrap import wrap
+from typing import Any
 
 from node.ipc.client import Client
 from node.ipc.errors import AgentResponseError, CommandError
@@ -24,6 +25,7 @@ from protocol.errors import Code
 
 REDRAW_SECONDS = 0.1  # faster redraws flicker
 POLL_SECONDS = 0.5  # between requests to the agent, each of which costs it a few hundred microseconds
+LOGGED_SECONDS = 10.0  # the usual interval between progress lines in a pipe or a file
 STALLED_SECONDS = 2.0  # without progress; shorter pauses are normal
 RATE_WINDOW_SECONDS = 5.0  # short, so that the start-up or an old stall does not distort the rate
 
@@ -180,3 +182,16 @@ def uploading(client: Client) -> Position:
     left = {key: sum(place["waiting"][key] for place in buckets) for key in ("artifacts", "bytes")}
     why = next((place["why"] for place in buckets if place["why"]), f"{amount(left)}, not backed up yet")
     return Position(sum(place["sent_bytes"] for place in buckets), why=why)
+
+
+def stream_result(directory: Path, label: str, request: str, **arguments: Any) -> dict[str, Any]:
+    """Send a request that streams progress rows, show them, and return its final result."""
+    result, line = {}, ProgressLine(label)
+    with Client(directory) as client:
+        for row in client.rows(request, **arguments):
+            if row.pop("result", None):
+                result = row
+            else:
+                line.show(Position(row["bytes"], row["bytes_total"], why=row.get("why", "")))
+    line.clear()
+    return result

@@ -6,9 +6,7 @@ from collections.abc import Iterator
 from node.ipc.address import LINE_BYTES_MAX
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, AgentResponseError, CommandError
-from node.render.text import (
-    Fields,
-)
+from node.render.text import Fields
 
 
 def select_matches(client: Client, pattern: str) -> list[Fields]:

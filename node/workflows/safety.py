@@ -4,7 +4,7 @@ from typing import Any
 
 from node.ipc.client import Client
 from node.ipc.errors import AgentResponseError, CommandError
-from protocol.errors import Code
+from protocol.errors import NO_REASON, Code
 
 
 def request_verdict(client: Client, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -15,9 +15,8 @@ def request_verdict(client: Client, arguments: dict[str, Any]) -> dict[str, Any]
         if refusal.code is not Code.UNSUPPORTED_REQUEST:
             raise
         if "ending" in arguments or "local" in arguments:
-            raise CommandError(
-                "the running agent is too old for --with; restart it to upgrade it", code=Code.UNSUPPORTED_REQUEST
-            ) from None
+            message = "the running agent is too old for --with; restart it to upgrade it"
+            raise CommandError(message, code=Code.UNSUPPORTED_REQUEST) from None
     from protocol.verdict import CopyReport, Evidence, FileGroup, FileReport, decide
 
     ignore = arguments.pop("ignore", ())
@@ -25,5 +24,5 @@ def request_verdict(client: Client, arguments: dict[str, Any]) -> dict[str, Any]
     groups = [(FileGroup(each["folder"], each["example"], each["files"]), each) for each in facts["unprotected"]]
     lost = {row["name"]: row["why"] for row in (*facts["lost"], *facts.get("outside", {}).get("missing", ()))}
     files = FileReport(facts["complete"], lost, [group for group, _ in groups])
-    verdict = decide(Evidence(CopyReport(complete=True), files, store_trouble="", ignore=ignore))
+    verdict = decide(Evidence(CopyReport(complete=True), files, store_trouble=NO_REASON, ignore=ignore))
     return facts | {"safe": verdict.safe, "unprotected": [each for key, each in groups if key in verdict.unprotected]}

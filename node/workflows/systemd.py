@@ -29,10 +29,8 @@ AGENT_VARIABLES = ("SPORE_", "AWS_", "AZURE_", "GOOGLE_", "CLOUDSDK_")  # prefix
 
 def text_of(unit: Unit, directory: Path) -> str:
     if not (directory / "identity").is_dir():
-        raise CommandError(
-            f"there is no node at {directory}; pass --dir, or create one with `spore init` or `spore join`",
-            EXIT_USAGE,
-        )
+        message = f"there is no node at {directory}; pass --dir, or create one with `spore init` or `spore join`"
+        raise CommandError(message, EXIT_USAGE)
     return unit.text(directory, _command())
 
 
@@ -135,9 +133,7 @@ def _is_zombie(process: int) -> bool:
 
 
 def _enable_linger(unit: Unit) -> str:
-    """Enable lingering if needed, and describe when the unit runs. User units stop at logout without it:
-    loginctl(1).
-    """
+    """Describe when the unit runs. A user unit stops at logout, so try to enable lingering (loginctl(1))."""
     user = user_name(os.geteuid())
     if unit.system or Path("/var/lib/systemd/linger", user).exists():
         return "it starts at every boot, and restarts if it exits"
@@ -164,9 +160,8 @@ def _removal(unit: Unit) -> str:
 def _systemctl(unit: Unit, *words: str) -> str:
     done = _run("systemctl", *unit.scope, *words)
     if done.returncode:
-        raise CommandError(
-            f"`systemctl {' '.join([*unit.scope, *words])}` failed: {done.stderr}", code=Code.PROGRAM_FAILED
-        )
+        message = f"`systemctl {' '.join([*unit.scope, *words])}` failed: {done.stderr}"
+        raise CommandError(message, code=Code.PROGRAM_FAILED)
     return done.stdout.strip()
 
 

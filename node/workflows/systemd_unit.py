@@ -67,17 +67,13 @@ class Unit:
         return [] if self.system else ["--user"]
 
     def made_for(self) -> Path | None:
-        """Return the unit's data directory, or None if it has no file. Raises CommandError if spore did not write
-        it.
-        """
+        """Return the unit's data directory, or None without a unit file. Raises CommandError for a foreign file."""
         if not os.path.lexists(self.path):
             return None
         first = self.path.read_text(errors="replace").partition("\n")[0] if self.path.is_file() else ""
         if not first.startswith(MARK):
-            raise CommandError(
-                f"{self.path} was not written by `spore service` and is left unchanged; use another --name",
-                EXIT_USAGE,
-            )
+            message = f"{self.path} was not written by `spore service` and is left unchanged; use another --name"
+            raise CommandError(message, EXIT_USAGE)
         return Path(first.removeprefix(MARK))
 
     def text(self, directory: Path, command: list[str]) -> str:

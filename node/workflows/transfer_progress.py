@@ -8,9 +8,7 @@ from collections.abc import Collection, Mapping
 from node.render.text import counted, in_bytes, in_time, plain
 from node.transfer.jobs import FAILED, MOVING, State
 from node.transfer.reports import totals
-from node.workflows.progress import Display, RateMeter
-
-LOGGED_SECONDS = 10.0  # between progress lines when stderr is not a terminal
+from node.workflows.progress import LOGGED_SECONDS, Display, RateMeter
 
 
 def note(message: str) -> None:

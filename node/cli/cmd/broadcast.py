@@ -38,19 +38,15 @@ def broadcast(name: str, timeout: float, detach: bool, directory: Path, as_json:
     else:
         _print(facts)
     if not facts["done"] and not detach:
-        raise CommandError(
-            f"{facts['delivered']} of {facts['receivers']} nodes have {name}; the broadcast continues",
-            code=Code.TIMEOUT,
-        )
+        message = f"{facts['delivered']} of {facts['receivers']} nodes have {name}; the broadcast continues"
+        raise CommandError(message, code=Code.TIMEOUT)
 
 
 def _position(facts: dict[str, Any]) -> Position:
     rows = [row for row in facts["nodes"] if row["state"] != "skipped"]
-    slowest = f"{facts['delivered']} of {facts['receivers']} nodes have it; {facts['last']} is slowest"
-    best = (
-        f"; at best {in_time(facts['bound_seconds'])}, limited by {facts['limited_by']}" if facts["limited_by"] else ""
-    )
-    why = slowest + best
+    why = f"{facts['delivered']} of {facts['receivers']} nodes have it; {facts['last']} is slowest"
+    if facts["limited_by"]:
+        why += f"; at best {in_time(facts['bound_seconds'])}, limited by {facts['limited_by']}"
     return Position(sum(row["bytes_done"] for row in rows), facts["size"] * len(rows), why=why)
 
 

@@ -6,10 +6,7 @@ from pathlib import Path
 
 import click
 
-from node.cli.options import (
-    UserPath,
-    command,
-)
+from node.cli.options import UserPath, command
 from node.ipc.errors import EXIT_USAGE
 from node.render.text import print_json
 

@@ -52,10 +52,8 @@ def completion(ctx: click.Context, shell: str | None, install: bool, remove: boo
         else:
             print(_script(ctx, shell))
     except OSError as error:
-        raise CommandError(
-            f"{error.filename} cannot be written ({error.strerror}); source the output of this command instead",
-            code=code_of(error),
-        ) from error
+        message = f"{error.filename} cannot be written ({error.strerror}); source the output of this command instead"
+        raise CommandError(message, code=code_of(error)) from error
 
 
 def login_shell() -> str | None:

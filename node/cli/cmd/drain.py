@@ -9,20 +9,16 @@ from node.ipc.client import Client, patient
 from node.ipc.errors import CommandError
 from node.render.text import amount, in_time, print_json
 from node.workflows.errors import row_code
-from node.workflows.progress import Position, ProgressLine, watching
+from node.workflows.progress import LOGGED_SECONDS, Position, ProgressLine, watching
 from protocol.errors import Code
 
 DRAIN_SECONDS = 3600.0  # a node may have terabytes of data to replicate
-LOGGED_SECONDS = 10.0  # between progress lines when stderr is not a terminal
+UNDO_HINT = " (`spore drain --undo` reverses the drain)"
 
 
 @command("spore drain --deadline 30m")
 @click.option(
-    "--copies",
-    metavar="K",
-    type=click.IntRange(min=1),
-    default=None,
-    help="Remote copies to require (default: the policy's).",
+    "--copies", metavar="K", type=click.IntRange(min=1), help="Remote copies to require (default: the policy's)."
 )
 @click.option("--deadline", metavar="S", type=SECONDS, default=DRAIN_SECONDS, help="Give up after S (default: 1h).")
 @click.option("--undo", is_flag=True, help="Accept replicas again.")
@@ -34,37 +30,27 @@ def drain(copies: int | None, deadline: float, undo: bool, directory: Path, as_j
     few other nodes.
     """
 
-    def look(client: Client) -> Position:
+    def poll(client: Client) -> Position:
         facts = client.ask("status")
         return Position(facts["at_risk"]["artifacts"], unit="artifacts at risk", why=facts["drain_why"])
 
     line = ProgressLine("drain", logged_seconds=0 if as_json else LOGGED_SECONDS)
-    with patient(directory, deadline) as client, watching(directory, line, look):
+    with patient(directory, deadline) as client, watching(directory, line, poll):
         facts = client.ask("drain", copies=copies or 0, deadline_seconds=deadline, undo=undo)
     if as_json:
         print_json(facts)
-    if undo:
-        _say(as_json, "this node accepts replicas again")
-    elif facts["safe"]:
-        _say(as_json, f"no data depends on this node; it may be stopped{_new_data(facts['at_risk'])}")
+    if undo or facts["safe"]:
+        if not as_json:
+            print("this node accepts replicas again" if undo else _describe_drained(facts["at_risk"]))
     elif facts["draining"]:
-        raise CommandError(
-            f"not safe to stop after {in_time(deadline)}: {facts['why']}; the drain continues",
-            code=row_code(facts, Code.TIMEOUT),
-        )
+        message = f"not safe to stop after {in_time(deadline)}: {facts['why']}; the drain continues"
+        raise CommandError(message, code=row_code(facts, Code.TIMEOUT))
     else:
-        raise CommandError(
-            f"this node cannot be drained and still accepts replicas: {facts['why']}", code=Code.NOT_ENOUGH_NODES
-        )
+        message = f"this node cannot be drained and still accepts replicas: {facts['why']}"
+        raise CommandError(message, code=Code.NOT_ENOUGH_NODES)
 
 
-def _new_data(risk: dict[str, int]) -> str:
-    """Describe the artifacts ingested since the drain finished. The agent's final flush replicates them."""
-    if not risk["artifacts"]:
-        return " (`spore drain --undo` reverses the drain)"
-    return f"; its final flush will replicate the newest files ({amount(risk)})"
-
-
-def _say(as_json: bool, message: str) -> None:
-    if not as_json:
-        print(message)
+def _describe_drained(risk: dict[str, int]) -> str:
+    """`risk` counts the artifacts ingested since the drain finished, which the agent's final flush replicates."""
+    flush = f"; its final flush will replicate the newest files ({amount(risk)})"
+    return "no data depends on this node; it may be stopped" + (flush if risk["artifacts"] else UNDO_HINT)

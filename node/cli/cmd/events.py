@@ -8,10 +8,7 @@ import click
 
 from node.cli.options import command
 from node.ipc.client import Client
-from node.render.text import (
-    plain,
-    print_json_rows,
-)
+from node.render.text import plain, print_json_rows
 
 
 @command("spore events --follow")

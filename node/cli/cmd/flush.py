@@ -5,9 +5,10 @@ from pathlib import Path
 import click
 
 from node.cli.options import SECONDS, command
+from node.cli.views.artifacts import print_reasons
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
-from node.render.text import LISTED_MAX, amount, in_bytes, in_time, plain, print_json, print_table
+from node.render.text import amount, in_time, plain, print_json
 from node.workflows.errors import row_code
 from node.workflows.progress import ProgressLine, ReplicationProgress, watching
 from protocol.errors import Code
@@ -23,7 +24,6 @@ def flush(deadline: float, directory: Path, as_json: bool) -> None:
 
     Exits 1 if any data is still at risk at the deadline.
     """
-
     with Client(directory) as client:
         with watching(directory, ProgressLine("flush"), ReplicationProgress()):
             facts = client.ask("flush", deadline_seconds=deadline)
@@ -32,16 +32,12 @@ def flush(deadline: float, directory: Path, as_json: bool) -> None:
         print_json(facts)
     elif facts["durable"]:
         print("every artifact accepted here is durable on other nodes")
-    elif left:
-        rows = [(row["name"], in_bytes(row["size"]), row["why"]) for row in left[:LISTED_MAX]]
-        print_table(["at risk", "size", "why"], rows, right=["size"])
-    if not (facts["durable"] or facts["at_risk"]["artifacts"]) and facts["why"]:
-        why = plain(facts["why"])[:WHY_MAX]
-        raise CommandError(
-            f"some data is not durable ({why}); see `spore risk`", code=row_code(facts, Code.UNDER_REPLICATED)
-        )
-    if not facts["durable"]:
-        left_text = amount(facts["at_risk"])
-        raise CommandError(
-            f"{left_text}, not durable after {in_time(deadline)}; `spore risk` says why", code=Code.TIMEOUT
-        )
+    else:
+        print_reasons("at risk", left, "`spore risk`")
+    if facts["durable"]:
+        return
+    if facts["why"] and not facts["at_risk"]["artifacts"]:
+        message = f"some data is not durable ({plain(facts['why'])[:WHY_MAX]}); see `spore risk`"
+        raise CommandError(message, code=row_code(facts, Code.UNDER_REPLICATED))
+    message = f"{amount(facts['at_risk'])}, not durable after {in_time(deadline)}; `spore risk` says why"
+    raise CommandError(message, code=Code.TIMEOUT)

@@ -1,7 +1,6 @@
 """`spore get`: download and verify an artifact, and rename it into place atomically."""
 
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -37,11 +36,7 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
         _take_path(name, output, directory, as_json)
         return
     # Omit unused arguments, because an older agent rejects those that it does not know.
-    asked: dict[str, Any] = {
-        "name": name,
-        **({"version": version} if version else {}),
-        **({"newest": True} if newest else {}),
-    }
+    asked = {"name": name} | {key: value for key, value in {"version": version, "newest": newest}.items() if value}
     try:
         facts, target = (fetch_newest if newest else fetch)(asked, output, directory)
     except AgentResponseError:
@@ -49,9 +44,8 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
             if version or newest or not is_folder(client, f"{name.rstrip('/')}/"):
                 raise
         if not name.endswith("/"):
-            raise CommandError(
-                f"{name} is a directory; `spore get {name}/` downloads its contents", code=Code.INVALID_NAME
-            ) from None
+            message = f"{name} is a directory; `spore get {name}/` downloads its contents"
+            raise CommandError(message, code=Code.INVALID_NAME) from None
         facts, target = fetch_below(name, output, directory)
     if output == "-":
         return

@@ -7,12 +7,7 @@ import click
 
 from node.cli.cmd.completion import offer
 from node.cli.cmd.token import TOKEN_SECONDS
-from node.cli.options import (
-    command,
-    default_folder,
-    folder_argument,
-)
-from node.ipc.client import Client
+from node.cli.options import ask, command, default_folder, folder_argument
 from node.workflows import CLUSTER_DEFAULT, HOSTS_FILE, PORT_DEFAULT
 
 
@@ -47,9 +42,7 @@ def init(
     if start:
         _print_joins(place, named, start_agent(place, peers_seconds=0))
     else:
-        print(
-            f"next: add the other hosts to {place / HOSTS_FILE}, run `spore check {place}`, then `spore agent {place}`;"
-        )
+        print(f"next: add the other hosts to {place / HOSTS_FILE}, run `spore check {place}` and `spore agent {place}`")
         print(f"      `spore token --dir {place}` creates a join token for another machine")
     print(f"{'later:' if start else '':5} {_second_issuer(place, named)}, in case this node is lost")
     if message := offer():
@@ -80,8 +73,7 @@ def _print_joins(place: Path, node: str, process: int) -> None:
         print(f"next:  add the other hosts to {place / HOSTS_FILE}, and reload it with `kill -HUP {process}`;")
         print(f"       `spore token --dir {place}` creates a join token for another machine")
         return
-    with Client(place) as client:
-        word = client.ask("token", ttl_seconds=TOKEN_SECONDS, uses=len(others))["token"]
+    word = ask(place, "token", ttl_seconds=TOKEN_SECONDS, uses=len(others))["token"]
     print("\nnext, within an hour, run the matching command on each other machine:")
     print(*(f"  spore join {word} --node {name} --start" for name in others), "", sep="\n")
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from node.cli.options import command
-from node.render.text import plain, print_json
+from node.render.text import print_result
 
 
 @command("spore issuer gpu-2")
@@ -19,7 +19,4 @@ def issuer(node: str, directory: Path, as_json: bool) -> None:
     from node.workflows.certificates import add_issuer
 
     add_issuer(directory, node)
-    if as_json:
-        print_json({"node": node, "issuer": True})
-    else:
-        print(f"{plain(node)} can issue certificates now")
+    print_result({"node": node, "issuer": True}, as_json, f"{node} can issue certificates now")

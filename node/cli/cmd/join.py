@@ -7,10 +7,7 @@ from pathlib import Path
 import click
 
 from node.cli.cmd.init import host_name, start_agent
-from node.cli.options import (
-    command,
-    folder_argument,
-)
+from node.cli.options import command, folder_argument
 from node.ipc.address import LAPTOP_MARK
 from node.ipc.errors import CommandError
 

@@ -32,14 +32,7 @@ def ls(glob: str | None, directory: Path, as_json: bool) -> None:
         # A file and a directory can have the same name.
         rows = {(row["name"], row.get("folder", False)): row for each in globs for row in client.rows("ls", glob=each)}
         cells = [
-            (
-                name + "/" * is_folder,
-                in_bytes(r["size"]),
-                r["copies"],
-                r["state"],
-                r["origin"],
-                short(r["digest"]),
-            )
+            (name + "/" * is_folder, in_bytes(r["size"]), r["copies"], r["state"], r["origin"], short(r["digest"]))
             for (name, is_folder), r in sorted(rows.items())
         ]
     print_table(

@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from node.cli.options import ask, command
-from node.render.text import plain, print_json
+from node.render.text import print_result
 
 
 @command("spore pin model/best.pth --node gpu-2")
@@ -21,7 +21,5 @@ def pin(name: str, node: str, directory: Path, as_json: bool) -> None:
 
 def set_pin(name: str, node: str, directory: Path, as_json: bool, pinned: bool) -> None:
     facts = ask(directory, "pin", name=name, node=node, pinned=pinned)
-    if as_json:
-        print_json(facts)
-    else:
-        print(f"{plain(facts['name'])} is {'pinned to' if pinned else 'no longer pinned to'} {facts['node']}")
+    state = "pinned" if pinned else "no longer pinned"
+    print_result(facts, as_json, f"{facts['name']} is {state} to {facts['node']}")

@@ -17,7 +17,7 @@ from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, prin
 from node.workflows.progress import Position, ProgressLine, ReplicationProgress, watching
 
 if TYPE_CHECKING:  # keeps `spore --help` from importing these
-    from node.workflows.put.pipeline import Pipeline, Tally, Terms
+    from node.workflows.put.pipeline import Tally, Terms
     from node.workflows.put.sources import Source
 
 
@@ -57,21 +57,17 @@ def put(
         raise CommandError("--folder is for standard input; a directory on disk is detected automatically", EXIT_USAGE)
     sources = [replace(source, folder=folder) for source in name_sources(files, kind, name, directory)]
     started = time.monotonic()
-    pipeline = _put_all(directory, Terms(copies, domains, timeout), sources)
-    answers = [outcome for outcome in _in_order(pipeline) if isinstance(outcome, dict)]
+    outcomes = _put_all(directory, Terms(copies, domains, timeout), sources)
+    answers = [outcome for outcome in outcomes if isinstance(outcome, dict)]
     if as_json:
         print_json(answers if len(sources) > 1 else answers[0]) if answers or len(sources) > 1 else None
     else:
         _print(answers, time.monotonic() - started)
     _print_replaced([answer["replaced"] for answer in answers if answer.get("replaced")])
-    _fail([(s, o) for s, o in zip(sources, _in_order(pipeline), strict=True) if isinstance(o, CommandError)])
+    _fail([(s, o) for s, o in zip(sources, outcomes, strict=True) if isinstance(o, CommandError)])
 
 
-def _in_order(pipeline: Pipeline) -> list[dict[str, Any] | CommandError]:
-    return [pipeline.outcomes[index] for index in range(pipeline.tally.files)]
-
-
-def _put_all(directory: Path, terms: Terms, sources: list[Source]) -> Pipeline:
+def _put_all(directory: Path, terms: Terms, sources: list[Source]) -> list[dict[str, Any] | CommandError]:
     from node.workflows.put.pipeline import Pipeline
 
     line = ProgressLine("put")
@@ -83,7 +79,7 @@ def _put_all(directory: Path, terms: Terms, sources: list[Source]) -> Pipeline:
             pipeline.run()
     finally:
         line.clear()
-    return pipeline
+    return [pipeline.outcomes[index] for index in range(pipeline.tally.files)]
 
 
 class _Display:

@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from node.cli.options import ask, command
-from node.render.text import plain, print_json
+from node.render.text import print_result
 
 
 @command("spore remove gpu-3")
@@ -17,7 +17,4 @@ def remove(node: str, directory: Path, as_json: bool) -> None:
     joining again.
     """
     facts = ask(directory, "remove", node=node)
-    if as_json:
-        print_json(facts)
-    else:
-        print(f"{plain(facts['node'])} is removed permanently; delete it from the hosts file too")
+    print_result(facts, as_json, f"{facts['node']} is removed permanently; delete it from the hosts file too")

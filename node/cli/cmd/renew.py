@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 from node.cli.options import ask, command
-from node.render.text import plain, print_json
+from node.render.text import print_result
 
 
 @command("spore renew")
@@ -15,8 +15,5 @@ def renew(directory: Path, as_json: bool) -> None:
     the certificate authority.
     """
     facts = ask(directory, "renew")
-    if as_json:
-        print_json(facts)
-    else:
-        until = time.strftime("%Y-%m-%d", time.gmtime(facts["not_after"]))
-        print(f"{plain(facts['node'])} has a certificate until {until}, signed by CA {facts['certificate'][:16]}…")
+    until, authority = time.strftime("%Y-%m-%d", time.gmtime(facts["not_after"])), facts["certificate"][:16]
+    print_result(facts, as_json, f"{facts['node']} has a certificate until {until}, signed by CA {authority}…")

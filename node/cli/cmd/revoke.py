@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from node.cli.options import ask, command
-from node.render.text import plain, print_json
+from node.render.text import print_result
 
 
 @command("spore revoke gpu-3")
@@ -16,7 +16,4 @@ def revoke(node: str, directory: Path, as_json: bool) -> None:
     Each node that learns of the revocation rejects all certificates issued to NODE so far.
     """
     facts = ask(directory, "revoke", node=node)
-    if as_json:
-        print_json(facts)
-    else:
-        print(f"{plain(facts['node'])} is revoked; it needs a new token to rejoin")
+    print_result(facts, as_json, f"{facts['node']} is revoked; it needs a new token to rejoin")

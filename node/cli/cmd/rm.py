@@ -84,15 +84,13 @@ def _remove_selected(client: Client, pattern: str, refusal: AgentResponseError, 
     whole_kind = not pattern.partition("/")[2].strip("*?/")  # "model/$UNSET" also expands to this
     if whole_kind and not (options.yes or options.asks):
         count = counted(len(selected), "artifact")
-        raise CommandError(
-            f"{pattern} selects a whole kind or more; to delete {count}, add --yes", code=Code.INVALID_REQUEST
-        )
+        message = f"{pattern} selects a whole kind or more; to delete {count}, add --yes"
+        raise CommandError(message, code=Code.INVALID_REQUEST)
     bare_prefix = selected[0]["match"] == "prefix" and not pattern.endswith("/")
     if bare_prefix and not (options.yes or options.asks):
         below = f"{counted(len(selected), 'artifact')} below it"
-        raise CommandError(
-            f"there is no artifact {pattern}; to delete the {below}, add a slash or --yes", code=Code.NOT_FOUND
-        )
+        message = f"there is no artifact {pattern}; to delete the {below}, add a slash or --yes"
+        raise CommandError(message, code=Code.NOT_FOUND)
     if options.asks and (whole_kind or bare_prefix or len(selected) > 1):
         _confirm(selected, "")
     _report(remove_listed(client, selected), "", pattern, options)
@@ -164,10 +162,8 @@ def _report(facts: Fields, age: str, pattern: str, options: _Options) -> None:
         if facts["refused"]:
             print_table(["kept", "why"], [(kept["name"], kept["why"]) for kept in facts["refused"][:LISTED_MAX]])
     if facts["refused"]:
-        raise CommandError(
-            f"{counted(len(facts['refused']), 'artifact')} could not be deleted",
-            code=row_code(facts["refused"][0], Code.CONFLICT),
-        )
+        message = f"{counted(len(facts['refused']), 'artifact')} could not be deleted"
+        raise CommandError(message, code=row_code(facts["refused"][0], Code.CONFLICT))
 
 
 def _print_kept(names: list[str]) -> None:

@@ -7,10 +7,10 @@ import click
 
 from node.cli.cmd.flush import FLUSH_SECONDS
 from node.cli.options import SECONDS, command
-from node.cli.views.artifacts import print_unprotected
+from node.cli.views.artifacts import print_reasons, print_unprotected
 from node.ipc.client import Client
 from node.ipc.errors import CommandError
-from node.render.text import LISTED_MAX, counted, in_bytes, plain, print_json, print_table
+from node.render.text import LISTED_MAX, counted, plain, print_json
 from node.workflows.errors import row_code
 from node.workflows.progress import ProgressLine, ReplicationProgress, uploading, watching
 from node.workflows.safety import request_verdict
@@ -54,15 +54,14 @@ def safe(
         ):
             facts = request_verdict(client, arguments)
     except TimeoutError:
-        raise CommandError(
-            "not safe to destroy this machine: its agent did not answer in time; see its log", code=Code.TIMEOUT
-        ) from None
+        message = "not safe to destroy this machine: its agent did not answer in time; see its log"
+        raise CommandError(message, code=Code.TIMEOUT) from None
     if as_json:
         print_json(facts)
     elif facts["safe"]:
         print("\n".join(map(plain, _describe_safe(facts))))
     else:
-        _print_reasons(facts)
+        _print_unsafe(facts)
     if not facts["safe"]:
         why = _failure(facts)
         raise CommandError(f"not safe to destroy this machine: {plain(why)}", code=why.code)
@@ -112,19 +111,11 @@ def _failure(facts: dict[str, Any]) -> Reason:
     return Reason(Code.IN_PROGRESS, "the scan of the root is incomplete; try again later, or use --ignore '*'")
 
 
-def _print_reasons(facts: dict[str, Any]) -> None:
+def _print_unsafe(facts: dict[str, Any]) -> None:
     missing = facts.get("outside", {}).get("missing", [])
     shown = {row["name"] for row in missing[:LISTED_MAX]}
-    _print_rows("not in the bucket", missing)
-    _print_rows("would be lost", [row for row in facts["lost"] if row["name"] not in shown])
+    print_reasons("not in the bucket", missing)
+    print_reasons("would be lost", [row for row in facts["lost"] if row["name"] not in shown])
     if groups := facts["unprotected"]:
         sums = {key: sum(group[key] for group in groups) for key in ("files", "bytes")}
         print_unprotected({**sums, "complete": True, "groups": groups})
-
-
-def _print_rows(heading: str, rows: list[dict[str, Any]]) -> None:
-    if rows:
-        listed = [(row["name"], in_bytes(row["size"]), row["why"]) for row in rows[:LISTED_MAX]]
-        print_table([heading, "size", "why"], listed, right=["size"])
-    if len(rows) > LISTED_MAX:
-        print(f"… and {len(rows) - LISTED_MAX:,} more; --json lists them")

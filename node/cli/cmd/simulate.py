@@ -15,7 +15,7 @@ from node.cli.options import SECONDS, UserPath, command
 from node.cli.views import write_plot
 from node.ipc.errors import EXIT_NOT_ACHIEVED, EXIT_USAGE, CommandError
 from node.render.text import LISTED_MAX, counted, in_bytes, in_time, plain, print_json, print_table
-from node.workflows.progress import Position, ProgressLine
+from node.workflows.progress import LOGGED_SECONDS, Position, ProgressLine
 from protocol.errors import Code
 
 if TYPE_CHECKING:
@@ -30,7 +30,6 @@ FIELDS = (*MEASURES, "passed", "losses", "perils", "remedies", "shrunk", "figure
 WHAT_IF = "rehearsal"
 Texts = tuple[str, ...]
 SIMULATED = "simulated seconds"
-LOGGED_SECONDS = 10.0  # between progress lines when stderr is not a terminal
 EXPLAIN_SECONDS = 60.0
 
 
@@ -203,11 +202,8 @@ def _fleet(hosts: Path) -> Fleet:
     try:
         return load_fleet(hosts)
     except ConfigError as error:
-        raise CommandError(
-            f"{str(error).splitlines()[0]}; `spore check {hosts}` lists every error",
-            EXIT_USAGE,
-            code=Code.INVALID_CONFIG,
-        ) from error
+        message = f"{str(error).splitlines()[0]}; `spore check {hosts}` lists every error"
+        raise CommandError(message, EXIT_USAGE, code=Code.INVALID_CONFIG) from error
 
 
 # --- human-readable output ---
@@ -253,10 +249,10 @@ def _print_explained(facts: dict[str, Any], over: bool, seconds: float) -> None:
 def _print_losses(facts: dict[str, Any]) -> None:
     if not facts["losses"]:
         return
-    rows = [
-        (loss["name"], in_bytes(loss["size"]), f"{loss['accepted_seconds']:.1f} s", _receipts(loss), loss["why"])
-        for loss in facts["losses"][:LISTED_MAX]
-    ]
+    rows = []
+    for loss in facts["losses"][:LISTED_MAX]:
+        receipts = f"{loss['receipts']} of {loss['needed']}"
+        rows.append((loss["name"], in_bytes(loss["size"]), f"{loss['accepted_seconds']:.1f} s", receipts, loss["why"]))
     print()
     print_table(
         ["lost artifact", "size", "accepted at", "receipts", "why"],
@@ -271,17 +267,10 @@ def _print_losses(facts: dict[str, Any]) -> None:
 def _print_further_failures(facts: dict[str, Any]) -> None:
     """Print the expected loss if more machines died right after the simulated failures."""
     if facts["perils"]:
-        rows = [
-            (further_failure["deaths"], f"{further_failure['lost_mean']:.2f}", further_failure["lost_most"])
-            for further_failure in facts["perils"]
-        ]
+        rows = [(row["deaths"], f"{row['lost_mean']:.2f}", row["lost_most"]) for row in facts["perils"]]
         print()
         columns = ["further machines lost", "durable artifacts lost on average", "at most"]
         print_table(columns, rows, right=columns)
-
-
-def _receipts(loss: dict[str, Any]) -> str:
-    return f"{loss['receipts']} of {loss['needed']}"
 
 
 def _print_remedies(facts: dict[str, Any]) -> None:
@@ -290,8 +279,5 @@ def _print_remedies(facts: dict[str, Any]) -> None:
         print_table(["the same run with", "would lose"], rows, right=["would lose"])
     else:
         print("No setting that was tried would have saved any of them.")
-    early = sum(loss["receipts"] < loss["needed"] for loss in facts["losses"])
-    if early:
-        print(
-            f"{early} of {facts['lost']} were not durable yet: `spore put --wait K` returns only when an artifact is."
-        )
+    if early := sum(loss["receipts"] < loss["needed"] for loss in facts["losses"]):
+        print(f"{early} of {facts['lost']} were not durable yet: `spore put --wait K` waits until an artifact is.")

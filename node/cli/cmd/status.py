@@ -9,16 +9,7 @@ import click
 from node.cli.cmd.peers import print_peers
 from node.cli.options import ask, command
 from node.cli.views.artifacts import loss
-from node.render.text import (
-    ago,
-    amount,
-    counted,
-    in_bytes,
-    in_time,
-    plain,
-    print_json,
-    print_table,
-)
+from node.render.text import ago, amount, counted, in_bytes, in_time, plain, print_json, print_table
 
 
 @command("spore status", "spore status --cluster", wide=True)
@@ -103,9 +94,7 @@ def _print_disk(disk: dict[str, Any]) -> None:
         ours = f"{in_bytes(disk['held_bytes'])} of replicas{most}, {in_bytes(disk['own_bytes'])} of own artifacts"
         print(f"         {ours}, {in_bytes(disk['other_bytes'])} of other files")
     if disk.get("excess_bytes"):
-        print(
-            f"         {in_bytes(disk['excess_bytes'])} over the cap: replicas with enough other copies will be evicted"
-        )
+        print(f"         {in_bytes(disk['excess_bytes'])} over the cap: surplus replicas will be evicted")
     if disk.get("trouble"):
         print(f"         {plain(disk['trouble'])}")
 

@@ -6,11 +6,11 @@ from typing import Any
 import click
 
 from node.cli.options import SECONDS, command
-from node.ipc.client import Client
+from node.cli.views.artifacts import print_reasons
 from node.ipc.errors import CommandError
-from node.render.text import LISTED_MAX, counted, in_bytes, print_json, print_table
+from node.render.text import counted, in_bytes, print_json
 from node.workflows.errors import row_code
-from node.workflows.progress import Position, ProgressLine
+from node.workflows.progress import stream_result
 from protocol.errors import Code
 
 PRIORITY_WORDS = ("low", "normal", "high", "critical")
@@ -29,30 +29,19 @@ def sync(glob: str | None, to: str, priority: str | None, timeout: float, direct
     GLOB restricts the command to matching artifacts. Exits 1 if a transfer failed, and lists each such artifact with
     the reason.
     """
-    result: dict[str, Any] = {}
-    line = ProgressLine(f"sync {glob or 'everything'}" + (f" to {to}" if to else ""))
-    with Client(directory) as client:
-        for row in client.rows("sync", glob=glob, to=to, priority=priority or "", timeout_seconds=timeout):
-            if row.get("result"):
-                result = {key: value for key, value in row.items() if key != "result"}
-            else:
-                line.show(Position(row["bytes"], row["bytes_total"], why=row["why"]))
-    line.clear()
+    label = f"sync {glob or 'everything'}" + (f" to {to}" if to else "")
+    result = stream_result(directory, label, "sync", glob=glob, to=to, priority=priority or "", timeout_seconds=timeout)
     if as_json:
         print_json(result)
     else:
         _print_synced(result)
     if result["left_count"]:
-        raise CommandError(
-            f"{counted(result['left_count'], 'artifact')} could not be moved; the reasons are above",
-            code=row_code(result["left"][0], Code.TRANSFER_FAILED),
-        )
+        message = f"{counted(result['left_count'], 'artifact')} could not be moved; the reasons are above"
+        raise CommandError(message, code=row_code(result["left"][0], Code.TRANSFER_FAILED))
 
 
 def _print_synced(result: dict[str, Any]) -> None:
     there = f"{counted(result['there'], 'artifact')} {'was' if result['there'] == 1 else 'were'} there already"
     moved = f"{counted(result['moved'], 'artifact')} moved, {in_bytes(result['moved_bytes'])}"
     print(f"{moved if result['moved'] else 'nothing moved'}; {there}")
-    if result["left"]:
-        rows = [(row["name"], in_bytes(row["size"]), row["why"]) for row in result["left"][:LISTED_MAX]]
-        print_table(["not done", "size", "why"], rows, right=["size"])
+    print_reasons("not done", result["left"])

@@ -5,11 +5,7 @@ from pathlib import Path
 
 import click
 
-from node.cli.options import (
-    SECONDS,
-    ask,
-    command,
-)
+from node.cli.options import SECONDS, ask, command
 from node.ipc.errors import NoAgent
 from node.render.text import in_time, print_json
 

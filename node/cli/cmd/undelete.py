@@ -8,17 +8,7 @@ import click
 from node.cli.options import command
 from node.ipc.client import Client
 from node.ipc.errors import EXIT_USAGE, CommandError
-from node.render.text import (
-    LISTED_MAX,
-    Fields,
-    counted,
-    in_bytes,
-    moment,
-    plain,
-    print_json,
-    print_table,
-    short,
-)
+from node.render.text import LISTED_MAX, Fields, counted, in_bytes, moment, plain, print_json, print_table, short
 from protocol.errors import Code
 
 

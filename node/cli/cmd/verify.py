@@ -6,10 +6,9 @@ from typing import Any
 import click
 
 from node.cli.options import command
-from node.ipc.client import Client
 from node.ipc.errors import CommandError
 from node.render.text import counted, in_bytes, print_json, print_table, short
-from node.workflows.progress import Position, ProgressLine
+from node.workflows.progress import stream_result
 from protocol.errors import Code
 
 
@@ -25,15 +24,7 @@ def verify(rebuild: bool, directory: Path, as_json: bool) -> None:
     if rebuild:
         _rebuild(directory, as_json)
         return
-    result: dict[str, Any] = {}
-    line = ProgressLine("verify")
-    with Client(directory) as client:
-        for row in client.rows("verify"):
-            if row.get("result"):
-                result = {key: value for key, value in row.items() if key != "result"}
-            else:
-                line.show(Position(row["bytes"], row["bytes_total"]))
-    line.clear()
+    result = stream_result(directory, "verify", "verify")
     if as_json:
         print_json(result)
     else:

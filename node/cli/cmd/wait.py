@@ -2,7 +2,6 @@
 
 import time
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -34,7 +33,10 @@ def wait(
     if not copies and (domains or not outside):
         raise click.UsageError("Missing option '--copies'" + " or '--outside'" * (not domains) + ".")
     began = time.monotonic()
-    facts = _wait_for_copies(name, copies, domains, timeout, directory) if copies else {}
+    facts, line = {}, ProgressLine(f"wait {name}")
+    if copies:
+        with Client(directory) as client, watching(directory, line, ReplicationProgress(name, copies)):
+            facts = client.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=timeout)
     durable = facts.get("durable", True)
     if outside and durable:
         left = timeout and max(LAST_SECONDS, began + timeout - time.monotonic())
@@ -48,9 +50,3 @@ def wait(
         said = [f"{facts['copies']} copies on other stores"] if copies else []
         said += [f"verified at {url}" for url in facts.get("outside", ())]
         print(plain(f"{facts['name']}: {', '.join(said)}"))
-
-
-def _wait_for_copies(name: str, copies: int, domains: int, timeout: float, directory: Path) -> dict[str, Any]:
-    look = ReplicationProgress(name, copies)
-    with Client(directory) as client, watching(directory, ProgressLine(f"wait {name}"), look):
-        return dict(client.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=timeout))

@@ -6,14 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from node.render.text import (
-    LISTED_MAX,
-    amount,
-    counted,
-    in_bytes,
-    plain,
-    print_table,
-)
+from node.render.text import LISTED_MAX, amount, counted, in_bytes, plain, print_table
 
 
 def print_unprotected(facts: dict[str, Any]) -> None:
@@ -68,3 +61,12 @@ def loss(total: dict[str, int], survival: dict[str, Any]) -> str:
     kinds = f" ({plain(', '.join(survival['lost_kinds']))})" if survival["lost_kinds"] else ""
     notice = f"a notice of {survival['notice_seconds']:g} s could save" if survival["notice_seconds"] else "no notice:"
     return f"{amount(lost)}{kinds}; {notice} {amount(saved)}"
+
+
+def print_reasons(heading: str, rows: list[dict[str, Any]], where: str = "--json") -> None:
+    """Print the name, size and `why` of the first few rows, and `where` to find the rest."""
+    if rows:
+        listed = [(row["name"], in_bytes(row["size"]), row["why"]) for row in rows[:LISTED_MAX]]
+        print_table([heading, "size", "why"], listed, right=["size"])
+    if len(rows) > LISTED_MAX:
+        print(f"… and {len(rows) - LISTED_MAX:,} more; {where} lists them")

@@ -64,9 +64,7 @@ def _data_at_risk(facts: Fields) -> Iterator[str]:
 
 
 def _unreachable(facts: Fields, peers: Sequence[Fields]) -> Iterator[str]:
-    """Report unreachable nodes. Ephemeral nodes are expected to vanish, so only the copies lost with them are
-    reported.
-    """
+    """Report unreachable nodes, except ephemeral ones: only the copies lost with those are a problem."""
     if away := [p["node"] for p in peers if p["state"] not in ("alive", "removed") and not p.get("ephemeral")]:
         who = ", ".join(away) if len(away) <= NAMED_MAX else counted(len(away), "node")
         yield f"no answer from {who}; see `spore peers`"

@@ -68,9 +68,8 @@ class _Restoration:
             self._line.show(Position(count, unit="objects"))
         if not self._newest:
             where = self._copy.bucket.location
-            raise CommandError(
-                f"there is no spore backup at {where}; `spore transfer` downloads other objects", code=Code.NOT_FOUND
-            )
+            message = f"there is no spore backup at {where}; `spore transfer` downloads other objects"
+            raise CommandError(message, code=Code.NOT_FOUND)
         records = [record for _, (record, _) in sorted(self._newest.items()) if record.state is State.LIVE]
         delivery.gone += len(self._newest) - len(records)
         for first in range(0, len(records), PAGE):
@@ -114,9 +113,7 @@ class _Restoration:
         return StreamedContent(stream)
 
     def _read(self, record: Record) -> bytes:
-        """Download a small object. Return b"" on failure, so that the caller retries by streaming, which reports
-        why.
-        """
+        """Download a small object, or return b"" so that the caller retries by streaming, which reports the error."""
         content = bytearray()
         with suppress(BucketError):
             self._copy.bucket.read(self._newest[record.name][1], content.extend)

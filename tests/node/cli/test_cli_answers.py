@@ -121,12 +121,12 @@ def test_wait_reports_success_or_timeout(agent: Agent) -> None:
     put(agent, "a", b"x")
     assert printed("wait", "model/a", "--copies", "1")["durable"] is True
     result = spore("wait", "model/a", "--copies", "2", "--timeout", "5")
-    assert (result.exit_code, result.stderr) == (1, "spore: model/a has 1 of 2 copies in time\n")
+    assert (result.exit_code, result.stderr.rpartition(" [")[0]) == (1, "spore: model/a has 1 of 2 copies in time")
     assert agent.api.calls[-1][1].timeout_seconds == 5.0
 
 
 def test_flush_is_exit_1_while_something_is_at_risk(agent: Agent) -> None:
-    assert printed("flush") == {"durable": True, "at_risk": {"artifacts": 0, "bytes": 10}, "why": ""}
+    assert printed("flush") == {"durable": True, "at_risk": {"artifacts": 0, "bytes": 10}, "why": "", "why_code": ""}
     put(agent, "a", b"x")
     result = spore("flush", "--deadline", "3")
     assert result.exit_code == 1
@@ -144,7 +144,7 @@ def test_verify_is_exit_1_when_there_was_damage(agent: Agent) -> None:
     result = spore("verify")
     assert result.exit_code == 1
     assert "models/a  abababababab  its bytes changed" in result.stdout
-    assert "1 damaged file set aside" in result.stderr
+    assert "1 damaged file quarantined" in result.stderr
 
 
 def test_rebuild_moves_the_manifest_aside_while_no_agent_runs(directory: Path) -> None:
@@ -235,7 +235,7 @@ def test_a_long_drain_logs_its_progress_to_a_pipe(agent: Agent) -> None:
 
 def test_drain_mentions_files_written_at_the_last_moment(agent: Agent) -> None:
     async def drain(**_: Any) -> JsonObject:
-        return {"safe": True, "draining": True, "at_risk": {"artifacts": 1, "bytes": 10}, "why": ""}
+        return {"safe": True, "draining": True, "at_risk": {"artifacts": 1, "bytes": 10}, "why": "", "why_code": ""}
 
     agent.api.drain = drain  # type: ignore[method-assign]
     assert spore("drain").stdout == (

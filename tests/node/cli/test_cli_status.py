@@ -50,7 +50,11 @@ def test_status_shows_why_preemption_notices_cannot_be_read(agent: Agent) -> Non
         ({"state": "done"}, None, ["node-a copied 4 artifacts, 10 B ", "next in 59 min"]),
         ({"state": "done", "left": 2}, None, [" ago; 2 could not be copied; "]),
         ({"state": "running"}, "node-a", ["node-a has copied 4 artifacts, 10 B so far"]),
-        ({"state": "failed", "why": "no route"}, "node-b", ["node-a failed ", " ago (no route); ", "turn of node-b"]),
+        (
+            {"state": "failed", "why": "no route"},
+            "node-b",
+            ["node-a failed ", " ago (no route); ", "node-b runs the backup"],
+        ),
     ],
 )
 def test_status_shows_the_last_and_the_next_backup(
