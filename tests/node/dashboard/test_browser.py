@@ -138,8 +138,8 @@ def test_a_drain_by_keyboard_and_every_control_has_a_name(fleet: LocalFleet, tab
     named = [(node["role"]["value"], node.get("name", {}).get("value")) for node in heard]
     assert [role for role, name in named if role in ("button", "searchbox", "image", "region") and not name] == []
     assert [name for role, name in named if role == "region"] == [
-        *("Could this machine end now?", "Not protected", "Moving", "Fleet", "Artifacts", "Age of the newest"),
-        *("Conflicts", "Copies outside", "Events"),
+        *("Can this machine be destroyed now?", "Not protected", "Transfers", "Cluster", "Artifacts"),
+        *("Age of the newest data", "Conflicts", "Backups", "Events"),
     ]
 
 
