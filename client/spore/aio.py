@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from spore import api
 from spore.connection import TICK_SECONDS, cancelled, check_cancelled
-from spore.values import Progress, ProgressCallback
+from spore.values import OnProgress, Progress
 
 if TYPE_CHECKING:
     from typing_extensions import ParamSpec  # `typing` has it only since Python 3.10
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 
-def _report_on(loop: asyncio.AbstractEventLoop, progress: ProgressCallback, update: Progress) -> None:
+def _report_on(loop: asyncio.AbstractEventLoop, progress: OnProgress, update: Progress) -> None:
     """Run `progress` on the loop and wait for it, so that its exception ends the call and it never runs afterwards."""
 
     async def report() -> None:

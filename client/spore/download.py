@@ -11,7 +11,7 @@ from typing import Any
 from spore.connection import Connection, Deadline, Location, call
 from spore.errors import NotFound, OldAgent
 from spore.portable.destination import Block, new_folder, save_file, verified
-from spore.values import Artifact, Fetched, JsonObject, Progress, ProgressCallback, Saved
+from spore.values import Artifact, Fetched, JsonObject, OnProgress, Progress, Saved
 
 
 def get(
@@ -19,7 +19,7 @@ def get(
     to: Location | None = None,
     *,
     version: str | None = None,
-    progress: ProgressCallback | None = None,
+    progress: OnProgress | None = None,
     directory: Location | None = None,
 ) -> Fetched:
     """Download an artifact, or one file of a directory artifact, to the path `to`.
@@ -65,7 +65,7 @@ class Incoming:
     """The response to a `get`. The agent checks the hash; if it is too old, the package `blake3` does, if installed."""
 
     def __init__(
-        self, agent: Connection, name: str, version: str | None = None, progress: ProgressCallback | None = None
+        self, agent: Connection, name: str, version: str | None = None, progress: OnProgress | None = None
     ) -> None:
         self._agent, self._progress = agent, progress
         self._hasher: Any = None

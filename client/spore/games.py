@@ -11,7 +11,7 @@ from spore.connection import Connection, Deadline, Location, call
 from spore.errors import OldAgent, Refused
 from spore.queries import listed, with_mtimes
 from spore.responses import why_code
-from spore.values import Configuration, Database, Found, JsonObject, from_response
+from spore.values import Configuration, Database, Found, JsonObject, parse
 
 CONFIGURATION_PATTERN = (
     r"(?<![a-z0-9])[a-z]+\d*_\d+p(?![a-z0-9])"  # a board and a number of players: hex8_2p, hexagonal_4p
@@ -35,11 +35,8 @@ def find(
     limit, asked = Deadline(timeout), {"key": str(key), "glob": glob, "rows": rows, "fetch": fetch}
     response = call(directory, lambda agent: agent.ask("find", **asked, timeout_seconds=limit.left()), limit)
     unsearched = {row["name"]: row["why"] for row in response["unsearched"]}
-    return from_response(
-        Found,
-        response,
-        databases=tuple(from_response(Database, row) for row in response["found"]),
-        unsearched=unsearched,
+    return parse(
+        Found, response, databases=tuple(parse(Database, row) for row in response["found"]), unsearched=unsearched
     )
 
 

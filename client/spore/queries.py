@@ -7,7 +7,7 @@ import time
 from spore.connection import Connection, Location, ask, call
 from spore.download import name_of
 from spore.errors import NotFound, OldAgent
-from spore.values import Artifact, Holder, JsonObject, Recommendation, Saved, Status, Target, Whereabouts, from_response
+from spore.values import Artifact, Holder, JsonObject, Recommendation, Saved, Status, Target, Whereabouts, parse
 
 USABLE = 0.8  # the share of (notice period * upload bandwidth) that the agent counts on
 COUNTER_BITS = 16  # the low bits of a hybrid timestamp, below its milliseconds
@@ -24,7 +24,7 @@ def listed(agent: Connection, glob: str | None) -> list[JsonObject]:
 
 
 def artifact_of(row: JsonObject) -> Artifact:
-    return from_response(Artifact, row, set_apart_from=row.get("set_apart_from") or "")
+    return parse(Artifact, row, set_apart_from=row.get("set_apart_from") or "")
 
 
 def with_mtimes(agent: Connection, rows: list[JsonObject]) -> list[JsonObject]:
@@ -65,27 +65,25 @@ def _is_candidate(row: JsonObject, glob: str) -> bool:
 def where(name: str | Artifact | Saved, *, directory: Location | None = None) -> Whereabouts:
     """Return the nodes that hold the newest version of an artifact."""
     facts = ask(directory, "where", name=name_of(name))
-    return from_response(Whereabouts, facts, holders=tuple(from_response(Holder, row) for row in facts["holders"]))
+    return parse(Whereabouts, facts, holders=tuple(parse(Holder, row) for row in facts["holders"]))
 
 
 def plan(name: str | Artifact | Saved, *, directory: Location | None = None) -> list[Target]:
     """Return the nodes that should hold an artifact, in order of preference."""
-    return [from_response(Target, row) for row in ask(directory, "plan", name=name_of(name))["holders"]]
+    return [parse(Target, row) for row in ask(directory, "plan", name=name_of(name))["holders"]]
 
 
 def recommend(*, directory: Location | None = None) -> list[Recommendation]:
     """Return the recommended transfers and configuration changes, with their reasons."""
     rows = ask(directory, "recommend")
-    return [from_response(Recommendation, row, source=row["from"], target=row["to"], reason=row["why"]) for row in rows]
+    return [parse(Recommendation, row, source=row["from"], target=row["to"], reason=row["why"]) for row in rows]
 
 
 def status(*, directory: Location | None = None) -> Status:
     """Return the status of this node."""
     facts = ask(directory, "status")
     at_risk = {"at_risk_artifacts": facts["at_risk"]["artifacts"], "at_risk_bytes": facts["at_risk"]["bytes"]}
-    return from_response(
-        Status, facts, **at_risk, nodes_alive=facts["members"]["alive"], fits_bytes=_fits(facts), facts=facts
-    )
+    return parse(Status, facts, **at_risk, nodes_alive=facts["members"]["alive"], fits_bytes=_fits(facts), facts=facts)
 
 
 def _fits(facts: JsonObject) -> int | None:

@@ -10,17 +10,7 @@ from spore.connection import Connection, Deadline, Location, ask, call
 from spore.download import name_of
 from spore.errors import NotFound, OldAgent, SporeError
 from spore.responses import why_code
-from spore.values import (
-    Artifact,
-    JsonObject,
-    Progress,
-    ProgressCallback,
-    Risk,
-    Safety,
-    Saved,
-    Unprotected,
-    from_response,
-)
+from spore.values import Artifact, JsonObject, OnProgress, Progress, Risk, Safety, Saved, Unprotected, parse
 
 EVERYTHING = "*"
 SCAN_INCOMPLETE = f"the scan of the root did not finish; try again later, or pass ignore={EVERYTHING!r}"
@@ -34,7 +24,7 @@ def wait(
     domains: int = 0,
     outside: bool = False,
     timeout: float | None = None,
-    progress: ProgressCallback | None = None,
+    progress: OnProgress | None = None,
     directory: Location | None = None,
 ) -> int:
     """Wait until `copies` other stores hold an artifact, and return how many do. Raises TimedOut.
@@ -56,14 +46,14 @@ def wait(
 
 
 def wait_for_copies(
-    agent: Connection, name: str, copies: int, domains: int, limit: Deadline, progress: ProgressCallback | None
+    agent: Connection, name: str, copies: int, domains: int, limit: Deadline, progress: OnProgress | None
 ) -> int:
     with reporting(agent, name, progress):
         return int(agent.ask("wait", name=name, copies=copies, domains=domains, timeout_seconds=limit.left())["copies"])
 
 
 @contextmanager
-def reporting(agent: Connection, name: str, progress: ProgressCallback | None) -> Iterator[None]:
+def reporting(agent: Connection, name: str, progress: OnProgress | None) -> Iterator[None]:
     """While `agent` waits for a response, poll an artifact's replication progress over a second connection."""
 
     def report() -> None:
@@ -71,7 +61,7 @@ def reporting(agent: Connection, name: str, progress: ProgressCallback | None) -
         with suppress(SporeError), closing(Connection(agent.folder)) as other:  # the call itself reports errors
             response = _progress_of(other, name)
         if progress and response:
-            progress(from_response(Progress, response, doing="waiting"))
+            progress(parse(Progress, response, doing="waiting"))
 
     before = agent.idle
     agent.idle = report if progress else before
@@ -91,7 +81,7 @@ def _progress_of(agent: Connection, name: str) -> JsonObject:
 
 def risk(*, cluster: bool = False, directory: Location | None = None) -> list[Risk]:
     """List the artifacts that are at risk if this node dies now. With `cluster`, list all under-replicated ones."""
-    return [from_response(Risk, row) for row in ask(directory, "risk", cluster=cluster)]
+    return [parse(Risk, row) for row in ask(directory, "risk", cluster=cluster)]
 
 
 def safe(
@@ -117,8 +107,8 @@ def safe(
     arguments = {name: value for name, value in given.items() if value}
     response = call(directory, lambda agent: _verdict(agent, limit, arguments), limit)
     rows = {row["name"]: row for row in (*response["lost"], *(response["outside"]["missing"] if outside else ()))}
-    lost = tuple(from_response(Risk, row) for row in rows.values())
-    left = tuple(from_response(Unprotected, group) for group in response["unprotected"])
+    lost = tuple(parse(Risk, row) for row in rows.values())
+    left = tuple(parse(Unprotected, group) for group in response["unprotected"])
     reasons = [f"{each.name}: {each.why}" for each in lost[:1]] + [f"{each.example}: {each.why}" for each in left[:1]]
     if response["safe"]:
         why = code = ""
@@ -126,7 +116,7 @@ def safe(
         why, code = "; ".join(reasons), lost[0].why_code if lost else left[0].why_code
     else:
         why, code = response.get("why", SCAN_INCOMPLETE), why_code(response) or "timeout"
-    return from_response(Safety, response, why=why, why_code=code, lost=lost, unprotected=left)
+    return parse(Safety, response, why=why, why_code=code, lost=lost, unprotected=left)
 
 
 def _listed(patterns: str | Sequence[str]) -> list[str]:

@@ -1,20 +1,31 @@
-"""`sync`: start pending transfers now, or copy artifacts to chosen nodes."""
+"""`sync`: start pending transfers now, or copy artifacts to chosen nodes.
+
+An agent can upload only what it holds. For any other artifact, the client pins it to the target node, which downloads
+it from any holder, and then removes the pin.
+"""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from dataclasses import replace
 from glob import escape
 
-from spore.connection import Connection, Deadline, Location, call, checked
-from spore.errors import NotFound, Refused
-from spore.pins import NOT_HERE, Pins
+from spore.connection import TICK_SECONDS, Connection, Deadline, Location, call, cancelled, checked, pause
+from spore.errors import NotFound, Refused, SporeError, TimedOut
 from spore.queries import listed
-from spore.responses import why_code
-from spore.values import JsonObject, NotMoved, Progress, ProgressCallback, Synced, from_response
+from spore.responses import error_code, why_code
+from spore.values import JsonObject, NotMoved, OnProgress, Progress, Synced, parse
 
 SUMS = ("moved", "moved_bytes", "there", "there_bytes", "left_count")
+NOT_HERE = "file_missing"  # the `why_code` of a sync for an artifact that this node does not hold
+# This node cannot see the progress of such a download. It stops waiting if nothing arrives within this timeout plus the
+# time that the pending bytes take at the slowest rate.
+STALL_SECONDS = 120.0
+SLOWEST_BYTES_PER_SECOND = 1e6
+POLL_BACKOFF = 3  # sleep this many times as long as a poll took, to limit the load on the agent
+UNPIN_SECONDS = 10.0  # how long to wait for an agent that is down
 
 
 def sync(
@@ -25,7 +36,7 @@ def sync(
     to: str | Sequence[str] = (),
     priority: str | None = None,
     timeout: float | None = None,
-    progress: ProgressCallback | None = None,
+    progress: OnProgress | None = None,
     directory: Location | None = None,
 ) -> Synced:
     """Copy artifacts to the nodes `to`. Without `to`, run this node's pending uploads and downloads now.
@@ -71,7 +82,7 @@ def _globs(agent: Connection, words: Sequence[str], kind: str | None) -> list[st
 class _Sync:
     """One attempt at a sync, with its running totals."""
 
-    def __init__(self, agent: Connection, limit: Deadline, pins: Pins, progress: ProgressCallback | None) -> None:
+    def __init__(self, agent: Connection, limit: Deadline, pins: Pins, progress: OnProgress | None) -> None:
         self._agent, self._limit, self._pins, self._progress = agent, limit, pins, progress
         self._sums = dict.fromkeys(SUMS, 0)
         self._left: list[NotMoved] = []
@@ -83,7 +94,7 @@ class _Sync:
             self._sums = {name: self._sums[name] + result[name] for name in SUMS}
         for index, result in sorted(results.items()):
             self._complete(asked[index], result)
-        return from_response(Synced, self._sums, left=tuple(self._left))
+        return parse(Synced, self._sums, left=tuple(self._left))
 
     def _results(self, asked: list[JsonObject]) -> dict[int, JsonObject]:
         """Have this node send what it holds, and return the result of each request by index."""
@@ -107,7 +118,7 @@ class _Sync:
             self._report(request, self._sums["moved_bytes"] + self._sums["there_bytes"], why, why and "in_progress")
 
         while True:
-            left = [from_response(NotMoved, each, to=request["to"]) for each in result["left"]]
+            left = [parse(NotMoved, each, to=request["to"]) for each in result["left"]]
             remote = [each for each in left if each.why_code == NOT_HERE]
             failed = list(self._arrivals(remote, on_wait)) if remote else []
             if result["left_count"] == len(left) or len(failed) == len(remote) or time.monotonic() > self._limit.until:
@@ -130,3 +141,76 @@ class _Sync:
     def _report(self, request: JsonObject, done: int, why: str, code: str) -> None:
         if self._progress:
             self._progress(Progress("syncing", request["glob"] or "*", done, self._total_bytes, why, code))
+
+
+class Pins:
+    """The pins of one `sync` call. It outlives agent restarts, so a retry does not mistake them for the user's."""
+
+    def __init__(self, directory: Location | None, limit: Deadline) -> None:
+        self._directory, self._limit = directory, limit
+        self._pins: set[tuple[str, str]] = set()
+
+    def transfer(self, agent: Connection, remote: list[NotMoved], on_wait: Callable[[str], None]) -> Iterator[NotMoved]:
+        """Pin each artifact to its target, and yield it when it fails or arrives. `why` is empty if it arrived."""
+        peers = {peer["node"]: peer for peer in agent.ask("peers")}
+        pending = []
+        for each in remote:
+            if failed := self._begin(agent, each, peers):
+                yield failed
+            else:
+                pending.append(each)
+        yield from self._watch(agent, pending, on_wait)
+
+    def _begin(self, agent: Connection, each: NotMoved, peers: dict[str, JsonObject]) -> NotMoved | None:
+        """Pin one artifact and return None, or return it with the reason why it cannot arrive."""
+        try:
+            pinned = agent.ask("plan", name=each.name).get("pinned")
+            if pinned is None:  # an older agent does not list pins, so this call could remove one of the user's
+                return each
+            if not any(holder["state"] == "alive" for holder in agent.ask("where", name=each.name)["holders"]):
+                return replace(each, why="no node that is up holds it", why_code="unavailable")
+            if not peers[each.to]["accepting"]:
+                why = f"{each.to} accepts no replicas: it is excluded or drained, or its disk is at its cap"
+                return replace(each, why=why, why_code="peer_not_accepting")
+            if each.to not in pinned:
+                self._pins.add((each.name, each.to))
+                agent.ask("pin", name=each.name, node=each.to)
+        except (Refused, NotFound) as error:
+            return replace(each, why=str(error), why_code=error.code)
+        return None
+
+    def _watch(self, agent: Connection, pending: list[NotMoved], on_wait: Callable[[str], None]) -> Iterator[NotMoved]:
+        arrived_at = time.monotonic()
+        while pending:
+            began, still = time.monotonic(), []
+            asked = [{"glob": escape(each.name), "to": each.to, "timeout_seconds": TICK_SECONDS} for each in pending]
+            for index, line in agent.pipeline("sync", asked):
+                row = line.get("answer", {})
+                left = (row.get("left") or [{"why": ""}])[0]
+                why, code = (line["error"], error_code(line)) if "error" in line else (left["why"], why_code(left))
+                if code in (NOT_HERE, TimedOut.code):
+                    still.append(pending[index])
+                elif why or row.get("result"):
+                    arrived_at = time.monotonic()
+                    yield replace(pending[index], why=why, why_code=code)
+            pending, now = still, time.monotonic()
+            timeout = STALL_SECONDS + sum(each.size for each in pending) / SLOWEST_BYTES_PER_SECOND
+            if now > min(self._limit.until, arrived_at + timeout):
+                break
+            if pending:
+                on_wait(f"{pending[0].name}: {pending[0].to} fetches it from a holder")
+                pause(max(TICK_SECONDS, POLL_BACKOFF * (now - began)))
+        for each in pending:
+            why = f"timed out: {each.to} has not fetched it; run `spore status` on that node"
+            yield replace(each, why=why, why_code=TimedOut.code)
+
+    def close(self) -> None:
+        """Remove the pins, even if the task was cancelled."""
+        asked = [{"name": name, "node": node, "pinned": False} for name, node in sorted(self._pins)]
+        before = cancelled.set(lambda: False)
+        try:
+            with suppress(SporeError):  # a leftover pin loses no data
+                if asked:
+                    call(self._directory, lambda agent: list(agent.pipeline("pin", asked)), Deadline(UNPIN_SECONDS))
+        finally:
+            cancelled.reset(before)

@@ -20,7 +20,7 @@ from spore.errors import OldAgent, Refused
 from spore.local_socket import BLOCK_BYTES
 from spore.portable.sources import SOURCE_PATH_MAX, Archive, encode_source_path, file_blocks, signature
 from spore.safety import reporting, wait_for_copies
-from spore.values import JsonObject, Progress, ProgressCallback, Saved, from_response
+from spore.values import JsonObject, OnProgress, Progress, Saved, parse
 
 INSIDE_MAX = 20  # file paths sent to infer a directory's kind; they must fit into one request
 NUMBERS_MAX = 400  # characters; a directory with more checkpoints than this lists is not being rotated
@@ -49,7 +49,7 @@ def put(
     domains: int = 0,
     rotated: bool = False,
     timeout: float | None = None,
-    progress: ProgressCallback | None = None,
+    progress: OnProgress | None = None,
     directory: Location | None = None,
 ) -> Saved:
     """Store a file, a directory or bytes durably on this node, and wait until `wait` other stores have a copy.
@@ -80,7 +80,7 @@ def put(
         taken = named.get("taken")
         if taken and (max(wait, domains) <= taken["needed"] or taken["database"]):
             others = wait_for_copies(agent, taken["name"], wait, domains, limit, progress) if wait else 0
-            return from_response(Saved, taken, copies=max(taken["copies"], others + taken["held"]))
+            return parse(Saved, taken, copies=max(taken["copies"], others + taken["held"]))
         asked = {"kind": named["kind"], "name": named["name"], "wait_copies": wait, "domains": domains}
         with _opened(given) as content:
             meta = _metadata(given, content.mtime_ns, named["name"], rotated)
@@ -118,7 +118,7 @@ def _saved(answer: JsonObject) -> Saved:
         import logging
 
         logging.getLogger("spore").warning("spore: %s", replaced["message"])
-    return from_response(Saved, answer, replaced=replaced["digest"] if replaced else "")
+    return parse(Saved, answer, replaced=replaced["digest"] if replaced else "")
 
 
 def _named(agent: Connection, path: Path, kind: str | None, name: str | None, limit: Deadline) -> JsonObject:
@@ -139,7 +139,7 @@ def _named(agent: Connection, path: Path, kind: str | None, name: str | None, li
 
 
 def _send(
-    agent: Connection, asked: JsonObject, content: Content, limit: Deadline, progress: ProgressCallback | None
+    agent: Connection, asked: JsonObject, content: Content, limit: Deadline, progress: OnProgress | None
 ) -> JsonObject:
     request = {
         **asked,
@@ -161,7 +161,7 @@ def _send(
     return _stream(agent, {**request, "snapshot": None}, content, progress)
 
 
-def _stream(agent: Connection, request: JsonObject, content: Content, progress: ProgressCallback | None) -> JsonObject:
+def _stream(agent: Connection, request: JsonObject, content: Content, progress: OnProgress | None) -> JsonObject:
     name, done = f"{request['kind']}/{request['name']}", 0
     answers = select.poll()
     answers.register(agent.sock, select.POLLIN)

@@ -16,7 +16,7 @@ JsonObject = dict[str, Any]
 Value = TypeVar("Value")
 
 
-def from_response(kind: type[Value], facts: JsonObject, /, **given: Any) -> Value:
+def parse(kind: type[Value], facts: JsonObject, /, **given: Any) -> Value:
     """Build a dataclass from a response. Unknown fields are ignored, and missing ones keep their defaults."""
     names = (each.name for each in fields(kind))  # type: ignore[arg-type]  # all values here are dataclasses
     facts = {**facts, "why_code": why_code(facts)}
@@ -36,7 +36,7 @@ class Progress:
     why_code: str = ""
 
 
-ProgressCallback = Callable[[Progress], object]
+OnProgress = Callable[[Progress], object]
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ import spore
 from node.ipc.client import response_error
 from protocol.errors import Code
 from spore.errors import error_of
-from spore.values import from_response
+from spore.values import parse
 from tests.support.paths import ROOT
 
 RELEASED = [
@@ -51,7 +51,7 @@ def test_the_code_takes_precedence_over_the_phrase() -> None:
     ],
 )
 def test_a_value_has_the_code_of_its_why(row: dict[str, str], code: str) -> None:
-    assert from_response(spore.NotMoved, {"name": "model/a", "size": 1, "to": "b", **row}).why_code == code
+    assert parse(spore.NotMoved, {"name": "model/a", "size": 1, "to": "b", **row}).why_code == code
 
 
 def test_every_code_in_the_client_is_one_that_the_agent_defines() -> None:

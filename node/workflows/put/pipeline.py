@@ -10,7 +10,7 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -46,14 +46,6 @@ class Tally:
     oldest: Source | None = None  # the oldest source without a response
 
 
-@dataclass(slots=True)
-class _Pending:
-    """The unanswered requests of one connection by source index, and the error that closed the connection."""
-
-    waiting: dict[int, Source] = field(default_factory=dict)
-    ended: CommandError | None = None
-
-
 class Pipeline:
     """Puts sources in order. `outcomes[i]` is the response or the error for source i."""
 
@@ -69,7 +61,7 @@ class Pipeline:
         start = 0
         while start < len(self._sources):
             with Client(self._directory) as client:
-                start = _Run(self, client).go(start)
+                start = _Run(self, client).run(start)
 
 
 class _Run:
@@ -78,12 +70,13 @@ class _Run:
     def __init__(self, pipeline: Pipeline, client: Client) -> None:
         self._pipeline, self._client = pipeline, client
         self._sources, self._outcomes, self._tally = pipeline._sources, pipeline.outcomes, pipeline.tally
-        self._pending = _Pending()
+        self._waiting: dict[int, Source] = {}  # the unanswered requests
+        self._error: CommandError | None = None  # why the agent closed the connection
         self._changed = threading.Condition()
         self._closing = False
         self._batch = bytearray()
 
-    def go(self, start: int) -> int:
+    def run(self, start: int) -> int:
         """Put the sources from index `start`, and return the index at which the next connection continues."""
         reader = threading.Thread(target=self._read, daemon=True)
         reader.start()
@@ -91,7 +84,7 @@ class _Run:
         try:
             following = self._send_all(start)
             self._flush()
-            self._await(lambda: not self._pending.waiting)
+            self._await(lambda: not self._waiting)
         except (BrokenPipeError, ConnectionResetError):
             self._await(lambda: False)  # the agent closed the connection; the reader gets the reason
         finally:
@@ -99,24 +92,22 @@ class _Run:
             with suppress(OSError):
                 self._client.sock.shutdown(socket.SHUT_RDWR)  # wakes the reader
             reader.join()
-        if self._pending.ended is not None:
+        if self._error is not None:
             for index in range(start, len(self._sources)):
-                self._outcomes.setdefault(index, self._pending.ended)
+                self._outcomes.setdefault(index, self._error)
             return len(self._sources)
         return following
 
     def _send_all(self, start: int) -> int:
         for index in range(start, len(self._sources)):
-            if self._pending.ended is not None:
+            if self._error is not None:
                 return len(self._sources)
             try:
                 with opened(self._sources[index]) as found:
-                    clean = self._send(index, found)
+                    if not self._send(index, found):
+                        return index + 1
             except SourceError as error:
                 self._outcomes[index] = error
-                clean = True
-            if not clean:
-                return index + 1
         return len(self._sources)
 
     def _send(self, index: int, found: Opened) -> bool:
@@ -136,7 +127,7 @@ class _Run:
                 self._pipeline._on_progress(self._tally)
         except SourceError as error:
             with self._changed:
-                self._pending.waiting.pop(index, None)
+                self._waiting.pop(index, None)
             self._outcomes[index] = error
             return False
         return True
@@ -144,15 +135,13 @@ class _Run:
     def _expect(self, index: int, found: Opened) -> None:
         source = self._sources[index]
         with self._changed:
-            self._pending.waiting[index] = source
+            self._waiting[index] = source
         self._tally.total_bytes += found.size
         header = {"kind": source.kind, "name": source.name, "size": found.size, "mode": found.mode}
         # An older agent ignores unknown meta fields, but it would refuse an unknown argument.
         header["meta"] = f'[["mtime",{found.mtime_ns}],["source","{source.encoded_path}"]]'
-        if found.snapshot:
-            header["snapshot"] = True
-        if found.folder:
-            header["folder"] = True
+        if found.snapshot or found.folder:
+            header["folder" if found.folder else "snapshot"] = True
         self._batch += request_line(index, "put", header | self._pipeline._terms.arguments())
 
     def _flush(self) -> None:
@@ -164,9 +153,9 @@ class _Run:
     def _await(self, condition: Callable[[], bool]) -> None:
         """Update the progress display until the condition holds or the connection closes."""
         with self._changed:
-            while not condition() and self._pending.ended is None:
+            while not condition() and self._error is None:
                 self._changed.wait(0.2)
-                self._tally.oldest = next(iter(self._pending.waiting.values()), None)
+                self._tally.oldest = next(iter(self._waiting.values()), None)
                 self._pipeline._on_progress(self._tally)
 
     def _read(self) -> None:
@@ -177,7 +166,7 @@ class _Run:
         except (CommandError, OSError, ValueError) as error:
             with self._changed:
                 if not self._closing:
-                    self._pending.ended = error if isinstance(error, CommandError) else self._client.gone()
+                    self._error = error if isinstance(error, CommandError) else self._client.gone()
                 self._changed.notify()
 
     def _record(self, line: dict[str, Any]) -> None:
@@ -185,7 +174,7 @@ class _Run:
         with self._changed:
             if index is None:
                 raise response_error({"error": "the agent sent a response without an id"} | line)
-            if self._pending.waiting.pop(index, None) is None:
+            if self._waiting.pop(index, None) is None:
                 return
             self._outcomes[index] = response_error(line) if "error" in line else line["answer"]
             self._tally.answered += 1

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
 
@@ -57,7 +57,7 @@ class SourceError(CommandError):
     """One source cannot be put. The command continues with the others."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Opened:
     """An open source. A small one is already read into `inline`. `blocks` raises SourceError."""
 
@@ -123,18 +123,35 @@ def _open_file(source: Source, descriptor: int, path: Path, status: os.stat_resu
     mode = status.st_mode & 0o777
     if os.pread(descriptor, len(SQLITE_MAGIC), 0) != SQLITE_MAGIC:
         return _content(source, descriptor, status, mode)
-    from node.workflows.put.databases import SnapshotError, is_closed, snapshot
+    from node.ingest.stability import has_log  # slow to import, so only for a database
+    from storage.blobstore.leases import OpenState, writer_of
 
-    if is_closed(descriptor, path):
-        return _content(source, descriptor, status, mode, lambda: is_closed(descriptor, path))
+    def is_closed() -> bool:
+        return not has_log(os.path.realpath(path)) and writer_of(descriptor) is OpenState.NONE
+
+    if is_closed():
+        return _content(source, descriptor, status, mode, is_closed)
+    copy = _snapshot(source, path, stack)
+    return replace(_content(source, copy, os.fstat(copy), mode), snapshot=True)
+
+
+def _snapshot(source: Source, path: Path, stack: ExitStack) -> int:
+    """Return a descriptor of a temporary, consistent copy of a database in use."""
+    from tempfile import TemporaryDirectory
+
+    from node.ingest.sqlite.offline_copy import copy_in_use, copy_quiet
+    from node.ingest.sqlite.openers import opened_here
+    from node.ingest.sqlite.snapshot import SnapshotError
+    from storage.mounts import network_file_system
+
     try:
-        copy = stack.enter_context(snapshot(path))
+        folder = Path(stack.enter_context(TemporaryDirectory(prefix="spore-put-")))
+        copy = copy_in_use if network_file_system(path) is None or opened_here(path) else copy_quiet
+        copy(path, folder / "temp", folder / "copy")
+        return stack.enter_context((folder / "copy").open("rb")).fileno()
     except (SnapshotError, OSError) as error:
         message = f"{source} is a database in use, and cannot be copied: {error}"
         raise SourceError(message, code=code_of(error)) from error
-    found = _content(source, copy, os.fstat(copy), mode)
-    found.snapshot = True
-    return found
 
 
 def _content(
