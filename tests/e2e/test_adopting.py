@@ -1,5 +1,4 @@
-"""A disk that outlived its machine, on real agents: another node delivers what had been accepted there. And a copy that
-outlived the fleet."""
+"""Tests `spore adopt` on real agents: recovery from the disk of a lost node, and from the backup of a lost cluster."""
 
 import json
 import shutil
@@ -20,8 +19,8 @@ HOSTS = {
 }
 
 
-def test_what_a_lost_node_had_accepted_is_delivered_by_another_under_its_own_name(tmp_path_factory) -> None:  # type: ignore[no-untyped-def]
-    """Accepted while nobody could be reached, then the machine is gone; its volume is attached to b."""
+def test_another_node_replicates_the_pending_artifacts_of_a_lost_node_under_its_own_name(tmp_path_factory) -> None:  # type: ignore[no-untyped-def]
+    """A node accepts artifacts while no peer is reachable. Its machine is then lost, and its disk is attached to b."""
     artifacts = {"small.npz": b"x" * 100, "large.npz": b"0123456789abcdef" * 10_000}
     with running(HOSTS, only=("a",)) as fleet:
         put_all(fleet, "a", artifacts)
@@ -46,7 +45,7 @@ def test_what_a_lost_node_had_accepted_is_delivered_by_another_under_its_own_nam
                 "two others have it",
                 GENEROUS_SECONDS,
             )
-        # Taken twice, it is delivered once, whether its node is back or not.
+        # Adopting the disk twice replicates each artifact once, whether or not the original node is back.
         assert "nothing to adopt" in fleet.spore("b", "adopt", str(volume)).stdout
         started(fleet, "a")
         fleet.until(lambda: fleet.ask("b", "status")["members"]["alive"] == 3, "b sees a", GENEROUS_SECONDS)
@@ -55,7 +54,7 @@ def test_what_a_lost_node_had_accepted_is_delivered_by_another_under_its_own_nam
         assert not any("fault" in line for line in lines(fleet, "b"))
 
 
-def test_a_disk_gives_back_what_was_durable_once_and_says_what_it_has_lost_itself() -> None:
+def test_adopting_a_disk_restores_once_durable_artifacts_and_reports_the_missing_ones() -> None:
     artifacts = {"small.npz": b"x" * 100, "large.npz": b"0123456789abcdef" * 10_000, "torn.npz": b"abc" * 50_000}
     with running(HOSTS, {"kinds": {"npz": {"paths": ["training/*.npz"], "min_copies": 1}}}, only=("b", "a")) as fleet:
         put_all(fleet, "a", artifacts)
@@ -78,7 +77,7 @@ def test_a_disk_gives_back_what_was_durable_once_and_says_what_it_has_lost_itsel
             fleet.until(lambda name=name: copies_below(fleet, "c", artifacts[name]), "c has it", GENEROUS_SECONDS)  # type: ignore[misc]
 
 
-def test_a_copied_folder_that_joins_under_a_name_of_its_own_delivers_what_was_accepted_there() -> None:
+def test_a_copied_data_directory_that_joins_under_a_new_name_replicates_its_pending_artifacts() -> None:
     with running(only=("c",)) as fleet:
         put_all(fleet, "c", {"late.npz": b"late" * 50_000})
         fleet.kill("c")
@@ -93,8 +92,8 @@ def test_a_copied_folder_that_joins_under_a_name_of_its_own_delivers_what_was_ac
         assert durable(fleet, "a", "npz/late.npz", plain(b"late" * 50_000))["origin"] == "c"
 
 
-def test_a_copy_outside_the_fleet_gives_back_what_nobody_has_and_outranks_nothing(tmp_path_factory) -> None:  # type: ignore[no-untyped-def]
-    """A fleet is lost with all its disks; one of the same names is begun anew and has trained on meanwhile."""
+def test_adopting_a_backup_restores_missing_artifacts_and_supersedes_none(tmp_path_factory) -> None:  # type: ignore[no-untyped-def]
+    """A cluster loses all its disks. A new cluster with the same node names has continued training since."""
     copy = tmp_path_factory.mktemp("copy")
     stamp = int(time.time() - 3600) * 1000 << 16
     versions = [
@@ -109,12 +108,13 @@ def test_a_copy_outside_the_fleet_gives_back_what_nobody_has_and_outranks_nothin
         (copy / remote_name(record)).write_bytes(content)
         with (copy / FILE).open("a") as notes:
             notes.write(f"{note(record)}\n")
-    gone = Record("npz/training/gone.npz", stamp, "c", *digest_of(b"npz"), 3)  # copied, then removed from the fleet
+    # backed up, then deleted from the cluster
+    gone = Record("npz/training/gone.npz", stamp, "c", *digest_of(b"npz"), 3)
     with (copy / FILE).open("a") as notes:
         notes.write(f"{note(gone)}\n{note(replace(gone, hlc=stamp + 1, state=State.DELETED))}\n")
     with running(HOSTS, only=("b", "c")) as fleet:
         (fleet.nodes["b"].folder / "new.pth").write_bytes(b"made since")
-        with stopped(fleet, "c"):  # what was made since lies in b's log alone
+        with stopped(fleet, "c"):  # the newer version exists only in b's WAL
             fleet.spore(
                 "b", "put", str(fleet.nodes["b"].folder / "new.pth"), "--kind", "model", "--name", "models/other.pth"
             )

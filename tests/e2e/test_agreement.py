@@ -1,4 +1,4 @@
-"""Agreement between real agents: one that was away, halves that were parted, one that nobody can dial, and a copy."""
+"""Tests that real agents converge after downtime, after a partition, behind NAT, and when a node is cloned."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HALVES = (("a", "b"), ("c", "d"))
 
 
 def known(fleet: LocalFleet, node: str) -> dict[str, str]:
-    """Every artifact that an agent knows, with its digest."""
+    """Return the digest of every artifact that an agent knows, by name."""
     return {row["name"]: row["digest"] for row in fleet.rows(node, "ls")}
 
 
@@ -33,15 +33,15 @@ def states(fleet: LocalFleet, node: str) -> dict[str, str]:
 
 
 def put_many(fleet: LocalFleet, node: str, kind: str, count: int, folder: Path) -> None:
-    """Small artifacts over one connection of the command line."""
+    """Put small artifacts over a single socket connection."""
     files = [folder / f"{kind}-{node}-{number:03}.npz" for number in range(count)]
     for file in files:
         file.write_bytes(f"{node} {file.name}".encode())
     fleet.spore(node, "put", *map(str, files), "--kind", kind)
 
 
-def test_a_node_that_was_away_agrees_after_one_exchange(tmp_path: Path) -> None:
-    """No digest is due for ten minutes: what it learns, it learns from the comparison when its sessions begin."""
+def test_a_node_that_was_down_converges_after_one_exchange(tmp_path: Path) -> None:
+    """No periodic digest is due for ten minutes, so the node must catch up from the comparison at session start."""
     with running(gossip_interval_seconds=600) as fleet:
         assert fleet.terminate("c") == 0
         put_many(fleet, "a", "npz", RECORDS, tmp_path)
@@ -51,7 +51,7 @@ def test_a_node_that_was_away_agrees_after_one_exchange(tmp_path: Path) -> None:
         assert len(known(fleet, "c")) == RECORDS
 
 
-def test_a_node_that_only_dials_out_gets_and_gives_everything() -> None:
+def test_an_outbound_only_node_receives_and_sends_everything() -> None:
     hosts: dict[str, dict[str, Any]] = {**{name: dict(facts) for name, facts in HOSTS.items()}}
     hosts["c"]["address"] = None
     contents = {size: os.urandom(size) for size in (5_000, 3 << 20)}
@@ -69,7 +69,7 @@ def test_a_node_that_only_dials_out_gets_and_gives_everything() -> None:
         fleet.until(lambda: known(fleet, "c") == everything, "c knows everything", GENEROUS_SECONDS)
 
 
-# --- halves that were parted ---
+# --- partitions ---
 
 
 @contextmanager
@@ -88,7 +88,7 @@ def four(made: Machines) -> Iterator[LocalFleet]:
 
 
 @pytest.mark.root
-def test_halves_that_were_parted_agree_when_they_meet_again(tmp_path: Path) -> None:
+def test_the_halves_of_a_partition_converge_after_it_heals(tmp_path: Path) -> None:
     with machines(*sum(HALVES, ())) as made, four(made) as fleet:
         for one, other in product(*HALVES):
             made.block(one, other, PORT)
@@ -114,11 +114,11 @@ def test_halves_that_were_parted_agree_when_they_meet_again(tmp_path: Path) -> N
         fleet.until(fleet.meshed, "all are alive again", GENEROUS_SECONDS)
 
 
-# --- a copied identity ---
+# --- a cloned identity ---
 
 
 def copied(fleet: LocalFleet, name: str) -> str:
-    """A second machine from a copy of a node's folder: same identity, same manifest, a port of its own."""
+    """Clone a node's data directory as a second machine with the same identity and manifest but another port."""
     original, twin = fleet.nodes[name], f"{name}-copy"
     (port,) = free_ports(1)
     folder = fleet.folder / twin
@@ -130,7 +130,7 @@ def copied(fleet: LocalFleet, name: str) -> str:
     return twin
 
 
-def test_a_copy_of_a_running_node_is_turned_away_and_says_so() -> None:
+def test_a_clone_of_a_running_node_is_rejected_and_reports_it() -> None:
     with running() as fleet:
         twin = copied(fleet, "c")
         original = fleet.nodes["c"].process
@@ -147,11 +147,11 @@ def test_a_copy_of_a_running_node_is_turned_away_and_says_so() -> None:
         for node in ("a", "b"):
             fleet.until(
                 lambda node=node: states(fleet, node)["c"] == "alive",  # type: ignore[misc]
-                f"{node} sees the original",  # a late answer makes it suspect for a moment
+                f"{node} sees the original",  # a late reply can make the original briefly suspect
                 GENEROUS_SECONDS,
             )
             holds(fleet, node, "models/still.pth", b"the original works on")
-        fleet.kill("c")  # a machine that restarts is let in: nobody is locked out for good
+        fleet.kill("c")  # a restarted machine must be admitted, so the rejection is not permanent
         fleet.until(
             lambda: states_of_copy(fleet, twin) == {"a": "alive", "b": "alive"}, "the copy is let in", GENEROUS_SECONDS
         )

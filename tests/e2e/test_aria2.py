@@ -1,6 +1,6 @@
-"""Real agents fetch a large artifact from two others by aria2, also when one dies or has rotted, or room is short.
+"""Tests aria2 downloads from two real agents, including a dead source, a corrupt source and low disk space.
 
-a and b hold it; c is excluded, only gets, and has a small disk of its own.
+Nodes a and b store the artifact. Node c is excluded from placement, only downloads, and has a small disk.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.paths import ROOT
 pytestmark = [pytest.mark.processes, pytest.mark.root]
 MIB = 1 << 20
 SIZE = ARIA2_BYTES_MIN + 1
-DISK_MIB = 1_000  # what `get` fetched stays in staging for a while
+DISK_MIB = 1_000  # files fetched by `get` stay in staging for a while
 
 
 @dataclass
@@ -33,14 +33,14 @@ class World:
     disk: Path
 
     def put(self, name: str) -> bytes:
-        """A new artifact that a and b hold."""
+        """Put a new artifact on a and b, and return its content."""
         content = os.urandom(SIZE)
         written(self.fleet, "a", f"bulk/{name}", content)
         durable(self.fleet, "c", f"bulk/bulk/{name}")
         return content
 
     def get(self, name: str, content: bytes, to: Path) -> list[tuple[str, str]]:
-        """c gets it, and it is what was written; the ways that were tried, and how they ended."""
+        """Get the artifact on c and check its content. Return each attempted transport with its outcome."""
         self.fleet.spore("c", "get", f"bulk/bulk/{name}", "-o", str(to))
         assert to.read_bytes() == content
         to.unlink()
@@ -60,22 +60,22 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             yield World(fleet, folder, disk.at)
 
 
-def test_a_large_artifact_that_several_hold_is_fetched_by_aria2(world: World, tmp_path: Path) -> None:
+def test_a_large_artifact_with_several_holders_is_fetched_by_aria2(world: World, tmp_path: Path) -> None:
     content = world.put("first")
     assert world.get("first", content, tmp_path / "got") == [("aria2", "arrived")]
     shown = world.fleet.spore("c", "where", "bulk/bulk/first", "--transfers").stdout
     assert f"{SIZE} bytes lie on 2 nodes that are reached" in shown
 
 
-def test_what_rotted_at_one_source_is_fetched_from_the_other(world: World, tmp_path: Path) -> None:
+def test_data_that_is_corrupt_at_one_source_is_fetched_from_the_other(world: World, tmp_path: Path) -> None:
     content = world.put("second")
-    assert rot(world.fleet.nodes["b"].root, content)  # aria2 takes all sources on one address for one, and asks b
+    assert rot(world.fleet.nodes["b"].root, content)  # aria2 treats all sources at one address as one, and asks b
     ways = world.get("second", content, tmp_path / "got")
     assert [way for way, _ in ways] == ["aria2", "p2p_http"]
     assert "wrong bytes" in ways[0][1]
 
 
-def test_without_the_program_it_comes_by_our_own_protocol_and_status_says_why(world: World, tmp_path: Path) -> None:
+def test_without_aria2_the_native_transport_is_used_and_status_says_why(world: World, tmp_path: Path) -> None:
     content = world.put("third")
     (world.programs / "aria2c").rename(world.programs / "away")
     try:
@@ -85,7 +85,7 @@ def test_without_the_program_it_comes_by_our_own_protocol_and_status_says_why(wo
         (world.programs / "away").rename(world.programs / "aria2c")
 
 
-def test_where_a_second_file_has_no_room_it_comes_by_our_own_protocol(world: World, tmp_path: Path) -> None:
+def test_without_space_for_a_second_file_the_native_transport_is_used(world: World, tmp_path: Path) -> None:
     content, filler = world.put("fourth"), world.disk / "somebody's"
     disk = os.statvfs(world.disk)
     subprocess.run(["fallocate", "-l", str(disk.f_bavail * disk.f_frsize - SIZE * 3 // 2), str(filler)], check=True)
@@ -97,7 +97,7 @@ def test_where_a_second_file_has_no_room_it_comes_by_our_own_protocol(world: Wor
         filler.unlink()
 
 
-def test_a_source_that_dies_on_the_way_leaves_it_to_the_other(world: World, tmp_path: Path) -> None:
+def test_the_download_continues_from_the_other_source_when_one_dies(world: World, tmp_path: Path) -> None:
     fleet, content = world.fleet, world.put("fifth")
     for node in "ab":
         fleet.spore(node, "limit", "12")

@@ -1,6 +1,7 @@
-"""Transports that break between real agents: programs go missing, keys change, bytes rot, disks fill, sources die.
+"""Tests transport failures on real agents: missing programs, changed keys, corruption, full disks, dead sources.
 
-a and b can only dial out, so b gets what a writes over a's SSH, or through c, which both dial and which holds nothing.
+Nodes a and b accept no connections. Node b therefore fetches a's files over SSH, or through the relay c, which stores
+no replicas.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ DISK_BYTES = 128 * MIB
 
 @dataclass
 class World:
-    """The fleet, a's SSH, the programs that its agents find, and the small disk of b."""
+    """The cluster, a's SSH server, the programs on the agents' PATH, and b's small disk."""
 
     fleet: LocalFleet
     sshd: Sshd
@@ -40,12 +41,12 @@ class World:
     disk: Path
 
     def tried(self, path: str) -> list[tuple[str, str]]:
-        """Each way that b has tried for a model, and how it ended."""
+        """Return each transport that b has tried for a model, with its outcome."""
         facts = self.fleet.where("b", f"model/{path}")
         return [(way["transport"], way["outcome"]) for way in facts["transfers"]] if facts else []
 
     def until_tried(self, path: str, transport: str, *words: str) -> None:
-        """Wait until b says that a way has failed, with these words."""
+        """Wait until b reports that the transport failed with a reason that contains these words."""
 
         def failed() -> bool:
             return any(way == transport and all(word in why for word in words) for way, why in self.tried(path))
@@ -53,7 +54,7 @@ class World:
         self.fleet.until(failed, f"{transport} fails with {' … '.join(words)}", GENEROUS_SECONDS)
 
     def came(self, path: str, content: bytes) -> str:
-        """Wait until b has it; by which transport it came."""
+        """Wait until b has the file, and return the transport that delivered it."""
         holds(self.fleet, "b", path, content)
         return next(transport for transport, outcome in reversed(self.tried(path)) if outcome == "arrived")
 
@@ -91,19 +92,19 @@ def _fleet(folder: Path, sshd: Sshd, programs: Path, disk: Path) -> Iterator[Loc
     }
     routing = {**ROUTING, "min_copies": 1}
     with LocalFleet(folder / "fleet", hosts, routing, env={"PATH": str(programs)}) as fleet:
-        fleet.nodes["b"].root.symlink_to(disk)  # where the tests look
+        fleet.nodes["b"].root.symlink_to(disk)  # the tests inspect this path
         started(fleet)
         yield fleet
 
 
-def test_what_no_port_leads_to_comes_over_ssh(world: World) -> None:
+def test_a_file_on_a_node_without_an_open_port_is_fetched_over_ssh(world: World) -> None:
     content = os.urandom(3 * MIB)
     written(world.fleet, "a", "models/first.pth", content)
     assert world.came("models/first.pth", content) == "rsync"
     assert [way for way, _ in world.tried("models/first.pth")] == ["rsync"]
 
 
-def test_without_rsync_it_comes_through_a_relay_and_status_says_what_is_missing(world: World) -> None:
+def test_without_rsync_a_relay_is_used_and_status_names_the_missing_program(world: World) -> None:
     (world.programs / "rsync").rename(world.programs / "away")
     try:
         content = os.urandom(3 * MIB)
@@ -114,7 +115,7 @@ def test_without_rsync_it_comes_through_a_relay_and_status_says_what_is_missing(
         (world.programs / "away").rename(world.programs / "rsync")
 
 
-def test_a_host_key_that_changed_ends_ssh_before_a_byte_and_a_relay_carries_it(world: World) -> None:
+def test_a_changed_host_key_stops_ssh_before_any_data_and_a_relay_is_used(world: World) -> None:
     world.sshd.change_host_key()
     try:
         content = os.urandom(3 * MIB)
@@ -125,8 +126,8 @@ def test_a_host_key_that_changed_ends_ssh_before_a_byte_and_a_relay_carries_it(w
         world.sshd.change_host_key(back=True)
 
 
-def test_rotten_bytes_are_believed_from_nobody(world: World) -> None:
-    """Neither what rsync wrote nor what a relay was sent; once the right ones are back, they come."""
+def test_corrupt_bytes_are_rejected_from_every_transport(world: World) -> None:
+    """The receiver verifies data from rsync and from a relay. The transfer succeeds once the source is repaired."""
     fleet, content = world.fleet, os.urandom(3 * MIB)
     with stopped(fleet, "b"):
         path = written(fleet, "a", "models/fourth.pth", content)
@@ -142,7 +143,7 @@ def test_rotten_bytes_are_believed_from_nobody(world: World) -> None:
 
 
 def rot(root: Path, content: bytes) -> list[Path]:
-    """Turn a byte in every file with this content, as a disk does: no time changes."""
+    """Flip a byte in every file with this content without changing its timestamps, as a failing disk does."""
     found = [path for path in root.rglob("*") if path.is_file() and _is_like(path, content)]
     found = [path for path in found if path.parent.name != "links"]  # a hard link: a second flip would undo the first
     for path in found:
@@ -153,7 +154,7 @@ def rot(root: Path, content: bytes) -> list[Path]:
             file.seek(MIB + 7)
             file.write(bytes([byte ^ 1]))
             file.flush()
-            os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))  # before the watcher hears of it
+            os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))  # before the watcher sees the change
     return found
 
 
@@ -162,10 +163,10 @@ def _is_like(path: Path, content: bytes) -> bool:
         return path.stat().st_size == len(content) and file.read(2000)[1000:] == content[1000:2000]
 
 
-def test_a_disk_that_fills_on_the_way_is_said_and_once_it_has_room_the_rest_comes(world: World) -> None:
+def test_a_disk_that_fills_during_a_transfer_is_reported_and_the_transfer_resumes_later(world: World) -> None:
     fleet, content = world.fleet, os.urandom(12 * MIB)
     filler = world.disk / "somebody's"
-    fleet.spore("a", "limit", "8")  # a quarter of it is lent: six seconds
+    fleet.spore("a", "limit", "8")  # rsync gets a quarter of this rate, so the transfer takes six seconds
     written(fleet, "a", "models/fifth.pth", content)
     under_way(world, "models/fifth.pth")
     free = os.statvfs(world.disk).f_bavail * os.statvfs(world.disk).f_frsize
@@ -178,7 +179,7 @@ def test_a_disk_that_fills_on_the_way_is_said_and_once_it_has_room_the_rest_come
 
 
 def under_way(world: World, path: str) -> None:
-    """Wait until rsync has brought some of it to b."""
+    """Wait until rsync has transferred part of the file to b."""
     workshop = world.disk / ".spore/transports/b"
     world.fleet.until(lambda: written_below(workshop) > MIB, f"rsync brings {path}", GENEROUS_SECONDS)
 
@@ -191,8 +192,8 @@ def written_below(workshop: Path) -> int:
     return total
 
 
-def test_a_source_that_dies_on_the_way_costs_what_had_not_come(world: World) -> None:
-    """The whole machine goes: its agent and its SSH. Nobody can carry it either, until it is back."""
+def test_after_the_source_dies_only_the_missing_part_is_transferred(world: World) -> None:
+    """Both the agent and the SSH server die, so no relay can fetch the file until the machine is back."""
     fleet, content = world.fleet, os.urandom(12 * MIB)
     fleet.spore("a", "limit", "8")
     written(fleet, "a", "models/sixth.pth", content)

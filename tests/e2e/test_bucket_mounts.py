@@ -1,4 +1,4 @@
-"""A SkyPilot task with buckets: what is read is fetched once, and what is written goes back by the hosts file."""
+"""Tests a SkyPilot task with bucket mounts: inputs are downloaded once, and outputs are uploaded as configured."""
 
 import re
 import signal

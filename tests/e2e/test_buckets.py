@@ -1,4 +1,4 @@
-"""Real agents and a bucket: who uploads, what waits for it and what does not, the end of a job, the way back."""
+"""Tests bucket backups on real agents: the choice of uploader, waiting for uploads, the end of a job, and restores."""
 
 import io
 import json
@@ -56,7 +56,7 @@ def readable(store: Store, url: str) -> dict[str, bytes]:
     return {key: content for key, content in store.contents(url).items() if not key.startswith(".spore/")}
 
 
-def test_every_version_goes_once_from_the_cheapest_node_and_a_new_fleet_gets_all_back(store: Store) -> None:
+def test_the_cheapest_node_uploads_each_version_once_and_a_new_cluster_restores_all(store: Store) -> None:
     url, hosts = f"{store.new_bucket()}/fleet", {**HOSTS, "b": {"provider": "two", "egress_price": 0.01}}
     folder = {"config.json": b"{}", "model.safetensors": safetensors({"w": 100_000})}
     entry, prices = {"url": url, "kinds": ["model", "checkpoint"]}, {"one": 0.09, "three": 0.05}
@@ -97,7 +97,7 @@ def test_every_version_goes_once_from_the_cheapest_node_and_a_new_fleet_gets_all
         assert "there is no spore backup" in fleet.spore("y", "adopt", f"{url}2", check=False).stderr
 
 
-def test_when_the_uploader_dies_another_goes_on_where_it_was(store: Store) -> None:
+def test_another_node_resumes_the_upload_when_the_uploader_dies(store: Store) -> None:
     url, content, dead = store.new_bucket(), Random(1).randbytes(41 * MIB), threading.Event()
 
     def never(asked: Asked, passed_on: Callable[[], Reply]) -> Reply:
@@ -120,7 +120,7 @@ def test_when_the_uploader_dies_another_goes_on_where_it_was(store: Store) -> No
         assert parts(200)[:5] == [1, 2, 3, 4, 5]
 
 
-def test_a_bucket_that_is_away_keeps_nobody_waiting_and_gets_all_when_it_is_back(store: Store) -> None:
+def test_an_unreachable_bucket_blocks_nothing_and_receives_everything_when_it_is_back(store: Store) -> None:
     url, store.gate.down = store.new_bucket(), True
     with fleet_with(store, {"url": url}) as fleet:
         written(fleet, "a", "models/m.pt", b"m")
@@ -143,7 +143,7 @@ def test_a_bucket_that_is_away_keeps_nobody_waiting_and_gets_all_when_it_is_back
         assert SECRET.encode() not in b"".join(path.read_bytes() for path in fleet.folder.glob("*/*.db*"))
 
 
-def test_a_version_that_retention_drops_before_its_upload_is_named(store: Store) -> None:
+def test_a_version_that_retention_drops_before_its_upload_is_reported(store: Store) -> None:
     url, store.gate.down = store.new_bucket(), True
     with fleet_with(store, {"url": url}, {"a": {}, "b": {}}, min_copies=1) as fleet:
         for content in (b"old", b"new"):
@@ -183,18 +183,18 @@ def test_a_job_that_ends_after_its_last_write_has_its_outputs_in_the_bucket(stor
         assert f"{len(files)} artifacts written here, verified in {url}" in said
 
 
-def test_what_is_taken_in_and_not_yet_recorded_is_waited_for(store: Store) -> None:
+def test_the_wait_covers_files_that_are_ingested_but_not_yet_committed(store: Store) -> None:
     url = store.new_bucket()
     with fleet_with(store, {"url": url, "folder": "outputs"}, ALONE) as fleet:
         all_can_upload(fleet, 1)
         with closing(sqlite3.connect(fleet.nodes["a"].folder / "manifest.db", isolation_level=None)) as manifest:
-            manifest.execute("BEGIN IMMEDIATE")  # as a slow disk would, this holds up the agent's next commit
+            manifest.execute("BEGIN IMMEDIATE")  # blocks the agent's next commit, as a slow disk would
             written(fleet, "a", "outputs/last.txt", b"last")
             facts = fleet.ask("a", "safe", deadline_seconds=1, outside=True)
         assert not facts["safe"]
 
 
-def test_what_is_missing_is_named_and_what_is_said_to_be_there_is(store: Store) -> None:
+def test_missing_objects_are_reported_and_objects_reported_as_uploaded_exist(store: Store) -> None:
     url = store.new_bucket()
     with fleet_with(store, {"url": url, "folder": "outputs", "link": "~/out"}, ALONE) as fleet:
 
@@ -227,7 +227,9 @@ def test_what_is_missing_is_named_and_what_is_said_to_be_there_is(store: Store) 
 
 
 @pytest.mark.parametrize("refusing", [False, True])
-def test_the_last_flush_of_a_node_alone_goes_to_the_bucket_or_names_what_did_not(store: Store, refusing: bool) -> None:
+def test_the_final_flush_of_a_single_node_uploads_to_the_bucket_or_reports_the_rest(
+    store: Store, refusing: bool
+) -> None:
     url, rarely = store.new_bucket(), "0 0 1 1 *"
     entry = {"url": url + "-none" * refusing, "folder": "outputs", "schedule": rarely}
     with fleet_with(store, entry, ALONE, flush_seconds=GENEROUS_SECONDS, gossip_interval_seconds=999) as fleet:
@@ -239,7 +241,7 @@ def test_the_last_flush_of_a_node_alone_goes_to_the_bucket_or_names_what_did_not
         assert len(named) == len(files) * refusing
 
 
-def test_on_a_schedule_one_node_sends_the_newest_through_its_egress_limits(store: Store) -> None:
+def test_a_scheduled_backup_uploads_the_newest_version_from_one_node_within_its_egress_limits(store: Store) -> None:
     url, content = store.new_bucket(), Random(1).randbytes(3 * MIB)
     hosts = {"a": {"receive": {"npz": False}, "allowed_external_storage": [{"url": url}]}, "b": {}, "c": {}}
     hosts["a"]["metrics_port"] = port = free_ports(1)[0]
@@ -250,14 +252,14 @@ def test_on_a_schedule_one_node_sends_the_newest_through_its_egress_limits(store
         fleet.until(lambda: bucket_of(fleet, "a")["done_for"], "a has run", GENEROUS_SECONDS)
         assert readable(store, url) == {"npz/training/t.npz": content}
         assert bucket_of(fleet, "a")["last"]["files"] == 1
-        with closing(HTTPConnection("127.0.0.1", port)) as connection:  # this is counted where the limits are kept
+        with closing(HTTPConnection("127.0.0.1", port)) as connection:  # the rate limiter counts this metric
             connection.request("GET", "/metrics")
             paced = re.findall(r"^spore_sent_payload_bytes\S* (\S+)", connection.getresponse().read().decode(), re.M)
         assert float(paced[0]) >= len(content)
         assert fleet.spore("b", "safe", "--outside", check=False).returncode == 2
 
 
-def test_nodes_without_the_bucket_are_served_and_the_cheaper_way_is_recommended(store: Store) -> None:
+def test_nodes_without_bucket_access_are_served_and_the_cheaper_route_is_recommended(store: Store) -> None:
     url = store.new_bucket()
     entry = {"allowed_external_storage": [{"url": url, "schedule": "live"}]}
     hosts = {"a": {"egress_price": 0.09, **entry}, "b": {"egress_price": 0}}

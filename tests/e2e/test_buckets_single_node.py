@@ -1,4 +1,4 @@
-"""One machine and a bucket, run after run: its disk, a bucket that was emptied, a prefix that is used again."""
+"""Tests one node with a bucket over several runs: local eviction, an emptied bucket, and a reused prefix."""
 
 import json
 import signal
@@ -24,7 +24,7 @@ def empty(store: Store, url: str, below: str = "") -> None:
             store.sdk.delete_object(Bucket=url[5:], Key=key)
 
 
-def test_what_a_job_removes_or_replaces_leaves_the_disk_once_the_bucket_has_it(store: Store) -> None:
+def test_files_that_a_job_deletes_or_replaces_are_evicted_once_the_bucket_has_them(store: Store) -> None:
     url, kinds = store.new_bucket(), {"kinds": {"output": {"copy_max": "2 MiB", "versions": 1}}}
     small, large, *states = (bytes([n]) * size * MIB for n, size in enumerate((1, 3, 1, 1)))
     with fleet_with(store, {"url": url, "folder": "outputs"}, ALONE, sections=kinds) as fleet:
@@ -49,7 +49,7 @@ def test_what_a_job_removes_or_replaces_leaves_the_disk_once_the_bucket_has_it(s
         assert not [line for line in lines(fleet, "a") if "before it was sent" in line]
 
 
-def test_a_bucket_that_was_emptied_or_removed_is_not_taken_at_its_earlier_word(store: Store) -> None:
+def test_earlier_uploads_do_not_count_after_the_bucket_is_emptied_or_deleted(store: Store) -> None:
     url, files = store.new_bucket(), {"one": b"1", "two": b"2"}
     with fleet_with(store, {"url": url, "folder": "outputs"}, ALONE, flush_seconds=GENEROUS_SECONDS) as fleet:
         assert f"no artifact written here is configured for backup to {url}" in safe(fleet, "--outside")
@@ -72,7 +72,7 @@ def test_a_bucket_that_was_emptied_or_removed_is_not_taken_at_its_earlier_word(s
         assert sorted(row["name"][-3:] for row in json.loads(done.stdout)["lost"]) == ["one", "two"]
 
 
-def test_the_next_run_in_one_prefix(store: Store, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_second_run_reuses_the_prefix(store: Store, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     url = store.new_bucket()
     entry = {"url": url, "folder": "outputs"}
     with fleet_with(store, entry, ALONE) as first:

@@ -1,4 +1,4 @@
-"""Real agents on names that several of them write, and on files of users that `spore` was never given."""
+"""Tests real agents with names that several nodes write, and with user files that spore does not manage."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def fleet() -> Iterator[LocalFleet]:
 
 
 def put(fleet: LocalFleet, node: str, name: str, content: bytes, kind: str = "checkpoint") -> None:
-    """As README has it: from anywhere, waiting for another node."""
+    """Put a file from outside the root and wait for a remote copy, as the README shows."""
     given = fleet.folder / "given"
     given.write_bytes(content)
     fleet.spore(node, "put", str(given), "--kind", kind, "--name", name, "--wait", "1", "--timeout", "60")
 
 
-def test_two_runs_under_one_name_keep_their_own_files_and_both_can_be_had(fleet: LocalFleet) -> None:
+def test_two_runs_with_one_name_keep_their_own_files_and_both_can_be_fetched(fleet: LocalFleet) -> None:
     path, name = "models/policy.pth", "model/models/policy.pth"
     last = {}
     for number in range(3):
@@ -50,7 +50,7 @@ def test_two_runs_under_one_name_keep_their_own_files_and_both_can_be_had(fleet:
     assert f"spore get KIND/{path} --here" in fleet.spore("a", "status").stdout
 
 
-def test_a_put_elsewhere_touches_no_file_that_spore_was_never_given(fleet: LocalFleet) -> None:
+def test_a_put_on_another_node_does_not_touch_unmanaged_files(fleet: LocalFleet) -> None:
     root = fleet.nodes["a"].root
     mine = {path: os.urandom(40) for path in ("results.npz", "src/util.py", ".env")}
     for path, content in mine.items():
@@ -67,7 +67,7 @@ def test_a_put_elsewhere_touches_no_file_that_spore_was_never_given(fleet: Local
     assert not [found for node in ("b", "c") for found in copies_below(fleet, node, *mine.values())]
 
 
-def test_get_here_takes_the_newest_version_and_keeps_what_was_there(fleet: LocalFleet) -> None:
+def test_get_here_fetches_the_newest_version_and_keeps_the_existing_file(fleet: LocalFleet) -> None:
     own, theirs = os.urandom(70), os.urandom(80)
     target = fleet.nodes["c"].root / "notes.txt"
     target.write_bytes(own)
@@ -81,7 +81,7 @@ def test_get_here_takes_the_newest_version_and_keeps_what_was_there(fleet: Local
     holds(fleet, "c", "notes.txt", newer)
 
 
-def test_get_here_keeps_a_file_whose_versions_are_gone_and_none_that_is_in_use(fleet: LocalFleet) -> None:
+def test_get_here_keeps_a_file_whose_versions_are_deleted_and_none_that_is_in_use(fleet: LocalFleet) -> None:
     own, theirs, name = os.urandom(70_000), os.urandom(80), "checkpoint/checkpoints/here"
     target = written(fleet, "c", "checkpoints/here", own)
     durable(fleet, "c", name, plain(own))
@@ -99,7 +99,7 @@ def test_get_here_keeps_a_file_whose_versions_are_gone_and_none_that_is_in_use(f
     durable(fleet, "a", f"{name}~c", plain(own))
 
 
-def test_rm_leaves_what_others_wrote_and_says_so(fleet: LocalFleet) -> None:
+def test_rm_keeps_files_that_other_nodes_wrote_and_reports_them(fleet: LocalFleet) -> None:
     first, second = os.urandom(100), os.urandom(110)
     put(fleet, "a", "shared.bin", first)
     put(fleet, "b", "shared.bin", second)
@@ -108,8 +108,8 @@ def test_rm_leaves_what_others_wrote_and_says_so(fleet: LocalFleet) -> None:
     durable(fleet, "c", "checkpoint/shared.bin~a", plain(first))
 
 
-@pytest.mark.parametrize("size", [100, 200_000])  # in the log, and as a private copy
-def test_a_file_that_is_only_touched_does_not_outrank_what_another_node_wrote_since(size: int) -> None:
+@pytest.mark.parametrize("size", [100, 200_000])  # one is stored in the WAL, the other as a private copy
+def test_touching_a_file_does_not_supersede_a_newer_version_from_another_node(size: int) -> None:
     path, name = "models/touched.pth", "model/models/touched.pth"
     first, older, newer = b"b's own, so that it is no copy", b"a" * size, b"b" * size
     with running() as fleet:

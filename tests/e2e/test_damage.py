@@ -1,4 +1,4 @@
-"""Disks that rot and manifests that are lost: what `spore verify` finds, mends and rebuilds."""
+"""Tests how `spore verify` detects and repairs corrupt files and rebuilds a lost manifest."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def fleet() -> Iterator[LocalFleet]:
 
 
 def flip(path: Path, offset: int) -> None:
-    """Change one byte as a bad disk does: size and mtime stay."""
+    """Flip one byte without changing the size or mtime, as a failing disk does."""
     before = path.stat()
     with path.open("r+b") as file:
         file.seek(offset)
@@ -32,12 +32,12 @@ def flip(path: Path, offset: int) -> None:
         file.seek(offset)
         file.write(bytes([byte[0] ^ 0x40]))
         file.flush()
-        os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))  # before anybody hears of the close
+        os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))  # before the watcher sees the close event
     after = path.stat()
     assert (after.st_ino, after.st_size, after.st_mtime_ns) == (before.st_ino, before.st_size, before.st_mtime_ns)
 
 
-def test_a_replica_that_rotted_is_set_aside_reported_and_fetched_again(fleet: LocalFleet) -> None:
+def test_a_corrupt_replica_is_quarantined_reported_and_fetched_again(fleet: LocalFleet) -> None:
     content = os.urandom(3 << 20)
     written(fleet, "a", "models/rots.pth", content)
     durable(fleet, "a", "model/models/rots.pth")
@@ -57,7 +57,7 @@ def test_a_replica_that_rotted_is_set_aside_reported_and_fetched_again(fleet: Lo
 
 
 @pytest.mark.parametrize("size", [5_000, 3 << 20])
-def test_get_takes_from_other_holders_what_is_damaged_here(fleet: LocalFleet, tmp_path: Path, size: int) -> None:
+def test_get_uses_other_holders_when_the_local_copy_is_damaged(fleet: LocalFleet, tmp_path: Path, size: int) -> None:
     content, path = os.urandom(size), f"models/get-{size}.pth"
     written(fleet, "a", path, content)
     durable(fleet, "a", f"model/{path}")
@@ -99,7 +99,7 @@ def test_get_fails_and_writes_nothing_when_every_copy_is_damaged(fleet: LocalFle
     fleet.spore("a", "rm", "model/models/all.pth")
 
 
-def test_the_original_that_rotted_is_mended_from_a_replica(fleet: LocalFleet) -> None:
+def test_a_corrupt_original_is_repaired_from_a_replica(fleet: LocalFleet) -> None:
     content = os.urandom(200_000)
     original = written(fleet, "c", "checkpoints/rots", content)
     durable(fleet, "c", "checkpoint/checkpoints/rots")
@@ -110,7 +110,7 @@ def test_the_original_that_rotted_is_mended_from_a_replica(fleet: LocalFleet) ->
     holds(fleet, "c", "checkpoints/rots", content)
     for node in HOSTS:
         facts = durable(fleet, node, "checkpoint/checkpoints/rots", plain(content))
-        assert facts["versions"] == 1  # damage is no new version
+        assert facts["versions"] == 1  # corruption does not create a version
 
 
 def test_a_manifest_is_not_rebuilt_under_a_running_agent(fleet: LocalFleet) -> None:
@@ -119,7 +119,7 @@ def test_a_manifest_is_not_rebuilt_under_a_running_agent(fleet: LocalFleet) -> N
     assert "is running; stop it" in done.stderr
 
 
-def test_a_rebuilt_manifest_comes_back_from_files_and_peers_and_old_never_beats_new(fleet: LocalFleet) -> None:
+def test_a_manifest_is_rebuilt_from_files_and_peers_and_old_versions_never_win(fleet: LocalFleet) -> None:
     first, new, own, unheard = (os.urandom(size) for size in (80_000, 90_000, 150_000, 70_000))
     for name in ("step", "other"):
         written(fleet, "a", f"checkpoints/{name}", first)
@@ -131,7 +131,7 @@ def test_a_rebuilt_manifest_comes_back_from_files_and_peers_and_old_never_beats_
     durable(fleet, "b", "checkpoint/checkpoints/own", plain(own))
     before = _listed(fleet, "a")
     assert fleet.terminate("b") == 0
-    # Somebody restores old files over the newest versions, and the manifest is lost with them.
+    # A user restores old files over the newest versions, and the manifest is lost at the same time.
     (fleet.nodes["b"].root / "checkpoints/step").write_bytes(first)
     (fleet.nodes["b"].root / "checkpoints/other").write_bytes(unheard)
     done = fleet.spore("b", "verify", "--rebuild", "--json")
@@ -143,8 +143,9 @@ def test_a_rebuilt_manifest_comes_back_from_files_and_peers_and_old_never_beats_
 
     fleet.until(back, "the manifest of b came back", GENEROUS_SECONDS)
     holds(fleet, "b", "checkpoints/own", own)
-    holds(fleet, "b", "checkpoints/step", new)  # what another node had made under this name is a copy, and follows
-    assert (fleet.nodes["b"].root / "checkpoints/other").read_bytes() == unheard  # nobody knew it: its user's own
+    holds(fleet, "b", "checkpoints/step", new)  # this file is a replica of another node's version, so it is updated
+    # unknown to every node, so it is the user's file
+    assert (fleet.nodes["b"].root / "checkpoints/other").read_bytes() == unheard
 
 
 def _listed(fleet: LocalFleet, node: str) -> dict[str, str]:

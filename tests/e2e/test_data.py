@@ -1,4 +1,4 @@
-"""Large artifacts between real agents: sources that die, receivers that are killed, databases that changed a little."""
+"""Tests large transfers between real agents: killed sources, killed receivers, and databases with small changes."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ pytestmark = pytest.mark.processes
 MIB = 1 << 20
 TWO = {"a": {"provider": "one"}, "b": {"provider": "two"}}
 THREE = {**TWO, "c": {"provider": "three"}}
-SLOW = "8 MB/s"  # an upload of some seconds: long enough to be interrupted
+SLOW = "8 MB/s"  # an upload takes several seconds, which is long enough to interrupt it
 
 
 def sent_payload(fleet: LocalFleet, node: str) -> int:
-    """Bytes of artifacts that this life of an agent has sent, as its metrics tell."""
+    """Return the payload bytes that an agent has sent since it started, according to its metrics."""
     identity = fleet.nodes[node].folder / "identity"
     context = ssl.create_default_context(cafile=str(identity / "ca.pem"))
     context.check_hostname = False
@@ -40,7 +40,7 @@ def sent_payload(fleet: LocalFleet, node: str) -> int:
 
 
 def staged_bytes(fleet: LocalFleet, node: str) -> int:
-    """How much of what is on its way in is written: blocks are allocated first, so the chunk hints and maps tell."""
+    """Return the bytes received into staging. Staging files are preallocated, so their sizes do not show progress."""
     moving = fleet.ask(node, "status")["transfers"]
     return sum(transfer["bytes_done"] for transfer in moving if transfer["direction"] != "out")
 
@@ -52,7 +52,7 @@ def half_way(fleet: LocalFleet, node: str, size: int) -> int:
     return found
 
 
-def test_a_receiver_that_is_killed_goes_on_where_it_was() -> None:
+def test_a_killed_receiver_resumes_its_download() -> None:
     content = os.urandom(48 * MIB)
     with running(TWO, min_copies=1, bandwidth_limit=SLOW) as fleet:
         written(fleet, "a", "checkpoints/step", content)
@@ -63,12 +63,12 @@ def test_a_receiver_that_is_killed_goes_on_where_it_was() -> None:
         holds(fleet, "b", "checkpoints/step", content)
         durable(fleet, "a", "checkpoint/checkpoints/step", plain(content))
         again = sent_payload(fleet, "a") - before
-        # What was in flight comes again: a few chunks in each of the streams, and what the sockets held.
+        # Data in flight is sent again: a few chunks per stream, plus the socket buffers.
         assert again < len(content) - had + 12 * MIB
         assert not (fleet.nodes["b"].root / ".spore/staging/b").joinpath(plain(content)).exists()
 
 
-def test_a_source_that_dies_in_the_middle_is_replaced_by_another_holder() -> None:
+def test_a_source_that_dies_mid_transfer_is_replaced_by_another_holder() -> None:
     content = os.urandom(48 * MIB)
     with running(THREE, min_copies=1, bandwidth_limit=SLOW, only=("a", "b")) as fleet:
         written(fleet, "a", "models/best.pth", content)
@@ -81,7 +81,7 @@ def test_a_source_that_dies_in_the_middle_is_replaced_by_another_holder() -> Non
         assert fleet.nodes["a"].running
 
 
-def test_an_origin_that_dies_in_the_middle_delivers_the_rest_when_it_is_back() -> None:
+def test_an_origin_that_dies_mid_transfer_sends_the_rest_after_its_restart() -> None:
     content = os.urandom(48 * MIB)
     with running(TWO, min_copies=1, bandwidth_limit=SLOW) as fleet:
         written(fleet, "a", "checkpoints/step", content)
@@ -93,7 +93,7 @@ def test_an_origin_that_dies_in_the_middle_delivers_the_rest_when_it_is_back() -
         assert sent_payload(fleet, "a") < len(content) - had + 12 * MIB
 
 
-def test_a_database_updated_in_place_moves_little_more_than_its_changed_pages() -> None:
+def test_a_database_updated_in_place_transfers_little_more_than_its_changed_pages() -> None:
     with running(TWO, min_copies=1, bandwidth_limit="40 MB/s") as fleet:
         root = fleet.nodes["a"].root / "checkpoints"
         root.mkdir(parents=True)
@@ -127,7 +127,7 @@ def made(path: Path, size: int) -> None:
 
 
 def changed(path: Path, count: int) -> int:
-    """Update so many rows of a database; how many of its pages differ afterwards."""
+    """Update `count` rows of a database, and return the number of pages that changed."""
     before = path.read_bytes()
     chance = random.Random(2)
     with sqlite3.connect(path) as connection:

@@ -1,4 +1,4 @@
-"""`spore find` among real agents: who is asked, and what is said of databases that nobody can look into."""
+"""Tests `spore find` on real agents: which nodes it queries, and how it reports databases that it cannot search."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OWNER, MEMBER = 54_321, 54_322  # two users, both in the agent's group
 
 
 def play(path: Path, *games: str) -> sqlite3.Connection:
-    """Commit these games; the database stays open."""
+    """Commit these games, and return the open connection."""
     path.parent.mkdir(parents=True, exist_ok=True)
     connection = sqlite3.connect(path)
     connection.execute("PRAGMA journal_mode=WAL")
@@ -41,7 +41,7 @@ def put(fleet: LocalFleet, node: str, path: Path, *games: str) -> str:
 
 
 def known(fleet: LocalFleet, name: str, origin: str) -> None:
-    """Until the desk knows the newest version, and that all who run hold it."""
+    """Wait until node `desk` knows the newest version and knows that every running holder has it."""
     there = {node for node in "ab" if fleet.nodes[node].running}
     fleet.until(lambda: fleet.where(origin, name), f"{name} is accepted", GENEROUS_SECONDS)
     digest = fleet.ask(origin, "where", name=name)["digest"]
@@ -65,7 +65,7 @@ def down(fleet: LocalFleet, node: str) -> None:
     )
 
 
-def test_a_game_is_found_from_a_node_that_holds_nothing_and_what_is_out_of_reach_is_named(tmp_path: Path) -> None:
+def test_a_node_without_replicas_finds_a_game_and_reports_unreachable_databases(tmp_path: Path) -> None:
     with running(HOSTS, {"kinds": {"game": {"rows": "games.id"}}}, min_copies=1) as fleet:
         merged = put(fleet, "b", tmp_path / "merged.db", "game-1", "game-123")
         with closing(play(fleet.nodes["a"].root / "games/hex8_2p.db", "game-123", "game-124", "game-125")):
@@ -86,12 +86,12 @@ def test_a_game_is_found_from_a_node_that_holds_nothing_and_what_is_out_of_reach
         slip = fleet.spore("desk", "find", "game-1", "--rows", "games.uuid", check=False)
         assert (slip.returncode, "has no column uuid" in one_sentence(slip.stderr)) == (2, True)
 
-        with stopped(fleet, "a"):  # it hangs: the other holder answers
+        with stopped(fleet, "a"):  # a is frozen, so the other holder answers
             assert find(fleet, "game-123")["found_count"] == 2
         fleet.until(fleet.meshed, "a is back", GENEROUS_SECONDS)
 
         put(fleet, "a", tmp_path / "other.db", "game-7")
-        down(fleet, "b")  # the last version is on `a` alone, which dies then
+        down(fleet, "b")  # only `a` gets the last version, and then `a` dies
         put(fleet, "a", tmp_path / "other.db", "game-8")
         down(fleet, "a")
         started(fleet, "b")
@@ -107,12 +107,12 @@ def test_a_game_is_found_from_a_node_that_holds_nothing_and_what_is_out_of_reach
         assert "game/a/other.db (older version " in fleet.spore("desk", "find", "game-7").stdout
 
 
-def test_a_folder_and_a_database_without_a_snapshot_are_not_taken_for_searched(tmp_path: Path) -> None:
+def test_a_directory_and_a_database_without_a_snapshot_are_not_reported_as_searched(tmp_path: Path) -> None:
     with running(HOSTS, {"kinds": {"game": {"rows": "games.id"}}}, only=("a",)) as fleet:
         play(tmp_path / "old/1.db", "game-1").close()
         fleet.spore("a", "put", str(tmp_path / "old"), "--kind", "game")
         with closing(play(tmp_path / "new/locked.db", "game-1")) as writer:
-            writer.executescript("PRAGMA journal_mode=DELETE; BEGIN EXCLUSIVE")  # its first snapshot waits for this
+            writer.executescript("PRAGMA journal_mode=DELETE; BEGIN EXCLUSIVE")  # this lock blocks the first snapshot
             (tmp_path / "new").rename(games := fleet.nodes["a"].root / "games")
             whys = fleet.until(lambda: fleet.ask("a", "status")["databases"], "it is seen", GENEROUS_SECONDS)
             assert whys == {"game/a/games/locked.db": "it has had no snapshot yet"}
@@ -124,7 +124,9 @@ def test_a_folder_and_a_database_without_a_snapshot_are_not_taken_for_searched(t
         assert fleet.ask("a", "find", key="game-9", glob="*hex8*")["unsearched_count"] == 1
 
 
-def test_what_only_released_agents_hold_is_named_and_can_be_fetched(released_code: Path, tmp_path: Path) -> None:
+def test_a_database_that_only_released_agents_store_is_reported_and_can_be_fetched(
+    released_code: Path, tmp_path: Path
+) -> None:
     with running(HOSTS, only=("desk",), min_copies=1, linger_seconds=None) as fleet:
         keep_released(fleet, released_code, "a")
         started(fleet, "a")
@@ -147,7 +149,7 @@ def test_what_only_released_agents_hold_is_named_and_can_be_fetched(released_cod
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be several users")
-def test_a_member_of_the_group_is_told_nothing_of_a_private_database() -> None:
+def test_a_group_member_learns_nothing_about_a_private_database() -> None:
     kinds = {"kinds": {"table": {"paths": ["tables/*.db"], "rows": "games.id"}}}
     with running({"a": {}}, kinds) as fleet:
         folder, temp_file = fleet.nodes["a"].folder, fleet.nodes["a"].root / "draft"
@@ -159,7 +161,7 @@ def test_a_member_of_the_group_is_told_nothing_of_a_private_database() -> None:
         os.chmod(folder.parent, 0o755)
 
         def asked_by(user: int) -> Any:
-            os.seteuid(user)  # the kernel notes who connects
+            os.seteuid(user)  # the kernel records the credentials at connect time
             try:
                 client = Client(folder)
             finally:

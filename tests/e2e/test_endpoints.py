@@ -1,4 +1,4 @@
-"""The one port of a running agent: who fetches what, who gets nothing, and certificates that are renewed under way."""
+"""Tests the agent's HTTPS port: downloads by standard clients, access control, and certificate renewal."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def certificate(fleet: LocalFleet, node: str) -> tuple[Path, Path]:
 
 
 def foreign(folder: Path) -> tuple[Path, Path]:
-    """A certificate for node c of another cluster with the same name."""
+    """Create a certificate for node c of another cluster with the same name."""
     issuer = init_identity(folder / "issuer", "demo", "a", now=time.time())
     request = begin_join(folder / "c", "c")
     pem = issuer.issue(request, "c", ephemeral=False, now=time.time())
@@ -71,7 +71,7 @@ def as_node(fleet: LocalFleet, node: str = "c") -> list[object]:
     return ["--cacert", fleet.nodes[node].folder / "identity/ca.pem", "--cert", pem, "--key", key]
 
 
-def test_what_curl_and_get_bring_of_a_folder_is_an_archive_that_tar_unpacks(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_curl_and_get_return_a_directory_as_an_archive_that_tar_unpacks(fleet: LocalFleet, tmp_path: Path) -> None:
     name = "checkpoint/checkpoints/checkpoint-500"
     write_folder(fleet.nodes["a"].root / "checkpoints/checkpoint-500", CHECKPOINT)
     facts = durable(fleet, "a", name)
@@ -95,8 +95,8 @@ def test_curl_fetches_a_blob_by_its_digest_whole_and_by_ranges(fleet: LocalFleet
     assert (unknown.returncode != 0, unknown.stdout) == (True, b"")
 
 
-def test_curl_reads_the_metrics_as_the_manual_says(fleet: LocalFleet) -> None:
-    """With the address of a node, which its certificate does not bear."""
+def test_curl_reads_the_metrics_as_documented(fleet: LocalFleet) -> None:
+    """curl connects to the node's address, which is not in its certificate."""
     manual = (ROOT / "docs" / "metrics.md").read_text()
     (command,) = re.findall(r"^curl (?:.*\\\n)*.*$", manual, re.MULTILINE)
     words = {"7946": str(fleet.nodes["b"].port), "NODE": "b", "HOST": "127.0.0.1", "DIR": str(fleet.nodes["c"].folder)}
@@ -116,7 +116,7 @@ def test_aria2c_fetches_a_blob_over_several_connections(fleet: LocalFleet, diges
         "--max-connection-per-server=4",
         "--split=4",
         "--min-split-size=1M",
-        "--check-certificate=false",  # it compares host names, and nodes have none for 127.0.0.1
+        "--check-certificate=false",  # aria2c checks host names, and no certificate names 127.0.0.1
         f"--certificate={pem}",
         f"--private-key={key}",
         f"--dir={tmp_path}",
@@ -128,7 +128,7 @@ def test_aria2c_fetches_a_blob_over_several_connections(fleet: LocalFleet, diges
     assert (tmp_path / "fetched").read_bytes() == CONTENT
 
 
-def test_without_a_certificate_of_the_cluster_nothing_is_had(fleet: LocalFleet, digest: str, tmp_path: Path) -> None:
+def test_a_client_without_a_cluster_certificate_gets_nothing(fleet: LocalFleet, digest: str, tmp_path: Path) -> None:
     authority = ["--cacert", fleet.nodes["c"].folder / "identity/ca.pem"]
     pem, key = foreign(tmp_path)
     for how, options in {"anonymous": authority, "foreign": [*authority, "--cert", pem, "--key", key]}.items():
@@ -137,14 +137,15 @@ def test_without_a_certificate_of_the_cluster_nothing_is_had(fleet: LocalFleet, 
     plain = curl(fleet, digest, scheme="http")
     assert (plain.returncode != 0, plain.stdout) == (True, b"")
     assert "Traceback" not in fleet.nodes["b"].log.read_text()
-    assert curl(fleet, digest, *as_node(fleet), "--range", "0-9").stdout == CONTENT[:10]  # and it goes on
+    # the agent still serves valid clients
+    assert curl(fleet, digest, *as_node(fleet), "--range", "0-9").stdout == CONTENT[:10]
 
 
-def test_plain_bytes_are_answered_by_nothing(fleet: LocalFleet) -> None:
+def test_a_connection_without_tls_gets_no_response(fleet: LocalFleet) -> None:
     for begin in (b"GET / HTTP/1.1\r\nHost: b\r\n\r\n", b"SSH-2.0-OpenSSH_9.0\r\n", os.urandom(4_096)):
         with socket.create_connection(("127.0.0.1", fleet.nodes["b"].port), timeout=GENEROUS_SECONDS) as raw:
             answer = b""
-            with contextlib.suppress(OSError):  # it may be closed before all is sent, or read
+            with contextlib.suppress(OSError):  # the agent may close the connection during the send or the read
                 raw.sendall(begin)
                 raw.shutdown(socket.SHUT_WR)
                 answer = raw.recv(100)
@@ -152,7 +153,7 @@ def test_plain_bytes_are_answered_by_nothing(fleet: LocalFleet) -> None:
 
 
 def test_a_certificate_that_is_due_is_renewed_without_a_restart(fleet: LocalFleet) -> None:
-    """Two thirds of its 90 days are over when the agent starts; the new one is shown to whoever connects next."""
+    """The agent starts after 60 of the certificate's 90 days. New connections must get the renewed certificate."""
     assert fleet.terminate("c") == 0
     identity = Identity.load(fleet.nodes["c"].folder, now=time.time())
     issuer = Identity.load(fleet.nodes["a"].folder, now=time.time())
@@ -170,7 +171,7 @@ def test_a_certificate_that_is_due_is_renewed_without_a_restart(fleet: LocalFlee
 
 
 def _shown(fleet: LocalFleet, node: str) -> bytes | None:
-    """The certificate that a node shows to a new connection."""
+    """Return the certificate that a node presents to a new connection."""
     pem, key = certificate(fleet, "b")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False

@@ -1,4 +1,4 @@
-"""Real agents on a disk that really fails, with EIO from the kernel: they say so, go on, lose nothing, and recover."""
+"""Tests that real agents report a disk that returns EIO, lose no data, and recover when the disk works again."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.processes
 MIB = 1 << 20
 
 
-def test_a_store_that_fails_is_told_of_and_passed_over_and_has_everything_once_it_works_again(tmp_path: Path) -> None:
+def test_a_failing_store_is_reported_and_skipped_and_catches_up_after_its_repair(tmp_path: Path) -> None:
     with loop_disk(tmp_path, 128 * MIB) as disk:
         hosts = {**HOSTS, "d": {"provider": "four", "root": str(disk.at)}}
         with running(hosts) as fleet:
@@ -45,7 +45,7 @@ def test_a_store_that_fails_is_told_of_and_passed_over_and_has_everything_once_i
             fleet.until(lambda: not accepting(fleet.rows("a", "peers")), "a passes it over", GENEROUS_SECONDS)
             written(fleet, "a", "models/during.pth", during)
             durable(fleet, "a", "model/models/during.pth", plain(during))
-            # what is small is safe in the log, which lies elsewhere; what is not is refused in a sentence
+            # A small artifact is stored in the WAL, which is on another disk. A large one is rejected with an error.
             small, large = tmp_path / "small", tmp_path / "large"
             small.write_bytes(os.urandom(20_000))
             large.write_bytes(during)
@@ -63,14 +63,14 @@ def test_a_store_that_fails_is_told_of_and_passed_over_and_has_everything_once_i
                     GENEROUS_SECONDS,
                 )
             assert same(disk.at / "training/own.npz", own)
-            fleet.spore("a", "get", "checkpoint/small", "--output", str(tmp_path / "got"))  # whoever holds it
+            fleet.spore("a", "get", "checkpoint/small", "--output", str(tmp_path / "got"))  # from any holder
             assert same(tmp_path / "got", small.read_bytes())
             fleet.until(
                 lambda: "d" in holders(fleet, "a", "model/models/during.pth"), "a hears of it", GENEROUS_SECONDS
             )
 
 
-def test_an_agent_whose_own_folder_fails_ends_with_a_sentence_and_delivers_what_it_accepted_afterwards(
+def test_an_agent_whose_data_directory_fails_exits_with_an_error_and_replicates_after_a_restart(
     tmp_path: Path,
 ) -> None:
     with loop_disk(tmp_path, 128 * MIB) as disk, running(only=("a", "b")) as fleet:

@@ -1,4 +1,4 @@
-"""Failover between real agents on machines of their own: a port is blocked, then its SSH, then both return."""
+"""Tests transport failover between network namespaces: the agent's port is blocked, then SSH, then both reopen."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SSH_PORT, PORT = 2222, 7946
 
 @contextmanager
 def fleet_on(made: Machines, sshd: Sshd, folder: Path) -> Iterator[LocalFleet]:
-    """a and b hold, c is the coordinator that holds nothing; a can be reached by SSH."""
+    """Yield a cluster in which a and b store replicas, the coordinator c stores none, and a runs an SSH server."""
     command = f"env PYTHONPATH={ROOT} {sys.executable} -m node.cli"
     reach = sshd.section(host=made.address("a"), command=command, dir=str(folder / "fleet" / "a"))
     hosts = {
@@ -53,14 +53,14 @@ def world() -> Iterator[tuple[LocalFleet, Machines]]:
 
 
 def came(fleet: LocalFleet, name: str) -> str:
-    """By which transport an artifact came to b, by what b says; "" when it was pushed there."""
+    """Return the transport by which b fetched an artifact, or "" if the artifact was pushed to b."""
     facts = fleet.where("b", name)
     assert facts is not None
     return next((t["transport"] for t in facts["transfers"] if t["outcome"] == "arrived"), "")
 
 
 def brought(fleet: LocalFleet, number: int) -> list[str]:
-    """Write a large and a small artifact on a; by which transports they came to b."""
+    """Write a large and a small artifact on a, and return the transports that delivered them to b."""
     contents = {f"models/large-{number}.pth": os.urandom(5 << 20), f"models/small-{number}.pth": os.urandom(5_000)}
     for path, content in contents.items():
         written(fleet, "a", path, content)
@@ -74,10 +74,10 @@ def brought(fleet: LocalFleet, number: int) -> list[str]:
 
 
 @pytest.mark.parametrize("silently", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["closed", "filtered"])
-def test_a_transfer_goes_on_over_rsync_then_through_a_relay_and_comes_back(
+def test_transfers_fail_over_to_rsync_then_to_a_relay_and_fail_back(
     world: tuple[LocalFleet, Machines], silently: bool
 ) -> None:
-    """A port that is closed refuses at once; one that is filtered lets every dial run into its time-out."""
+    """A closed port refuses connections at once, whereas a filtered port makes every attempt time out."""
     fleet, made = world
     assert set(brought(fleet, 1)) <= {"", "p2p_http"}
     made.block("a", "b", PORT, silently=silently)
@@ -85,6 +85,6 @@ def test_a_transfer_goes_on_over_rsync_then_through_a_relay_and_comes_back(
     made.block("a", "b", SSH_PORT, silently=silently)
     assert brought(fleet, 3) == ["relay", "relay"]
     fleet.until(lambda: len(holders(fleet, "c", "model/models/large-3.pth")) > 1, "c hears of both", GENEROUS_SECONDS)
-    assert holders(fleet, "c", "model/models/large-3.pth") == {"a", "b"}  # c carried it, and does not hold it
+    assert holders(fleet, "c", "model/models/large-3.pth") == {"a", "b"}  # c relayed the file without storing it
     made.unblock("a", "b")
     fleet.until(lambda: set(brought(fleet, 4)) <= {"", "p2p_http"}, "the direct way is back", GENEROUS_SECONDS)

@@ -1,4 +1,4 @@
-"""Agents that are stopped, frozen, filled and written to meanwhile: nothing is lost, and each tells what is wrong."""
+"""Tests that real agents lose nothing and report the problem under signals, full disks and concurrent writes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def fleet() -> Iterator[LocalFleet]:
 
 
 def put(fleet: LocalFleet, node: str, folder: Path, name: str, content: bytes) -> str:
-    """Put bytes as a person does; the name it has afterwards."""
+    """Put content with the CLI, and return the artifact name."""
     source = folder / name
     source.write_bytes(content)
     done = fleet.spore(node, "put", str(source), "--kind", "checkpoint", "--json")
@@ -55,7 +55,7 @@ def put(fleet: LocalFleet, node: str, folder: Path, name: str, content: bytes) -
 # --- signals ---
 
 
-def test_sigterm_with_debts_ends_in_time_names_them_and_they_are_delivered_after_the_restart(
+def test_sigterm_with_a_backlog_exits_in_time_logs_it_and_replicates_it_after_the_restart(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:
     small, large = os.urandom(20_000), os.urandom(3 * MIB)
@@ -75,8 +75,8 @@ def test_sigterm_with_debts_ends_in_time_names_them_and_they_are_delivered_after
             holds(fleet, node, name, content)
 
 
-def test_the_flush_budget_is_kept_though_peers_take_nothing(fleet: LocalFleet, tmp_path: Path) -> None:
-    """Two seconds of flush, and whatever is said goodbye to: far below the ten that container runtimes give."""
+def test_the_flush_deadline_is_met_when_peers_accept_nothing(fleet: LocalFleet, tmp_path: Path) -> None:
+    """A two-second flush plus the shutdown must take well under the ten seconds that container runtimes allow."""
     with stopped(fleet, "b", "c"):
         put(fleet, "a", tmp_path, "late", os.urandom(1_000))
         began = time.monotonic()
@@ -87,7 +87,7 @@ def test_the_flush_budget_is_kept_though_peers_take_nothing(fleet: LocalFleet, t
     assert spent < 10.0, f"it took {spent:.1f} s"
 
 
-def test_a_second_sigterm_means_now(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_a_second_sigterm_exits_immediately(fleet: LocalFleet, tmp_path: Path) -> None:
     with stopped(fleet, "b", "c"):
         put(fleet, "a", tmp_path, "hurried", os.urandom(1_000))
         before = len([line for line in lines(fleet, "a") if "leaving: " in line])
@@ -105,7 +105,7 @@ def test_a_second_sigterm_means_now(fleet: LocalFleet, tmp_path: Path) -> None:
     durable(fleet, "a", "checkpoint/hurried")
 
 
-def test_sigterm_without_debts_is_exit_0(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_sigterm_without_a_backlog_exits_with_0(fleet: LocalFleet, tmp_path: Path) -> None:
     name = put(fleet, "b", tmp_path, "safe", os.urandom(50_000))
     durable(fleet, "b", name)
     assert fleet.spore("b", "flush").returncode == 0
@@ -114,7 +114,7 @@ def test_sigterm_without_debts_is_exit_0(fleet: LocalFleet, tmp_path: Path) -> N
     started(fleet, "b")
 
 
-def test_a_node_that_was_frozen_is_found_down_and_catches_up(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_a_frozen_node_is_declared_down_and_catches_up(fleet: LocalFleet, tmp_path: Path) -> None:
     content = os.urandom(100_000)
     with stopped(fleet, "c"):
         name = put(fleet, "a", tmp_path, "meanwhile", content)
@@ -137,15 +137,15 @@ def test_a_node_that_was_frozen_is_found_down_and_catches_up(fleet: LocalFleet, 
 # --- files ---
 
 
-def test_a_watched_file_larger_than_the_whole_log_is_accepted(fleet: LocalFleet) -> None:
+def test_a_watched_file_larger_than_the_whole_wal_is_accepted(fleet: LocalFleet) -> None:
     content = os.urandom(9 * MIB)
     written(fleet, "a", "checkpoints/larger-than-the-log", content)
     durable(fleet, "b", "checkpoint/checkpoints/larger-than-the-log", plain(content))
 
 
-def test_a_log_that_is_full_makes_puts_wait_and_refuses_none(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_a_full_wal_delays_puts_and_rejects_none(fleet: LocalFleet, tmp_path: Path) -> None:
     sources = []
-    for number in range(150):  # more than twice what the log holds, and nobody takes any of it for a while
+    for number in range(150):  # over twice the WAL's capacity, while no peer receives anything for a while
         source = tmp_path / f"many-{number:03}"
         source.write_bytes(os.urandom(60_000))
         sources.append(str(source))
@@ -172,8 +172,8 @@ def command(fleet: LocalFleet, node: str, *arguments: str) -> list[str]:
     return [sys.executable, "-m", "node.cli", *arguments, "--dir", str(fleet.nodes[node].folder)]
 
 
-def test_a_file_that_changes_while_it_is_served_is_a_new_version_and_never_wrong_bytes() -> None:
-    """Accepted by reference (nothing is copied) and sent slowly; it is overwritten in place half-way."""
+def test_a_file_that_changes_during_its_upload_becomes_a_new_version_and_corrupts_no_replica() -> None:
+    """The file is accepted by reference, without a private copy, and overwritten in place during a slow upload."""
     hosts = {**HOSTS, "a": {"provider": "one", "bandwidth_limit": "1 MB/s"}}
     with running(hosts, copy_max="1 MiB") as fleet:
         first, second = os.urandom(12 * MIB), os.urandom(12 * MIB)
@@ -183,7 +183,7 @@ def test_a_file_that_changes_while_it_is_served_is_a_new_version_and_never_wrong
 
         def under_way() -> bool:
             moving = [moved for node in ("b", "c") for moved in fleet.ask(node, "status")["transfers"]]
-            return any(moved["bytes_done"] > 0 for moved in moving)  # what is large is pulled by those who receive it
+            return any(moved["bytes_done"] > 0 for moved in moving)  # receivers pull large files
 
         fleet.until(under_way, "it is being sent", GENEROUS_SECONDS)
         with path.open("r+b") as file:
@@ -193,7 +193,7 @@ def test_a_file_that_changes_while_it_is_served_is_a_new_version_and_never_wrong
             holds(fleet, node, "checkpoints/moving", second)
         lost = [line for line in lines(fleet, "a") if " lost: " in line]
         kept = copies_below(fleet, "b", first) + copies_below(fleet, "c", first)
-        assert lost or kept  # either somebody has the first version whole, or its loss was reported
+        assert lost or kept  # either a peer has the complete first version, or the agent reported its loss
         for node in ("b", "c"):
             for path in fleet.nodes[node].root.rglob("moving*"):
                 assert path.read_bytes() in (first, second)
@@ -203,7 +203,7 @@ def test_a_file_that_changes_while_it_is_served_is_a_new_version_and_never_wrong
 
 
 @pytest.mark.root
-def test_a_full_disk_refuses_with_a_reason_another_takes_over_and_the_full_node_still_sends(tmp_path: Path) -> None:
+def test_a_node_with_a_full_disk_rejects_replicas_with_a_reason_is_replaced_and_still_uploads(tmp_path: Path) -> None:
     with small_disk(tmp_path / "small", 64) as disk:
         hosts = {
             **{name: dict(facts) for name, facts in HOSTS.items()},
@@ -222,7 +222,7 @@ def test_a_full_disk_refuses_with_a_reason_another_takes_over_and_the_full_node_
             source = tmp_path / "own"
             source.write_bytes(own)
             fleet.spore("c", "put", str(source), "--kind", "checkpoint", "--wait", "2", "--timeout", "90")
-            too_large = os.urandom(40 * MIB)  # above half of the disk
+            too_large = os.urandom(40 * MIB)  # more than half of the disk
             written(fleet, "a", "checkpoints/too-large", too_large)
             name = "checkpoint/checkpoints/too-large"
 
@@ -251,7 +251,7 @@ def test_a_full_disk_refuses_with_a_reason_another_takes_over_and_the_full_node_
 
 
 def _fill(fleet: LocalFleet, disk: Path, folder: Path) -> None:
-    """Somebody else fills the disk: what is put there is refused in one sentence, and the rest goes on."""
+    """Fill the disk from outside, and check that puts fail with a one-line error while the agent keeps working."""
     free_bytes = os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize
     (disk / "filler").write_bytes(bytes(max(0, free_bytes - 4 * MIB)))
     source = folder / "refused"
@@ -263,5 +263,6 @@ def _fill(fleet: LocalFleet, disk: Path, folder: Path) -> None:
 
     assert "min_free_bytes" in fleet.until(refused, "c refuses", GENEROUS_SECONDS)
     fleet.until(lambda: not fleet.ask("c", "status")["disk"]["accepting"], "c accepts nothing", GENEROUS_SECONDS)
-    source.write_bytes(b"tiny")  # small ones need the log alone: the core refuses them, once it was told of the disk
+    # a small put needs only the WAL, but the core rejects it once it knows that the disk is full
+    source.write_bytes(b"tiny")
     assert "min_free_bytes" in fleet.until(refused, "c refuses small ones too", GENEROUS_SECONDS)

@@ -1,4 +1,4 @@
-"""A folder on its way to its name, while the process is killed or the disk fills up."""
+"""Tests publishing a directory artifact while the process is killed or the disk fills up."""
 
 import os
 import shutil
@@ -24,7 +24,7 @@ def origin(tmp_path: Path) -> Bench:
 
 @pytest.fixture
 def disk(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, mounted: bool) -> Iterator[Path]:
-    """`mounted`: through sshfs, which like NFS knows neither an exchange nor a rename that replaces nothing."""
+    """Yield a disk. A `mounted` one uses sshfs, which like NFS has neither RENAME_EXCHANGE nor RENAME_NOREPLACE."""
     if not mounted:
         yield tmp_path
         return
@@ -37,7 +37,7 @@ def disk(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, mounted: bool
 
 
 class Killed(FileLayer):
-    """Its process dies, as of SIGKILL, before one of the steps that change what has a name."""
+    """A file layer that ends its process, as SIGKILL would, before a chosen operation on directory entries."""
 
     left = 0
 
@@ -54,7 +54,9 @@ for each in ("exchange", "rename", "rename_new", "fsync_dir", "syncfs", "unlink"
 
 
 @pytest.mark.parametrize("mounted", [False, True])
-def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_whole(origin: Bench, disk: Path, mounted: bool) -> None:
+def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_intact(
+    origin: Bench, disk: Path, mounted: bool
+) -> None:
     write_folder(origin.root / PATH)
     first = origin.blobstore.accept_folder(PATH)
     shutil.rmtree(origin.root / PATH)
@@ -79,7 +81,8 @@ def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_whole(origin: Be
         there = read_folder(after.root / PATH)
         assert there in (CHECKPOINT, CHECKPOINT | {"model.safetensors": b"new"}), left
         assert after.read(old.digest) is not None, left
-        if after.publish(new, PATH, old.digest).failed:  # its bytes were used up: they come again
+        # the first attempt consumed the staged data, so transfer it again
+        if after.publish(new, PATH, old.digest).failed:
             after.publish(bring(origin, after, second, hlc=2), PATH, old.digest)
         assert (after.read(old.digest) is None, after.read(new.digest) is None) == (False, False), left
         ends.add((killed, there == CHECKPOINT))
@@ -89,7 +92,7 @@ def test_a_kill_at_any_step_of_an_exchange_leaves_both_versions_whole(origin: Be
 
 
 @pytest.mark.root
-def test_a_disk_that_fills_up_half_way_keeps_the_older_version_and_what_has_arrived(
+def test_a_disk_that_fills_up_halfway_keeps_the_older_version_and_the_received_data(
     origin: Bench, tmp_path: Path
 ) -> None:
     newer = {f"{number}.npz": some_bytes(100_000, number) for number in range(40)}

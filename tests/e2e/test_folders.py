@@ -1,4 +1,4 @@
-"""Real agents: a checkpoint folder outlives the machine that wrote it, whole, and is fetched with one command."""
+"""Tests that a checkpoint directory survives the loss of its machine intact and can be fetched with one command."""
 
 import os
 import shutil
@@ -19,7 +19,7 @@ FILES = COMPLETE["Hugging Face Trainer"][1] | {
 }
 
 
-def test_flush_names_the_folder_that_it_could_not_take() -> None:
+def test_flush_reports_a_directory_that_it_could_not_ingest() -> None:
     with running() as fleet:
         write_folder(fleet.nodes["a"].root / STEP, FILES | {"model.safetensors": FILES["model.safetensors"][:1000]})
         result = fleet.spore("a", "flush", "--deadline", "5", check=False)
@@ -27,7 +27,7 @@ def test_flush_names_the_folder_that_it_could_not_take() -> None:
         assert f"{STEP}: is incomplete" in result.stderr
 
 
-def test_a_checkpoint_is_whole_elsewhere_after_its_machine_is_gone(tmp_path: Path) -> None:
+def test_a_checkpoint_is_intact_on_other_nodes_after_its_machine_is_lost(tmp_path: Path) -> None:
     with running() as fleet:
         write_folder(fleet.nodes["a"].root / STEP, FILES)
         facts = durable(fleet, "a", NAME)
@@ -50,7 +50,7 @@ def test_a_checkpoint_is_whole_elsewhere_after_its_machine_is_gone(tmp_path: Pat
 
 
 @pytest.mark.parametrize("part", ["", "/large.bin"], ids=["of all", "of one file"])
-def test_a_get_goes_on_with_another_copy_when_the_one_that_it_reads_goes(part: str) -> None:
+def test_get_continues_with_another_copy_when_its_source_disappears(part: str) -> None:
     large = os.urandom(24 << 20)
     with running() as fleet:
         write_folder(fleet.nodes["a"].root / STEP, FILES | {"large.bin": large})
@@ -64,7 +64,9 @@ def test_a_get_goes_on_with_another_copy_when_the_one_that_it_reads_goes(part: s
 
 
 def test_a_trainer_that_keeps_one_checkpoint_loses_none(tmp_path: Path) -> None:
-    """It deletes the older one as soon as the newer is complete: what was pinned by then still leaves the machine."""
+    """The trainer deletes each checkpoint as soon as the next is complete. Those pinned by then are still
+    replicated.
+    """
     with running(bandwidth_limit="4 MB/s") as fleet:
         root = fleet.nodes["a"].root / "checkpoints"
         steps = [root / f"checkpoint-{number}" for number in (500, 1000, 1500)]
@@ -80,7 +82,7 @@ def test_a_trainer_that_keeps_one_checkpoint_loses_none(tmp_path: Path) -> None:
             fleet.until(lambda there=there: len(read_folder(there)) == len(FILES), step.name, GENEROUS_SECONDS)  # type: ignore[misc]
 
 
-def test_a_checkpoint_stays_whole_elsewhere_when_its_trainer_dies_while_it_deletes_it() -> None:
+def test_replicas_stay_intact_when_the_trainer_dies_while_deleting_the_checkpoint() -> None:
     with running() as fleet:
         folder = write_folder(fleet.nodes["a"].root / STEP, FILES)
         whole = durable(fleet, "a", NAME)["digest"]
@@ -89,14 +91,14 @@ def test_a_checkpoint_stays_whole_elsewhere_when_its_trainer_dies_while_it_delet
         fleet.kill("a")
         started(fleet, "a")
         (folder / "optimizer.pt").unlink()
-        assert fleet.spore("a", "safe").returncode == 0  # it looks first
+        assert fleet.spore("a", "safe").returncode == 0  # `safe` scans first
         assert durable(fleet, "a", NAME)["digest"] == whole
         assert read_folder(fleet.nodes["b"].root / STEP) == FILES
 
 
 @pytest.mark.parametrize("killed", ["a", "b"])
-def test_half_a_checkpoint_appears_nowhere(killed: str) -> None:
-    """Its writer, or a receiver, is killed while it is on its way."""
+def test_a_partial_checkpoint_is_never_published(killed: str) -> None:
+    """The writer or a receiver is killed before the checkpoint is complete."""
     with running(bandwidth_limit="2 MB/s") as fleet:
         write_folder(fleet.nodes["a"].root / STEP, FILES)
         fleet.until(lambda: fleet.where("a", NAME), "it is accepted", GENEROUS_SECONDS)
@@ -109,8 +111,8 @@ def test_half_a_checkpoint_appears_nowhere(killed: str) -> None:
             assert not there.exists() or read_folder(there) == FILES
 
 
-def test_the_newest_is_the_last_one_whose_bytes_are_left(tmp_path: Path) -> None:
-    """A machine dies while its newest checkpoint is on its way: a restart goes on from the one before."""
+def test_newest_means_the_last_checkpoint_whose_data_survives(tmp_path: Path) -> None:
+    """A machine dies while it uploads its newest checkpoint, so training resumes from the previous one."""
     with running(bandwidth_limit="1 MB/s") as fleet:
         write_folder(fleet.nodes["a"].root / STEP, FILES | {"model.safetensors": safetensors({"w": 1000})})
         durable(fleet, "a", NAME)
@@ -125,7 +127,7 @@ def test_the_newest_is_the_last_one_whose_bytes_are_left(tmp_path: Path) -> None
         assert (tmp_path / "back/trainer_state.json").read_bytes() == FILES["trainer_state.json"]
 
 
-def test_looking_into_a_folder_that_lies_elsewhere_leaves_nothing_behind() -> None:
+def test_inspecting_a_remote_directory_leaves_no_local_files() -> None:
     kind = {"paths": [], "folders": ["runs/*"], "strategy": "pull", "min_copies": 1}
     with running(sections={"kinds": {"run": kind}}) as fleet:
         write_folder(fleet.nodes["a"].root / "runs/1", {"loss.csv": b"1"})
@@ -135,7 +137,7 @@ def test_looking_into_a_folder_that_lies_elsewhere_leaves_nothing_behind() -> No
         fleet.until(lambda: not any(staging.iterdir()), "the staging of c is empty", GENEROUS_SECONDS)
 
 
-def test_the_log_of_a_run_outlives_a_machine_that_dies_in_the_middle(tmp_path: Path) -> None:
+def test_the_log_of_a_run_survives_a_machine_that_dies_mid_run(tmp_path: Path) -> None:
     run = "wandb/offline-run-20261221_092246-1pyrmq9e"
     name = f"checkpoint/{run}"
     with running() as fleet:
@@ -152,7 +154,7 @@ def test_the_log_of_a_run_outlives_a_machine_that_dies_in_the_middle(tmp_path: P
         assert {row["origin"] for row in fleet.rows("c", "ls", glob=f"{name}*")} == {"a"}
 
 
-def test_a_name_that_a_file_and_a_folder_have_shows_both_and_once_removed_stays_so(tmp_path: Path) -> None:
+def test_a_file_and_a_directory_with_one_name_are_both_listed_and_stay_deleted_after_rm(tmp_path: Path) -> None:
     write_folder(tmp_path / "folder", {"weights": b"1"})
     (tmp_path / "file").write_bytes(b"2")
     with running({"a": {}}) as fleet:
@@ -174,7 +176,7 @@ def test_a_name_that_a_file_and_a_folder_have_shows_both_and_once_removed_stays_
         assert listed() == []
 
 
-def test_a_part_of_a_folder_that_lies_elsewhere_comes_alone(tmp_path: Path) -> None:
+def test_part_of_a_remote_directory_is_fetched_without_the_rest(tmp_path: Path) -> None:
     files = {
         "model.safetensors": safetensors({"w": 20_000_000}),
         "notes/loss.csv": b"1",

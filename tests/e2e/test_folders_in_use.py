@@ -1,4 +1,4 @@
-"""Real agents: people go on working in folders that are artifacts."""
+"""Tests real agents while users keep working inside directory artifacts."""
 
 import json
 import os
@@ -36,9 +36,7 @@ def not_safe(fleet: LocalFleet, node: str = "a") -> list[str]:
     return [row["name"] for row in facts["lost"]] + [group["folder"] for group in facts["unprotected"]]
 
 
-def test_results_that_are_added_to_an_old_checkpoint_do_not_make_it_the_newest(
-    fleet: LocalFleet, tmp_path: Path
-) -> None:
+def test_adding_results_to_an_old_checkpoint_does_not_make_it_the_newest(fleet: LocalFleet, tmp_path: Path) -> None:
     def newest(into: str) -> str:
         assert not_safe(fleet) == []
         said = fleet.spore("b", "get", "--newest", "checkpoint/checkpoints/eval/*", "-o", str(tmp_path / into))
@@ -51,13 +49,15 @@ def test_results_that_are_added_to_an_old_checkpoint_do_not_make_it_the_newest(
     for name in ("eval.json", "test.json"):
         (old / name).write_text("{}")
         assert newest(name) == "checkpoint/checkpoints/eval/checkpoint-1000"
-    write_folder(old, {"adapter.safetensors": safetensors({"w": 40})})  # a run begun anew, beside a frozen base
+    write_folder(old, {"adapter.safetensors": safetensors({"w": 40})})  # a restarted run, next to a frozen base model
     write_folder(old, {name: (old / name).read_bytes() for name in FILES if name != "model.safetensors"})
     assert newest("anew") == "checkpoint/checkpoints/eval/checkpoint-500"
 
 
 @pytest.mark.parametrize("name", ["given", "deep/below/given"])
-def test_work_inside_a_folder_that_was_put_elsewhere_is_named(fleet: LocalFleet, tmp_path: Path, name: str) -> None:
+def test_changes_inside_a_directory_that_another_node_put_are_reported(
+    fleet: LocalFleet, tmp_path: Path, name: str
+) -> None:
     folder = write_folder(tmp_path / "given", {"a.txt": name.encode(), "sub/b.txt": b"b"})
     fleet.spore("a", "put", str(folder), "--kind", "checkpoint", "--name", name, "--wait", "2")
     assert not_safe(fleet, "b") == []
@@ -77,7 +77,7 @@ def test_a_checkpoint_is_not_safe_without_the_target_of_its_link(fleet: LocalFle
     assert link.is_symlink()
 
 
-def test_an_open_log_keeps_no_complete_checkpoint_at_home(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_an_open_log_does_not_block_the_replication_of_a_complete_checkpoint(fleet: LocalFleet, tmp_path: Path) -> None:
     folder, name = fleet.nodes["a"].root / "checkpoints/log/checkpoint-7", "checkpoint/checkpoints/log/checkpoint-7"
     folder.mkdir(parents=True)
     with (folder / "train.log").open("w", buffering=1) as log:
@@ -88,7 +88,7 @@ def test_an_open_log_keeps_no_complete_checkpoint_at_home(fleet: LocalFleet, tmp
     assert read_folder(tmp_path / "back") == read_folder(folder)
 
 
-def test_a_folder_that_was_incomplete_is_looked_at_anew_for_each_answer(fleet: LocalFleet) -> None:
+def test_an_incomplete_directory_is_checked_again_for_each_request(fleet: LocalFleet) -> None:
     path = "checkpoints/half/checkpoint-9"
     folder = write_folder(fleet.nodes["a"].root / path, {"model.safetensors": FILES["model.safetensors"]})
     (row,) = json.loads(fleet.spore("a", "safe", "--json", check=False).stdout)["lost"]
@@ -97,7 +97,7 @@ def test_a_folder_that_was_incomplete_is_looked_at_anew_for_each_answer(fleet: L
     assert not_safe(fleet) == []
 
 
-def test_new_weights_do_not_wait_for_an_open_log_and_open_data_is_waited_for() -> None:
+def test_new_weights_wait_for_open_data_files_but_not_for_an_open_log() -> None:
     with running(auto_sync_interval_seconds=3600) as fleet:
         path = "checkpoints/run/checkpoint-7"
         folder, name = write_folder(fleet.nodes["a"].root / path, {"train.log": b""}), f"checkpoint/{path}"

@@ -1,4 +1,4 @@
-"""Real agents whose peers are full go on storing the newest checkpoints of a trainer that rotates them."""
+"""Tests that real agents with full disks keep storing the newest checkpoints of a trainer that rotates them."""
 
 import os
 from pathlib import Path
@@ -15,7 +15,7 @@ HOSTS: dict[str, dict[str, object]] = {"a": {}, "b": {}, "spot": {"ephemeral": T
 
 @pytest.mark.parametrize("hook", [False, True], ids=["in the root", "through a hook"])
 def test_a_full_fleet_deletes_the_oldest_rotated_checkpoints_for_the_newest(hook: bool, tmp_path: Path) -> None:
-    """Each peer has room for five checkpoints, and the trainer on the spot node keeps two."""
+    """Each peer has space for five checkpoints, and the trainer on the spot node keeps two."""
     with running(HOSTS, max_bytes=5 * SIZE + SIZE // 2, auto_sync_interval_seconds=3600) as fleet:
         files: list[Path] = []
         names = [f"checkpoint/checkpoints/step-{step}.pt" for step in range(1, STEPS + 1)]

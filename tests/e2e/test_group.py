@@ -1,4 +1,4 @@
-"""Real agents that share one folder, as members of an NFS group do: whoever receives, the newest version is shown."""
+"""Tests real agents that share a root, as on NFS: the root shows the newest version, whichever member receives it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from node.demo.local_fleet import LocalFleet
 from tests.support.agents import GENEROUS_SECONDS, HOSTS, durable, plain, running, started, written
 
 pytestmark = pytest.mark.processes
-PAIR = ("b", "c")  # the first in name order receives for both while it is there
+PAIR = ("b", "c")  # while it is up, the first in name order receives for both
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def shared(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def fleet(shared: Path) -> Iterator[LocalFleet]:
-    """One of the pair is not there yet."""
+    """Yield a cluster in which one of the pair has not started yet."""
     pair = {name: {"provider": "pair", "root": str(shared)} for name in PAIR}
     hosts = {**HOSTS, **pair, "d": {"provider": "four"}}
     with running(hosts, only=("a", "c", "d"), nfs_sharing_groups=[list(PAIR)]) as fleet:
@@ -35,7 +35,9 @@ def shows(fleet: LocalFleet, path: Path, content: bytes) -> None:
     fleet.until(lambda: path.is_file() and path.read_bytes() == content, f"{path.name} is shown", GENEROUS_SECONDS)
 
 
-def test_what_one_member_published_makes_room_for_what_another_receives(fleet: LocalFleet, shared: Path) -> None:
+def test_a_version_that_one_member_receives_replaces_the_one_that_another_published(
+    fleet: LocalFleet, shared: Path
+) -> None:
     first, second = os.urandom(90_000), os.urandom(90_001)
     written(fleet, "a", "checkpoints/step", first)
     shows(fleet, shared / "checkpoints/step", first)
@@ -45,7 +47,7 @@ def test_what_one_member_published_makes_room_for_what_another_receives(fleet: L
     durable(fleet, "a", "checkpoint/checkpoints/step", plain(second))
 
 
-def test_what_a_user_wrote_into_a_shared_root_stays_whichever_member_receives_the_next_version(
+def test_a_users_file_in_a_shared_root_is_kept_whichever_member_receives_the_next_version(
     fleet: LocalFleet, shared: Path
 ) -> None:
     first, second = os.urandom(90_000), os.urandom(90_001)

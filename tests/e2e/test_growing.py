@@ -1,4 +1,4 @@
-"""Files that nobody closes: what they have so far is copied now and then, the less often the larger they are."""
+"""Tests periodic copies of files that stay open. Larger files are copied less often."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.blobstores import Bench
 from tests.support.ingestors import Node
 
 
-def test_an_open_log_is_taken_as_it_is_and_again_once_it_has_grown(tmp_path: Path) -> None:
+def test_an_open_log_is_ingested_and_ingested_again_after_it_grows(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.live()
     (node.root / "runs").mkdir()
@@ -38,11 +38,11 @@ def test_an_open_log_is_taken_as_it_is_and_again_once_it_has_grown(tmp_path: Pat
         node.live()
         assert node.puts == {}
         log.write("killed he")
-    node.live(name, "run/runs/half.pt")  # closed: from now on files like others
+    node.live(name, "run/runs/half.pt")  # once closed, they are ordinary files
     assert node.puts[name].source == Inline(b"step 1\nstep 2\nkilled he")
 
 
-def test_half_a_line_that_a_copy_left_out_is_taken_once_the_file_is_closed(tmp_path: Path) -> None:
+def test_a_partial_last_line_is_ingested_once_the_file_is_closed(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.live()
     (node.root / "runs").mkdir()
@@ -54,7 +54,7 @@ def test_half_a_line_that_a_copy_left_out_is_taken_once_the_file_is_closed(tmp_p
     assert node.puts["run/runs/train.log"].source == Inline(b"step 1\nkilled he")
 
 
-def test_of_a_large_text_the_whole_lines_are_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_complete_lines_of_a_large_text_file_are_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(open_logs, "BLOCK_BYTES", 1_000)
     bench = Bench(tmp_path)
     whole = os.urandom(100_000).replace(b"\n", b"-") + b"\n"
@@ -68,7 +68,7 @@ def test_of_a_large_text_the_whole_lines_are_copied(tmp_path: Path, monkeypatch:
         copied_so_far(bench.blobstore, "b.jsonl")
 
 
-def test_the_next_copy_waits_a_second_for_each_megabyte_and_an_interval_at_least(
+def test_the_next_copy_waits_a_second_per_megabyte_and_at_least_one_interval(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now = 1_000.0
@@ -84,14 +84,14 @@ def test_the_next_copy_waits_a_second_for_each_megabyte_and_an_interval_at_least
     assert copied["large.log"] == [1_000, 3_000]
 
 
-def test_only_what_is_of_use_while_it_grows_is_copied_so() -> None:
+def test_only_formats_that_are_usable_while_growing_are_copied_while_open() -> None:
     usual = ("runs/events.out.tfevents.17.host", "a/train.log", "metrics.jsonl")
     assert all(map(stays_open, usual))
     assert not any(map(stays_open, ("a/last.pt", "tfevents/model.pt", "a/log")))
 
 
 @pytest.mark.processes
-def test_what_an_open_log_has_is_on_other_nodes_and_the_last_lines_follow_before_the_end() -> None:
+def test_an_open_log_is_replicated_and_its_last_lines_are_sent_before_shutdown() -> None:
     with running(sections={"kinds": {"run": {"paths": ["runs/**"]}}}, auto_sync_interval_seconds=3600) as fleet:
         (fleet.nodes["a"].root / "runs").mkdir()
         with (fleet.nodes["a"].root / "runs/train.log").open("a") as log:

@@ -1,4 +1,4 @@
-"""A real agent whose root is an sshfs mount with a stalled server."""
+"""Tests a real agent whose root is an sshfs mount with a stalled server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SFTP_SERVER = "/usr/lib/openssh/sftp-server"
 
 @contextmanager
 def sshfs(folder: Path, at: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Mount a folder through a socket pair, and yield the server."""
+    """Mount a directory through a socket pair, and yield the server process."""
     folder.mkdir()
     at.mkdir()
     near, far = socket.socketpair()

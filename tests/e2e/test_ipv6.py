@@ -1,4 +1,4 @@
-"""Hosts that have IPv6 alone: what is bound, dialled, joined and copied."""
+"""Tests binding, connecting, joining and replication on IPv6-only hosts."""
 
 import json
 import os
@@ -15,7 +15,7 @@ from tests.support.agents import ROUTING, durable, started, written
 
 
 @pytest.mark.processes
-def test_a_node_joins_and_gets_copies_where_all_addresses_are_ipv6(tmp_path: Path) -> None:
+def test_a_node_joins_and_receives_replicas_on_an_ipv6_only_network(tmp_path: Path) -> None:
     content = os.urandom((9 << 20) + 1)
     with LocalFleet(tmp_path, {"a": {}, "b": {}}, {**ROUTING, "min_copies": 1}) as fleet:
         for node in fleet.nodes.values():
@@ -33,7 +33,7 @@ def test_a_node_joins_and_gets_copies_where_all_addresses_are_ipv6(tmp_path: Pat
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or not all(map(shutil.which, ("unshare", "ip"))), reason="needs root and ip")
-def test_a_first_node_finds_its_own_address_where_it_has_no_other() -> None:
+def test_the_first_node_detects_its_address_on_an_ipv6_only_host() -> None:
     network = "ip link set lo up && ip address add 2001:db8:5::7/64 dev lo && ip -6 route add default dev lo"
     ask = "from node.workflows.create_cluster import _own_address; print(_own_address())"
     enclosed = ["unshare", "--net", "sh", "-c", f'{network} && exec "$0" -c "$1"', sys.executable, ask]

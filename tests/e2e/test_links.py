@@ -1,4 +1,4 @@
-"""Links in watched folders: one more name for a file of the root, and nobody's trouble where they lead elsewhere."""
+"""Tests symlinks in watched directories. A link to a file in the root is ingested, and any other link is ignored."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def node(tmp_path: Path) -> Node:
 
 
 def linked(path: Path, target: str) -> None:
-    """A link to the target, as a trainer replaces one."""
+    """Create or replace a symlink, as a trainer does."""
     path.with_name(".new").symlink_to(target)
     path.with_name(".new").rename(path)
 
 
-def test_a_link_gives_a_file_of_the_root_one_more_name(node: Node) -> None:
+def test_a_symlink_to_a_file_in_the_root_is_ingested_under_its_own_name(node: Node) -> None:
     node.live()
     node.bench.write("runs/step-1.pt", b"weights")
     node.bench.write("runs/step-2.pt", b"newer weights")
@@ -44,12 +44,12 @@ def test_a_link_gives_a_file_of_the_root_one_more_name(node: Node) -> None:
     assert LINK_MARK not in node.puts[NAME].meta
     place = node.puts[LINK].place
     assert place is not None
-    assert (place.path, place.digest) == ("runs/latest.pt", NO_DIGEST)  # it stays a link, and is never opened
+    assert (place.path, place.digest) == ("runs/latest.pt", NO_DIGEST)  # the path stays a symlink and is never opened
     node.live()
-    assert node.puts == {}  # both are known
+    assert node.puts == {}  # both paths are already recorded
 
 
-def test_a_link_that_leads_to_another_file_is_a_new_version_also_when_it_goes_back(node: Node) -> None:
+def test_retargeting_a_symlink_creates_a_version_even_when_it_returns_to_an_earlier_target(node: Node) -> None:
     node.live()
     latest = node.root / "runs/latest.pt"
     node.bench.write("runs/step-1.pt", b"one")
@@ -78,21 +78,21 @@ def _to_a_folder(node: Node) -> str:
 
 
 @pytest.mark.parametrize("target", [_out, _to_nothing, _in_a_circle, _to_a_folder])
-def test_a_link_that_leads_to_no_file_of_the_root_is_left_alone(node: Node, target: Callable[[Node], str]) -> None:
+def test_a_symlink_to_anything_but_a_file_in_the_root_is_ignored(node: Node, target: Callable[[Node], str]) -> None:
     node.old("runs/step-1.pt")
     (node.root / "runs/latest.pt").symlink_to(target(node))
-    node.live(NAME)  # and the first scan ends
+    node.live(NAME)  # the first scan still finishes
     node.bench.write("runs/step-2.pt", b"newer")
     node.live("run/runs/step-2.pt")
     assert LINK not in node.memory.records
     assert [report for report in node.reports if report.level == "error"] == []
 
 
-def test_a_link_on_a_shared_root_is_left_to_the_host_that_takes_its_file(
+def test_a_symlink_on_a_shared_root_is_left_to_the_host_that_ingests_its_target(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ingestor, "CLAIM_PATIENCE_SECONDS", 0.0)
-    monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)  # were it tried again like a file
+    monkeypatch.setattr(ingestor, "RETRY_SECONDS", 0.001)  # makes any retry of the link visible
     first, second = (Node(tmp_path, name, shared=True) for name in ("b", "c"))
     first.bench.write("unwatched/step-1.pt", b"weights")
     first.root.joinpath("runs").mkdir()
@@ -110,15 +110,15 @@ def test_a_link_on_a_shared_root_is_left_to_the_host_that_takes_its_file(
     began = time.monotonic()
     second.live(until_then=lambda: time.monotonic() > began + 1)
     assert (second.puts, second.reports) == ({}, [])
-    assert 0 < len(tries) < 10  # once a scan
+    assert 0 < len(tries) < 10  # once per scan
 
 
 def lies_once(fleet: LocalFleet, content: bytes) -> bool:
-    return len(copies_below(fleet, "a", content)) == 2  # the file, and the link to it
+    return len(copies_below(fleet, "a", content)) == 2  # the file and the symlink to it
 
 
 @pytest.mark.processes
-def test_the_name_of_a_link_follows_it_everywhere_and_its_bytes_travel_once() -> None:
+def test_a_symlink_is_replicated_under_its_name_and_its_content_is_sent_once() -> None:
     one, two = os.urandom(3_000_000), os.urandom(3_000_000)
     with running() as fleet:
         written(fleet, "a", "checkpoints/step-1.pt", one)

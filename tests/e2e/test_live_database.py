@@ -1,4 +1,4 @@
-"""A live SQLite database under constant writes: every version that reaches another node is whole and of one moment."""
+"""Tests that every replicated version of a constantly written SQLite database is an intact, consistent snapshot."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.databases import writing
 
 pytestmark = pytest.mark.processes
 PATH, NAME = "games/live.db", "game/a/games/live.db"
-WRITERS = 2  # connections that write at the same time, as several games of self-play do
+WRITERS = 2  # concurrent connections, like parallel self-play games
 
 
 @contextmanager
@@ -31,7 +31,8 @@ def playing(fleet: LocalFleet) -> Iterator[list[SelfPlay]]:
         for statement in SCHEMA:
             database.execute(statement)
         database.commit()
-    (fleet.folder / "empty.db").rename(path)  # both tables or none: a snapshot between the two would be as right
+    # create both tables atomically, because a snapshot with only one would also be valid
+    (fleet.folder / "empty.db").rename(path)
     plays = [SelfPlay(path, seed) for seed in range(WRITERS)]
     for play in plays:
         play.start()
@@ -43,7 +44,7 @@ def playing(fleet: LocalFleet) -> Iterator[list[SelfPlay]]:
 
 
 class Collector:
-    """Copies each version of the replica's file as it appears, which is never while it is written: it is renamed."""
+    """Copies each version of a replica as it appears. Versions are renamed into place, so none is partly written."""
 
     def __init__(self, fleet: LocalFleet, node: str, folder: Path) -> None:
         self.replica = fleet.nodes[node].root / "peers/a" / PATH
@@ -52,9 +53,9 @@ class Collector:
         self._last = (0, 0)
 
     def look(self) -> int:
-        """How many versions have been collected."""
+        """Collect the current version if it is new, and return the number collected so far."""
         if self.replica.exists():
-            with self.replica.open("rb") as file:  # an open file stays what it was, whatever takes its name
+            with self.replica.open("rb") as file:  # a rename over the path does not affect the open file
                 status = os.fstat(file.fileno())
                 found = (status.st_ino, status.st_mtime_ns)
                 if found != self._last:
@@ -67,7 +68,7 @@ class Collector:
 
 
 def collect(count: int, folder: Path) -> list[Path]:
-    """So many versions at a replica of a database that is written without a pause; then one with every game."""
+    """Collect `count` versions at a replica during continuous writes, and then a final one with every game."""
     with running(auto_sync_interval_seconds=1) as fleet:
         collector = Collector(fleet, "b", folder)
         with playing(fleet) as plays:
@@ -78,7 +79,7 @@ def collect(count: int, folder: Path) -> list[Path]:
         facts = durable(fleet, "c", NAME)
         assert facts["blake3"] == blake3(replica.read_bytes()).hexdigest()
         assert not list(replica.parent.glob("*-wal")) + list(replica.parent.glob("*-shm"))
-        with closing(sqlite3.connect(fleet.nodes["a"].root / PATH)) as source:  # and the original is untouched
+        with closing(sqlite3.connect(fleet.nodes["a"].root / PATH)) as source:  # the original must be unchanged
             assert source.execute("PRAGMA integrity_check").fetchone() == ("ok",)
             assert source.execute("PRAGMA journal_mode").fetchone() == ("wal",)
         for node in fleet.nodes:
@@ -87,10 +88,10 @@ def collect(count: int, folder: Path) -> list[Path]:
 
 
 def check(versions: list[Path]) -> None:
-    """Each is a database of its own, intact, holds whole games only, and no fewer than the one before."""
+    """Check that each version is intact, has only complete games, and has at least as many as the previous version."""
     before = 0
     for version in versions:
-        games = count_games(version)  # integrity_check, and games and moves that agree
+        games = count_games(version)  # runs integrity_check and compares games with moves
         assert games >= before, f"{version.name} has {games} games, and the one before had {before}"
         before = games
     assert len({version.read_bytes() for version in versions}) == len(versions)
@@ -107,8 +108,8 @@ def test_fifty_versions_of_a_live_database_arrive_intact(tmp_path: Path) -> None
     check(collect(50, tmp_path))
 
 
-def test_a_study_in_a_folder_of_another_kind_is_whole_elsewhere_and_left_alone_at_home(tmp_path: Path) -> None:
-    """Of a program that was killed, too: what it had committed stands in the log beside its database."""
+def test_a_study_database_in_another_kinds_directory_is_replicated_intact_and_not_modified(tmp_path: Path) -> None:
+    """This includes the database of a killed program, whose commits are still in SQLite's WAL file."""
     with running(sections={"kinds": {"run": {"paths": ["runs/**"]}}}) as fleet:
         study, name = fleet.nodes["a"].root / "runs/one/study", "run/runs/one/study"
         study.parent.mkdir(parents=True)
@@ -125,7 +126,7 @@ def test_a_study_in_a_folder_of_another_kind_is_whole_elsewhere_and_left_alone_a
 
 
 def _games(path: Path) -> int:
-    """Without the log beside it, which no copy has."""
+    """Count the games without SQLite's WAL file, which replicas do not have."""
     if not path.exists():
         return 0
     with closing(sqlite3.connect(f"file://{path}?mode=ro&immutable=1", uri=True)) as database:
@@ -133,7 +134,7 @@ def _games(path: Path) -> int:
 
 
 def test_the_check_finds_a_torn_copy(tmp_path: Path) -> None:
-    """A copy made beside a writer without the backup API: pages of two moments."""
+    """A copy made during writes without the backup API mixes pages from different points in time."""
     whole = tmp_path / "whole.db"
     play = SelfPlay(whole, 1)
     play.start()

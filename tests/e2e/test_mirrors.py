@@ -1,4 +1,4 @@
-"""`spore mirror`, `mirrors` and `fetch` as people use them, with real agents and a real sshd."""
+"""Tests `spore mirror`, `mirrors` and `fetch` with real agents and a real sshd."""
 
 import getpass
 import json
@@ -65,7 +65,9 @@ def states(fleet: LocalFleet, node: str) -> dict[str, str]:
     return {row["host"]: row["state"] for mirror in mirrors(fleet, node) for row in mirror["destinations"]}
 
 
-def test_a_slash_means_the_content_and_the_far_node_says_who_wrote(fleet: LocalFleet, source: Path) -> None:
+def test_a_trailing_slash_mirrors_the_contents_and_the_remote_node_names_the_writer(
+    fleet: LocalFleet, source: Path
+) -> None:
     there = workspace(fleet, "gpu-1") / "a:b"
     dry = fleet.spore("desk", "mirror", str(source), "gpu-1:~/a\\:b", "--dry-run")
     assert f"→ gpu-1:{there}/my proj\n" in dry.stdout
@@ -91,7 +93,7 @@ def test_a_slash_means_the_content_and_the_far_node_says_who_wrote(fleet: LocalF
         (["mirrors", "stop", "nothing"], 1, "there is no mirror nothing"),
     ],
 )
-def test_what_cannot_work_is_one_sentence(
+def test_an_impossible_mirror_fails_with_a_one_line_error(
     fleet: LocalFleet, source: Path, words: list[str], code: int, says: str
 ) -> None:
     done = fleet.spore("desk", *(word.format(source) for word in words), check=False)
@@ -99,7 +101,7 @@ def test_what_cannot_work_is_one_sentence(
     assert mirrors(fleet, "desk") == []
 
 
-def test_saves_moves_modes_rules_and_a_checkout_are_carried_as_they_happen(fleet: LocalFleet, source: Path) -> None:
+def test_saves_moves_modes_rules_and_a_checkout_are_mirrored_as_they_happen(fleet: LocalFleet, source: Path) -> None:
     places = [workspace(fleet, node) / "live" for node in ("gpu-1", "gpu-2")]
     for command in ("init -b main", "add .", "commit -m one", "checkout -b other", "mv lib net", "commit -m two"):
         git(source, *command.split())
@@ -124,7 +126,7 @@ def test_saves_moves_modes_rules_and_a_checkout_are_carried_as_they_happen(fleet
         assert process.wait(GENEROUS_SECONDS) == 0
 
 
-def test_constant_edits_starve_nothing_and_what_goes_over_there_comes_back(fleet: LocalFleet, source: Path) -> None:
+def test_constant_edits_starve_no_file_and_files_deleted_remotely_are_restored(fleet: LocalFleet, source: Path) -> None:
     there = workspace(fleet, "gpu-1") / "busy"
     with live(fleet, "desk", f"{source}/", "gpu-1:busy", "--debounce", "0.5", "--reconcile", "0.3"):
         until_equal(fleet, source, there)
@@ -135,7 +137,7 @@ def test_constant_edits_starve_nothing_and_what_goes_over_there_comes_back(fleet
         until(fleet, lambda: write(source, {"build.o": os.urandom(8)}) and (there / "build.o").exists())
 
 
-def test_a_node_that_only_dials_out_is_written_to_and_fetched_from(fleet: LocalFleet, source: Path) -> None:
+def test_an_outbound_only_node_can_be_mirrored_to_and_fetched_from(fleet: LocalFleet, source: Path) -> None:
     write(source, {"large": os.urandom(3 << 20)})
     fleet.spore("gpu-1", "mirror", str(source), "desk:", "--once")
     for asker in ("gpu-2", "desk"):
@@ -145,7 +147,7 @@ def test_a_node_that_only_dials_out_is_written_to_and_fetched_from(fleet: LocalF
     assert again["destinations"][0]["bytes"] < 3_000
 
 
-def test_mirrors_leave_connections_to_artifacts(fleet: LocalFleet) -> None:
+def test_mirrors_leave_connections_free_for_artifacts(fleet: LocalFleet) -> None:
     with ExitStack() as stack:
         with pytest.raises(Broken, match="mirrors already"):  # noqa: PT012 - earlier tunnels may not have ended yet
             for _ in range(tunnels.SERVED_MAX + 1):
@@ -157,7 +159,7 @@ def test_mirrors_leave_connections_to_artifacts(fleet: LocalFleet) -> None:
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be another user")
-def test_a_member_of_the_agents_group_is_a_guest(fleet: LocalFleet) -> None:
+def test_a_member_of_the_agents_group_has_only_guest_access(fleet: LocalFleet) -> None:
     for folder in (fleet.folder, fleet.nodes["gpu-1"].folder):
         folder.chmod(0o750)
     write(workspace(fleet, "gpu-2"), {"secret": b"1"}).joinpath("secret").chmod(0o600)
@@ -174,7 +176,7 @@ def test_a_member_of_the_agents_group_is_a_guest(fleet: LocalFleet) -> None:
         os.seteuid(0)
 
 
-def test_a_background_mirror_outlives_agents_reboots_and_pauses_and_follows_the_hosts_file(source: Path) -> None:
+def test_a_background_mirror_survives_restarts_reboots_and_pauses_and_follows_the_hosts_file(source: Path) -> None:
     shared = source.parent / "shared"
     hosts = {**HOSTS, "gpu-2": {"ephemeral": True}}
     with running(hosts, only=("gpu-1", "desk"), allowed_paths={"s": {"path": str(shared), "writable": True}}) as fleet:
@@ -204,7 +206,7 @@ def test_a_background_mirror_outlives_agents_reboots_and_pauses_and_follows_the_
         finally:
             mirrors(fleet, "desk", "stop")
 
-        with live(fleet, "desk", f"{source}/", f"gpu-*:{shared}"):  # both write to one folder, as over NFS
+        with live(fleet, "desk", f"{source}/", f"gpu-*:{shared}"):  # both nodes write to one directory, as on NFS
             until(fleet, lambda: states(fleet, "desk") == {"gpu-1": "equal", "gpu-2": "equal"})
             until_equal(fleet, write(source, {"train.py": b"shared"}), shared)
             (fleet.nodes["gpu-2"].folder / "distributed_hosts.yaml").write_text(fleet.hosts_file(allowed_paths={}))
@@ -214,7 +216,7 @@ def test_a_background_mirror_outlives_agents_reboots_and_pauses_and_follows_the_
             until(fleet, lambda: states(fleet, "desk")["gpu-1"] == "away")
 
 
-def test_a_laptop_joins_with_one_command_and_holds_nothing(fleet: LocalFleet, source: Path) -> None:
+def test_a_laptop_joins_with_one_command_and_stores_no_replicas(fleet: LocalFleet, source: Path) -> None:
     token, folder = fleet.ask("gpu-1", "token", ttl_seconds=600, ephemeral=True)["token"], source.parent / "l"
     try:
         assert spore("join", token, folder, "--node", "laptop", "--laptop").returncode == 0
@@ -231,10 +233,11 @@ def test_a_laptop_joins_with_one_command_and_holds_nothing(fleet: LocalFleet, so
     finally:
         with suppress(OSError), socket.socket(socket.AF_UNIX) as sock:
             sock.connect(str(folder / SOCKET_NAME))
-            os.kill(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), signal.SIGKILL)  # its first field
+            # the first field is the pid
+            os.kill(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), signal.SIGKILL)
 
 
-def test_a_released_agent_on_either_side_is_named(released_code: Path, source: Path) -> None:
+def test_a_released_agent_on_either_side_is_reported(released_code: Path, source: Path) -> None:
     with LocalFleet(source.parent / "f", {"new": {}, "old": {}}) as fleet:
         released.keep_released(fleet, released_code, "old")
         fleet.start()
@@ -259,7 +262,7 @@ def test_over_ssh_neither_side_needs_an_agent(source: Path) -> None:
     assert (away.returncode, "Connection refused" in one_sentence(away.stderr)) == (1, True)
 
 
-def test_safe_names_what_a_job_has_written_into_a_mirror(source: Path) -> None:
+def test_safe_reports_files_that_a_job_wrote_into_a_mirror(source: Path) -> None:
     with running({"a": {}, "b": {}}, min_copies=1) as pair:
         pair.spore("a", "mirror", f"{source}/", "b:proj", "--once")
         pair.spore("b", "safe")

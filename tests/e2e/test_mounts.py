@@ -1,6 +1,6 @@
-"""Real agents over several mounts of one folder, as NFS clients are: sshfs, whose mounts tell nobody of others' writes.
+"""Tests real agents that share a root through sshfs mounts, which like NFS send no events for other hosts' writes.
 
-One transfer for the group, all of its members serve, and the death of the one that fetches changes nothing.
+The group receives each artifact once, every member serves it, and another member takes over if the receiver dies.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.support.agents import GENEROUS_SECONDS, durable, plain, running, star
 from tests.support.sshd import Sshd, sshd_in
 
 pytestmark = pytest.mark.processes
-GROUP = ("b", "c", "d")  # b sees the folder itself, c and d each mount it
+GROUP = ("b", "c", "d")  # b uses the directory directly, and c and d each mount it
 MIB = 1 << 20
 SFTP_SERVER = "/usr/lib/openssh/sftp-server"
 
@@ -53,7 +53,7 @@ def mounted(sshd: Sshd, folder: Path, at: Path) -> Iterator[Path]:
 
 @contextmanager
 def group(sshd: Sshd, tmp_path: Path, listed: bool, **origin: Any) -> Iterator[tuple[LocalFleet, Path]]:
-    """Four agents, three of which use one folder; the hosts file may not say so."""
+    """Yield four agents, three of which share a root. The hosts file declares the group only if `listed` is set."""
     folder = tmp_path / "shared"
     folder.mkdir()
     with mounted(sshd, folder, tmp_path / "c-mount") as at_c, mounted(sshd, folder, tmp_path / "d-mount") as at_d:
@@ -66,7 +66,7 @@ def group(sshd: Sshd, tmp_path: Path, listed: bool, **origin: Any) -> Iterator[t
 
 
 def sent_bytes(fleet: LocalFleet, node: str) -> int:
-    """Payload that has left a node since its start, by its own metrics."""
+    """Return the payload bytes that a node has sent since it started, according to its metrics."""
     folder = fleet.nodes[node].folder / "identity"
     cert, key, ca = (str(folder / name) for name in ("node.pem", "node.key", "ca.pem"))
     url = f"https://127.0.0.1:{fleet.nodes[node].port}/metrics"
@@ -78,7 +78,9 @@ def sent_bytes(fleet: LocalFleet, node: str) -> int:
     return int(float(found[1]))
 
 
-def test_a_group_that_nobody_listed_is_found_and_holds_one_copy_that_all_serve(sshd: Sshd, tmp_path: Path) -> None:
+def test_an_undeclared_group_is_detected_and_stores_one_copy_that_every_member_serves(
+    sshd: Sshd, tmp_path: Path
+) -> None:
     with group(sshd, tmp_path, listed=False) as (fleet, folder):
         for name in GROUP:
             root_peers = sorted(set(GROUP) - {name})
@@ -90,13 +92,13 @@ def test_a_group_that_nobody_listed_is_found_and_holds_one_copy_that_all_serve(s
         content = os.urandom(3 * MIB)
         written(fleet, "a", "models/best.pth", content)
         facts = durable(fleet, "a", "model/models/best.pth", plain(content))
-        assert facts["copies"] == 2  # the origin's, and one for the three
+        assert facts["copies"] == 2  # one on the origin and one for the group
         assert len({holder["store"] for holder in facts["holders"]}) == 2
         assert (folder / "models/best.pth").read_bytes() == content
         assert [path.name for path in folder.rglob("*.pth")] == ["best.pth"]
-        assert len(content) <= sent_bytes(fleet, "a") <= 1.05 * len(content)  # one transfer for the three
+        assert len(content) <= sent_bytes(fleet, "a") <= 1.05 * len(content)  # one transfer for the whole group
         fleet.kill("a")
-        for name in GROUP:  # each from its own mount, the others stopped or not knowing
+        for name in GROUP:  # each reads from its own mount, without help from the others
             target = tmp_path / f"got-{name}"
             fleet.until(
                 lambda name=name: lends(fleet, name, facts["digest"]),  # type: ignore[misc]
@@ -107,7 +109,7 @@ def test_a_group_that_nobody_listed_is_found_and_holds_one_copy_that_all_serve(s
             assert target.read_bytes() == content
 
 
-def test_when_the_one_that_fetches_dies_in_the_middle_a_mate_goes_on(sshd: Sshd, tmp_path: Path) -> None:
+def test_a_shared_root_peer_resumes_the_download_when_the_receiver_dies(sshd: Sshd, tmp_path: Path) -> None:
     with group(sshd, tmp_path, listed=True, bandwidth_limit="4 MB/s") as (fleet, folder):
         content = os.urandom(24 * MIB)
         written(fleet, "a", "models/large.pth", content)
@@ -125,12 +127,12 @@ def test_when_the_one_that_fetches_dies_in_the_middle_a_mate_goes_on(sshd: Sshd,
 
 
 def lends(fleet: LocalFleet, name: str, digest: str) -> bool:
-    """Whether this node has a place of its own for these bytes: they are read from its own mount."""
+    """Return whether this node has recorded a local path for the digest, so that it reads from its own mount."""
     with suppress(CommandError):
         return bool(fleet.ask(name, "lend", digest=digest, to=name)["path"])
     return False
 
 
 def staged(folder: Path, node: str) -> bool:
-    """Whether a partial of this member stands in the shared staging."""
+    """Return whether this member has a partial download in the shared staging directory."""
     return any((folder / ".spore/staging" / node).glob("*.leaves"))

@@ -1,4 +1,4 @@
-"""Names that cannot be used and files that are not what they seem: one sentence each, and the agent goes on."""
+"""Tests that invalid names and special files produce a one-line error and leave the agent working."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def fleet() -> Iterator[LocalFleet]:
 
 @pytest.fixture(autouse=True)
 def _goes_on(fleet: LocalFleet) -> Iterator[None]:
-    """After each of these tests the agents take in and spread artifacts as before, and nothing went wrong in them."""
+    """Check after each test that the agents still ingest and replicate, and that they logged no internal error."""
     yield
     content = os.urandom(2_000)
     written(fleet, "a", "checkpoints/after", content)
@@ -62,7 +62,7 @@ def _goes_on(fleet: LocalFleet) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("name", BAD_NAMES.values(), ids=BAD_NAMES.keys())
-def test_a_bad_name_is_refused_over_the_socket_in_one_sentence(fleet: LocalFleet, name: str) -> None:
+def test_the_socket_api_rejects_a_bad_name_with_a_one_line_error(fleet: LocalFleet, name: str) -> None:
     with Client(fleet.nodes["a"].folder) as client:
         terms = {"kind": "checkpoint", "name": name, "size": 3, "mode": 0o644}
         client.sock.sendall(request_line(1, "put", terms) + b"abc")
@@ -73,7 +73,7 @@ def test_a_bad_name_is_refused_over_the_socket_in_one_sentence(fleet: LocalFleet
     assert not list(fleet.folder.rglob("*escape*"))
 
 
-def test_bad_names_are_refused_by_the_command_line_with_exit_2(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_the_cli_rejects_bad_names_with_exit_code_2(fleet: LocalFleet, tmp_path: Path) -> None:
     source = tmp_path / "fine"
     source.write_bytes(b"abc")
     for name in (BAD_NAMES["up"], BAD_NAMES["absolute"], BAD_NAMES["300 bytes"]):
@@ -85,7 +85,7 @@ def test_bad_names_are_refused_by_the_command_line_with_exit_2(fleet: LocalFleet
     assert "there is no kind 'nonsense'" in one_sentence(done.stderr)
 
 
-def test_a_name_that_is_not_utf8_names_nothing(fleet: LocalFleet) -> None:
+def test_a_name_that_is_not_utf8_matches_no_artifact(fleet: LocalFleet) -> None:
     for command in ("get", "rm", "where", "versions", "pin"):
         done = fleet.spore("a", command, "checkpoint/caf\udce9.pt", check=False)
         assert done.returncode != 0
@@ -93,8 +93,10 @@ def test_a_name_that_is_not_utf8_names_nothing(fleet: LocalFleet) -> None:
         assert "the agent failed" not in done.stderr
 
 
-def test_a_name_as_long_as_a_file_system_takes_is_copied_and_comes_back(fleet: LocalFleet, tmp_path: Path) -> None:
-    """Also in letters of several bytes; as a file and as a folder."""
+def test_the_longest_name_that_a_file_system_allows_is_replicated_and_fetched(
+    fleet: LocalFleet, tmp_path: Path
+) -> None:
+    """Covers multibyte characters, and both files and directories."""
     (tmp_path / "folder").mkdir()
     (tmp_path / "folder/model.pt").write_bytes(b"model")
     for source, name in (("folder/model.pt", "x" * 255), ("folder/model.pt", "é" * 127), ("folder", "日" * 85)):
@@ -106,7 +108,7 @@ def test_a_name_as_long_as_a_file_system_takes_is_copied_and_comes_back(fleet: L
         assert (target / "model.pt" if target.is_dir() else target).read_bytes() == b"model"
 
 
-def test_what_is_no_file_is_refused_by_the_command_line(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_the_cli_rejects_anything_that_is_not_a_regular_file(fleet: LocalFleet, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "dangling").symlink_to(tmp_path / "nothing")
     for name in ("pipe", "dangling", "missing"):
@@ -115,7 +117,7 @@ def test_what_is_no_file_is_refused_by_the_command_line(fleet: LocalFleet, tmp_p
         assert name in one_sentence(done.stderr)
 
 
-def test_names_that_cannot_be_used_in_a_watched_folder_are_told_and_left_alone(fleet: LocalFleet) -> None:
+def test_invalid_names_in_a_watched_directory_are_reported_and_skipped(fleet: LocalFleet) -> None:
     folder = fleet.nodes["a"].root / "checkpoints"
     folder.mkdir(exist_ok=True)
     bad = [os.fsencode(folder) + b"/not-utf8-\xff", os.fsencode(folder) + b"/line-\nfeed"]
@@ -156,8 +158,10 @@ def test_links_out_of_the_root_are_not_followed(fleet: LocalFleet, tmp_path: Pat
     models.unlink()
 
 
-def test_a_link_where_a_file_is_to_be_published_is_not_written_through(fleet: LocalFleet, tmp_path: Path) -> None:
-    """A user of node b has a link under the name that comes: link and target stay, and the copy lies beside."""
+def test_publishing_does_not_write_through_a_symlink_at_the_destination(fleet: LocalFleet, tmp_path: Path) -> None:
+    """A user on b has a symlink at the incoming path. The link and its target are kept, and the replica is stored next
+    to them.
+    """
     precious = tmp_path / "precious"
     precious.write_bytes(b"do not touch")
     folder = fleet.nodes["b"].root / "checkpoints"

@@ -1,4 +1,4 @@
-"""What operators do by hand on real agents: a relative root, a sparse file, an ASCII locale, a roll-over."""
+"""Tests operator situations on real agents: a relative root, a sparse file, an ASCII locale and CA rotation."""
 
 import os
 import subprocess
@@ -15,7 +15,7 @@ from tests.support.folders import write_folder
 pytestmark = pytest.mark.processes
 
 
-def test_a_relative_root_lies_in_the_nodes_folder() -> None:
+def test_a_relative_root_is_resolved_against_the_data_directory() -> None:
     with running({"a": {"root": "relative-root"}}) as fleet:
         assert (fleet.nodes["a"].folder / "relative-root/.spore").is_dir()
 
@@ -35,7 +35,7 @@ def test_get_leaves_holes_where_a_file_has_only_zeros(tmp_path: Path) -> None:
     assert (tmp_path / "got").stat().st_blocks * 512 < len(content) / 2
 
 
-def test_what_a_locale_cannot_print_is_escaped(tmp_path: Path) -> None:
+def test_characters_that_the_locale_cannot_print_are_escaped(tmp_path: Path) -> None:
     (tmp_path / "hosts.yaml").write_bytes("hosts: {a: {ssh_host: 192.0.2.1, owner: Zoë}}".encode())
     command = [sys.executable, "-m", "node.cli", "check", "--convert", str(tmp_path / "hosts.yaml")]
     assert rb'"Zo\xeb"' in subprocess.check_output(command, env={**os.environ, "PYTHONIOENCODING": "ascii"})

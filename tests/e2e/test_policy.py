@@ -1,4 +1,4 @@
-"""Real agents decide where data goes, and say why: plans, pins, ages, expiry, a host that does not receive a kind."""
+"""Tests placement policy on real agents: plans, pins, ages, expiry, and hosts that do not receive a kind."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ def put(fleet: LocalFleet, node: str, kind: str, name: str, copies: int) -> None
 
 
 def planned(fleet: LocalFleet, name: str, asked: str) -> set[str]:
-    """Who should hold it, as one agent sees it; nobody while it has not heard of it."""
+    """Return the nodes that one agent's plan selects, or an empty set if the agent does not know the artifact yet."""
     with suppress(CommandError):
         return {holder["node"] for holder in fleet.ask(asked, "plan", name=name)["holders"]}
     return set()
 
 
-def test_who_holds_is_who_the_plan_says_and_every_other_node_has_its_reason(fleet: LocalFleet) -> None:
+def test_the_holders_match_the_plan_and_every_skipped_node_has_a_reason(fleet: LocalFleet) -> None:
     put(fleet, "a", "model", "best.pth", 2)
-    for node in "abcd":  # every node says the same, once it has heard of the copies
+    for node in "abcd":  # every node gives the same plan once it knows of the copies
         fleet.until(
             lambda node=node: holders(fleet, node, "model/best.pth") == {"a", "b", "c"},  # type: ignore[misc]
             f"all have the model, says {node}",
@@ -54,7 +54,7 @@ def test_who_holds_is_who_the_plan_says_and_every_other_node_has_its_reason(flee
         assert facts["others"] == [{"node": "d", "why": "it does not receive the kind model"}]
 
 
-def test_what_is_held_on_request_comes_with_a_pin(fleet: LocalFleet) -> None:
+def test_a_pin_fetches_an_artifact_that_is_replicated_only_on_request(fleet: LocalFleet) -> None:
     put(fleet, "a", "npz", "set.npz", 1)
     (free, *_) = sorted({"b", "c", "d"} - holders(fleet, "a", "npz/set.npz"))
     fleet.until(lambda: fleet.where("b", "npz/set.npz"), "b has heard of it", GENEROUS_SECONDS)
@@ -63,7 +63,7 @@ def test_what_is_held_on_request_comes_with_a_pin(fleet: LocalFleet) -> None:
     fleet.until(lambda: free in planned(fleet, "npz/set.npz", "c"), "c has heard of the pin", GENEROUS_SECONDS)
 
 
-def test_who_waits_for_more_copies_than_policy_makes_gets_them_or_is_told_at_once(
+def test_waiting_for_more_copies_than_the_policy_makes_succeeds_or_fails_at_once(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:
     file = tmp_path / "precious"
@@ -88,7 +88,7 @@ def test_a_pin_does_not_change_what_a_host_receives(fleet: LocalFleet) -> None:
         fleet.ask("a", "pin", name="model/other.pth", node="d", pinned=True)
 
 
-def test_the_router_view_says_how_old_the_newest_is_and_where_it_is_missing(fleet: LocalFleet) -> None:
+def test_the_router_view_shows_the_age_of_the_newest_version_and_where_it_is_missing(fleet: LocalFleet) -> None:
     put(fleet, "b", "model", "newest.pth", 2)
     fleet.until(lambda: "c" in holders(fleet, "a", "model/newest.pth"), "c has it", GENEROUS_SECONDS)
     (model,) = fleet.ask("a", "age", glob="model/*")
@@ -99,7 +99,7 @@ def test_the_router_view_says_how_old_the_newest_is_and_where_it_is_missing(flee
     assert [advice["action"] for advice in fleet.ask("a", "recommend") if not advice["by_itself"]] == ["issuer"]
 
 
-def test_expiry_removes_what_matches_and_is_old_and_nothing_else(fleet: LocalFleet) -> None:
+def test_expiry_deletes_only_old_artifacts_that_match(fleet: LocalFleet) -> None:
     put(fleet, "a", "checkpoint", "old-1", 2)
     put(fleet, "a", "checkpoint", "old-2", 2)
     put(fleet, "a", "checkpoint", "old-3", 2)
@@ -113,13 +113,13 @@ def test_expiry_removes_what_matches_and_is_old_and_nothing_else(fleet: LocalFle
     )
 
 
-def test_a_user_who_deletes_a_watched_file_deletes_it_everywhere_only_where_the_kind_says_so(
+def test_deleting_a_watched_file_deletes_it_everywhere_only_if_its_kind_says_so(
     fleet: LocalFleet,
 ) -> None:
     for path, kind in (("notes/gone", "notes"), ("checkpoints/kept", "checkpoint")):
         file = written(fleet, "a", path, path.encode())
         durable(fleet, "a", f"{kind}/{path}")
-        durable(fleet, "c", f"{kind}/{path}")  # c has heard of it before it is asked whether it is gone
+        durable(fleet, "c", f"{kind}/{path}")  # c must know the artifact before we check for its deletion
         fleet.until(lambda file=file: file.exists() and not unknown(fleet, file), "it is known", GENEROUS_SECONDS)  # type: ignore[misc]
         file.unlink()
     fleet.until(lambda: fleet.where("c", "notes/notes/gone") is None, "the delete is heard of", GENEROUS_SECONDS)
@@ -136,12 +136,14 @@ def unknown(fleet: LocalFleet, file: Path) -> bool:
 
 
 def copied(there: Path) -> dict[str, bytes]:
-    """What lies outside the fleet under final names: the artifact's, and the beginning of its digest."""
+    """Return the finished files on the backup host. Their names combine the artifact name and a digest prefix."""
     return {path.name.rpartition(".")[0]: path.read_bytes() for path in there.rglob("*.????????????")}
 
 
-def test_one_node_copies_outside_the_fleet_and_all_know_that_it_is_done(tmp_path: Path) -> None:
-    """What it holds and what it does not; an excluded node does not copy, and what it wrote is copied all the same."""
+def test_one_node_makes_the_backup_and_every_node_learns_that_it_is_done(tmp_path: Path) -> None:
+    """The node also backs up artifacts that it does not store. An excluded node makes no backups, but its artifacts are
+    backed up.
+    """
     there = tmp_path / "there"
     with sshd_in(tmp_path / "sshd") as sshd:
         storage = {"host": "127.0.0.1", "path": str(there), "schedule": "* * * * *", "ssh": sshd.section()}
@@ -154,7 +156,7 @@ def test_one_node_copies_outside_the_fleet_and_all_know_that_it_is_done(tmp_path
                 (facts,) = fleet.ask("b", "status")["external"]
                 return bool(facts["done_for"]) and {"set.npz", "step"} <= set(copied(there))
 
-            # A run begins each minute, and one may begin before its node has heard of both.
+            # A backup run starts every minute, possibly before the node knows both artifacts.
             fleet.until(done, "the copies are made and told of", 3 * GENEROUS_SECONDS)
             last = fleet.until(
                 lambda: fleet.ask("c", "status")["external"][0]["last"], "c has heard of a run", GENEROUS_SECONDS

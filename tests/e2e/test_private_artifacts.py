@@ -1,4 +1,4 @@
-"""Machines with several accounts: what a user has closed to others, the agent does not hand to them."""
+"""Tests that the agent does not give one user's private files to other users of the machine."""
 
 import os
 import subprocess
@@ -14,7 +14,7 @@ OWNER, MEMBER = 54_321, 54_322  # two users, both in the agent's group
 
 
 def got_by(user: int, folder: str, name: str) -> str:
-    """What the agent answers to a `get` of another user in its group: only the connection is made as that user."""
+    """Return the agent's response to a `get` by another user in its group. Only the connection is made as that user."""
     line = f'{{"id":1,"do":"get","name":"{name}"}}\n'
     program = (
         f"import os, socket; os.setgroups([]); os.setgid({os.getegid()}); os.setuid({user}); "
@@ -27,7 +27,7 @@ def got_by(user: int, folder: str, name: str) -> str:
 
 @pytest.mark.processes
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be several users")
-def test_a_private_file_goes_to_its_owner_and_to_no_other_member_of_the_group() -> None:
+def test_a_private_file_is_served_to_its_owner_and_to_no_other_group_member() -> None:
     with running() as fleet:
         here = fleet.nodes["a"]
         for name, mode in (("private", 0o600), ("shared", 0o640)):

@@ -1,4 +1,4 @@
-"""Folders that the real packages write: recognised, complete, and half when the last file is taken away."""
+"""Tests that the output of real ML libraries is recognized as complete, and as incomplete without its last part."""
 
 import json
 import os
@@ -22,7 +22,7 @@ with wandb.init(project="tests") as run:
     for step in range(200):
         run.log({"loss": 1 / (step + 1)})
 """
-# Prints what wandb's own format says of the records that it wrote: as whoever syncs the run would read it.
+# Prints the records of a run with wandb's own reader, as a sync of the run would read them.
 READ = """
 import json, sys
 from wandb.proto.wandb_internal_pb2 import Record
@@ -50,7 +50,7 @@ print(float(state["w"].sum()), state["b"]["c"].shape)
 """
 
 
-def test_what_safetensors_writes_is_whole_until_a_byte_is_gone(tmp_path: Path) -> None:
+def test_a_safetensors_file_is_complete_until_a_byte_is_removed(tmp_path: Path) -> None:
     tensors = {"w": np.arange(1000, dtype=np.float32), "empty": np.zeros((0, 3)), "b": np.ones((2, 2), np.uint8)}
     folder = tmp_path / "models" / "final"
     folder.mkdir(parents=True)
@@ -68,7 +68,7 @@ def test_what_safetensors_writes_is_whole_until_a_byte_is_gone(tmp_path: Path) -
 
 
 def python(code: str, *arguments: str | Path, home: Path) -> str:
-    """Run Python in a process of its own: wandb starts threads and a service, and leaves settings in the home."""
+    """Run Python in a separate process, because wandb starts threads and a service and writes to the home directory."""
     environment = os.environ | {"HOME": str(home), "WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false"}
     environment |= {"WANDB_DIR": str(home), "WANDB_SILENT": "true", "PYTHONPATH": str(ROOT)}
     environment |= {"JAX_PLATFORMS": "cpu"}
@@ -93,7 +93,7 @@ def wandb_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_a_run_of_wandb_is_complete_when_it_has_ended(wandb_run: Path, tmp_path: Path) -> None:
+def test_a_finished_wandb_run_is_complete(wandb_run: Path, tmp_path: Path) -> None:
     assert (named_writer(wandb_run), lacks(wandb_run)) == ("wandb", "")
     copy = shutil.copytree(wandb_run, tmp_path / wandb_run.name)
     (log,) = copy.glob("*.wandb")
@@ -101,7 +101,7 @@ def test_a_run_of_wandb_is_complete_when_it_has_ended(wandb_run: Path, tmp_path:
     assert (kinds["history"], kinds["exit"]) == (200, 1)
 
 
-def test_a_run_of_wandb_without_its_end_is_not_complete(wandb_run: Path, tmp_path: Path) -> None:
+def test_a_wandb_run_without_its_exit_record_is_incomplete(wandb_run: Path, tmp_path: Path) -> None:
     copy = shutil.copytree(wandb_run, tmp_path / wandb_run.name)
     (log,) = copy.glob("*.wandb")
     log.write_bytes(log.read_bytes()[:-1])
@@ -111,8 +111,8 @@ def test_a_run_of_wandb_without_its_end_is_not_complete(wandb_run: Path, tmp_pat
 
 
 @pytest.mark.processes
-def test_what_orbax_writes_arrives_whole_and_loads(tmp_path: Path) -> None:
-    """Its manager deletes each checkpoint as soon as the next is complete."""
+def test_an_orbax_checkpoint_arrives_intact_and_loads(tmp_path: Path) -> None:
+    """Orbax's manager deletes each checkpoint as soon as the next is complete."""
     with running() as fleet:
         python(SAVE, fleet.nodes["a"].root / "checkpoints/run", home=tmp_path)
         durable(fleet, "a", "checkpoint/checkpoints/run/200")

@@ -32,7 +32,7 @@ main()
 
 
 def start_buggy(fleet: LocalFleet, name: str) -> None:
-    """Start an agent whose core raises once the file `fail` exists in its folder. A restart runs the real program."""
+    """Start an agent whose core raises once its data directory has a file `fail`. A restart runs the real program."""
     node = fleet.nodes[name]
     with node.log.open("ab") as log:
         command = [sys.executable, "-c", BUGGY_AGENT, "agent", node.folder]

@@ -1,4 +1,6 @@
-"""A peer with a good certificate and bad manners: nothing of it lands under a final name, and others are served."""
+"""Tests a misbehaving peer with a valid certificate: none of its data is published, and other peers are still
+served.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,7 @@ from tests.support.bulk_world import Node as BulkNode
 from tests.support.bulk_world import Pusher, leaves_of, record_of
 
 pytestmark = pytest.mark.processes
-ROGUES = ("rogue", "noisy")  # the second is shut out for a minute by what it sends
+ROGUES = ("rogue", "noisy")  # the second is banned for a minute because of its messages
 MIB = 1 << 20
 
 
@@ -45,7 +47,7 @@ def fleet() -> Iterator[LocalFleet]:
 
 @pytest.fixture(autouse=True)
 def _goes_on(fleet: LocalFleet) -> Iterator[None]:
-    """After each of these tests others are served as before, and nothing of the rogue's has a final name."""
+    """Check after each test that other peers are still served and that none of the rogue's data is published."""
     yield
     content = os.urandom(200_000)
     written(fleet, "a", "checkpoints/after", content)
@@ -59,7 +61,7 @@ def _goes_on(fleet: LocalFleet) -> Iterator[None]:
 
 @dataclass
 class Rogue:
-    """One session with agent a, by hand."""
+    """A manually driven session with agent a."""
 
     name: str
     connection: ClientSocket
@@ -71,7 +73,7 @@ class Rogue:
             await self.connection.send_bytes(wire.encode(message))
 
     async def hears(self, kind: type[m.Message]) -> Any:
-        """The next message of a kind."""
+        """Return the next message of this type."""
         while True:
             frame = await self.connection.receive()
             assert frame.type not in _ENDS, f"the session ended: {frame.extra or frame.data}"
@@ -81,7 +83,7 @@ class Rogue:
                     return message
 
     async def ended(self) -> str:
-        """Why the other side ends the session."""
+        """Wait until the agent closes the session, and return its reason."""
         while True:
             frame = await self.connection.receive()
             if frame.type in _ENDS:
@@ -95,7 +97,7 @@ class Rogue:
         return take
 
     def pusher(self, transfer: int) -> Pusher:
-        """An upload by hand."""
+        """Return a manually driven upload."""
         near = SimpleNamespace(connections=Connections(self.contexts, {"a": self.address}.get, Patience()))
         far = SimpleNamespace(name="a")
         pusher = Pusher(cast(BulkNode, near), cast(BulkNode, far), transfer)
@@ -110,7 +112,7 @@ _ENDS = (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED, aiohttp.WSMsgType.CL
 
 
 def meet(fleet: LocalFleet, story: Callable[[Rogue], Awaitable[None]], name: str = "rogue") -> None:
-    """Open a session with agent a as a member that holds nothing for others, and play a story on it."""
+    """Open a session with agent a as a member that stores no replicas, and run `story` on it."""
 
     async def whole() -> None:
         identity = Identity.load(fleet.nodes[name].folder, now=time.time())
@@ -134,14 +136,14 @@ def meet(fleet: LocalFleet, story: Callable[[Rogue], Awaitable[None]], name: str
 
 
 def offered(content: bytes, path: str = "rogue.bin") -> Record:
-    """A record of these bytes, as the rogue would make it."""
+    """Return a record for this content with the rogue as its origin."""
     return replace(record_of(content, f"checkpoint/{path}"), origin="rogue", hlc=int(time.time() * 1000) << 16)
 
 
 # --- frames ---
 
 
-def test_random_and_oversized_frames_end_the_session_and_the_third_within_a_minute_bars_the_peer(
+def test_random_and_oversized_frames_end_the_session_and_three_in_a_minute_ban_the_peer(
     fleet: LocalFleet,
 ) -> None:
     async def noise(rogue: Rogue) -> None:
@@ -149,7 +151,8 @@ def test_random_and_oversized_frames_end_the_session_and_the_third_within_a_minu
         assert "unreadable" in await rogue.ended()
 
     async def flood(rogue: Rogue) -> None:
-        with suppress(aiohttp.ClientConnectionError, ConnectionError):  # a may hang up before all of it is sent
+        # the agent may close the connection before everything is sent
+        with suppress(aiohttp.ClientConnectionError, ConnectionError):
             await rogue.connection.send_bytes(bytes(wire.MESSAGE_BYTES_MAX + 1_000))
         await rogue.ended()
 
@@ -158,10 +161,10 @@ def test_random_and_oversized_frames_end_the_session_and_the_third_within_a_minu
     assert "no session for 60 s" in logged(fleet, "a", "peer-banned", "noisy")
 
 
-def test_a_message_of_another_version_is_told_and_of_another_type_ignored(fleet: LocalFleet) -> None:
+def test_a_message_of_an_unknown_version_is_reported_and_one_of_an_unknown_type_is_ignored(fleet: LocalFleet) -> None:
     async def newer(rogue: Rogue) -> None:
         await rogue.connection.send_bytes(msgpack.packb([wire.VERSION, 999, "whatever", {"later": 1}]))
-        take = await rogue.offer(1, offered(b"still heard"))  # the session stands
+        take = await rogue.offer(1, offered(b"still heard"))  # the session is still open
         assert len(take.refused) == 1
         await rogue.connection.send_bytes(msgpack.packb([wire.VERSION + 1, 2, []]))
         assert "protocol version" in await rogue.ended()
@@ -169,7 +172,7 @@ def test_a_message_of_another_version_is_told_and_of_another_type_ignored(fleet:
     meet(fleet, newer)
 
 
-def test_names_that_lead_out_of_the_root_end_the_session(fleet: LocalFleet) -> None:
+def test_names_that_escape_the_root_end_the_session(fleet: LocalFleet) -> None:
     async def escape(rogue: Rogue) -> None:
         record = replace(offered(b"escape"), name="checkpoint/../../rogue")
         await rogue.say(m.Offer(1, (OfferItem(record),)))
@@ -181,7 +184,7 @@ def test_names_that_lead_out_of_the_root_end_the_session(fleet: LocalFleet) -> N
 # --- bytes ---
 
 
-def test_wrong_bytes_are_refused_and_told(fleet: LocalFleet) -> None:
+def test_wrong_bytes_are_rejected_and_reported(fleet: LocalFleet) -> None:
     promised, sent = os.urandom(50_000), os.urandom(50_000)
     record = offered(promised, "rogue-wrong")
 
@@ -197,7 +200,7 @@ def test_wrong_bytes_are_refused_and_told(fleet: LocalFleet) -> None:
     logged(fleet, "a", "wrong_bytes", "rogue")
 
 
-def test_a_size_that_is_a_lie_is_refused(fleet: LocalFleet) -> None:
+def test_a_false_size_is_rejected(fleet: LocalFleet) -> None:
     content = os.urandom(60_000)
     record = replace(offered(content, "rogue-size"), size=10)
 
@@ -206,7 +209,7 @@ def test_a_size_that_is_a_lie_is_refused(fleet: LocalFleet) -> None:
         try:
             await asyncio.to_thread(_push_small, rogue, 21, record, content)
         except StreamBrokenError:
-            return  # the connection is cut: as good as any refusal
+            return  # a closed connection also counts as a rejection
         receipt = await rogue.hears(m.Receipt)
         assert receipt.holdings == ()
 
@@ -227,12 +230,12 @@ def test_wrong_chunks_of_a_large_artifact_are_not_kept(fleet: LocalFleet) -> Non
     logged(fleet, "a", "wrong_bytes", "rogue", record.digest.hex()[:12])
 
 
-def test_a_transfer_that_stops_half_way_leaves_nothing_under_a_final_name(fleet: LocalFleet) -> None:
+def test_a_transfer_that_stops_halfway_publishes_nothing(fleet: LocalFleet) -> None:
     content = os.urandom(4 * MIB)
     record = offered(content, "rogue-half")
 
     def coming() -> list[int]:
-        """So many bytes have come of each upload of the rogue's that is under way."""
+        """Return the bytes received so far for each of the rogue's active uploads."""
         return [each["bytes_done"] for each in fleet.ask("a", "status")["transfers"] if each["peer"] == "rogue"]
 
     def a_has_some() -> None:
@@ -246,7 +249,7 @@ def test_a_transfer_that_stops_half_way_leaves_nothing_under_a_final_name(fleet:
     fleet.until(lambda: not coming(), "a has seen that it stopped", GENEROUS_SECONDS)
 
     async def ask_again(rogue: Rogue) -> None:
-        """What came and was verified is not asked for again."""
+        """Check that the agent does not request verified chunks again."""
         take = await rogue.offer(42, record)
         assert take.refused == ("",)
         assert sum(stripe.count for stripe in take.missing[0]) < 4
@@ -254,7 +257,7 @@ def test_a_transfer_that_stops_half_way_leaves_nothing_under_a_final_name(fleet:
     meet(fleet, ask_again)
 
 
-def test_an_upload_that_nobody_asked_for_is_not_welcome(fleet: LocalFleet) -> None:
+def test_an_unrequested_upload_is_rejected(fleet: LocalFleet) -> None:
     async def barge_in(rogue: Rogue) -> None:
         with pytest.raises(StreamBrokenError):
             await asyncio.to_thread(rogue.pusher, 51)
@@ -273,7 +276,7 @@ def _push_small(rogue: Rogue, transfer: int, record: Record, content: bytes) -> 
 
 
 def _push_wrong_chunks(rogue: Rogue, transfer: int, record: Record, promised: bytes) -> None:
-    """The right list, and other bytes under it."""
+    """Send the correct chunk hashes, followed by chunks that do not match them."""
     pusher = rogue.pusher(transfer)
     try:
         pusher.frames.large(record.digest, record.size, leaves_of(promised))

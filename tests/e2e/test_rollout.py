@@ -1,4 +1,4 @@
-"""Real agents that go and come: drained, removed and admitted anew; and a cluster whose authority is replaced."""
+"""Tests draining, removing and readmitting real agents, and rotating the cluster's certificate authority."""
 
 import json
 import shutil
@@ -18,8 +18,8 @@ def state_of(fleet: LocalFleet, asked: str, node: str) -> str:
     return next(str(row["state"]) for row in fleet.ask(asked, "peers") if row["node"] == node)
 
 
-def test_a_drained_node_is_left_with_nothing_that_depends_on_it_and_can_be_removed_for_good() -> None:
-    """Its copies are made elsewhere first; then it is gone, and joining anew makes it a member again."""
+def test_a_drained_node_has_no_needed_copies_and_can_be_removed_permanently() -> None:
+    """The node's replicas are moved to other nodes before it is removed. Rejoining makes it a member again."""
     with running(FOUR) as fleet:
         written(fleet, "a", "checkpoints/step-1", b"weights" * 50_000)
         durable(fleet, "a", "checkpoint/checkpoints/step-1")
@@ -53,7 +53,7 @@ def test_a_drained_node_is_left_with_nothing_that_depends_on_it_and_can_be_remov
         fleet.until(lambda: state_of(fleet, "b", "c") == "alive", "c is a member again", GENEROUS_SECONDS)
 
 
-def test_rotate_names_those_that_missed_a_step() -> None:
+def test_rotate_lists_the_nodes_that_missed_a_step() -> None:
     with running() as fleet:
         folder = fleet.nodes["a"].folder
         assert spore("rotate", "--dir", folder).stderr == ""
@@ -66,8 +66,8 @@ def test_rotate_names_those_that_missed_a_step() -> None:
         fleet.until(lambda: spore("rotate", "--dir", folder).stderr == "", "nobody", GENEROUS_SECONDS)
 
 
-def test_a_node_that_is_shut_out_says_why_and_which_command_brings_it_back() -> None:
-    """Revoked, or off while the authority was replaced: it is told neither."""
+def test_a_rejected_node_reports_the_reason_and_the_command_to_rejoin() -> None:
+    """The node was revoked, or was down during a CA rotation. Its peers do not tell it which."""
     with running() as fleet:
         fleet.terminate("b")
         fleet.spore("a", "revoke", "c")
@@ -84,8 +84,8 @@ def test_a_node_that_is_shut_out_says_why_and_which_command_brings_it_back() -> 
         assert f"`spore join TOKEN {fleet.nodes['b'].folder} --anew`" in said
 
 
-def test_the_authority_is_replaced_without_a_restart_and_who_restarts_afterwards_is_let_in() -> None:
-    """One of them was an issuer once, and has the old authority's key still."""
+def test_the_ca_is_rotated_without_a_restart_and_nodes_that_restart_later_are_admitted() -> None:
+    """One node is a former issuer and still has the old CA key."""
     with running() as fleet:
         folder = fleet.nodes["a"].folder
         kept = shutil.copy(folder / "identity" / "ca.key", fleet.nodes["b"].folder / "identity")

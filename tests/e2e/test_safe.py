@@ -1,4 +1,4 @@
-"""What people end machines on speaks of the disk as it is, not as it was when the agent last looked."""
+"""Tests that `safe` and the final flush use the current state of the disk, and not the result of the last scan."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ GAMES = "games/live.db"
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[LocalFleet]:
-    """Intervals as long as a day: whatever is taken in was looked for because somebody asked."""
+    """Yield a cluster with day-long scan intervals, so that only an explicit request triggers a scan."""
     with running(auto_sync_interval_seconds=3600, snapshot_seconds_min=3600, linger_seconds=2) as made:
         yield made
 
 
 def written_late(fleet: LocalFleet, path: str, pause_seconds: float = 0.0) -> bytes:
-    """A file that is closed in this moment, after as long a write."""
+    """Write a file over `pause_seconds` and close it just before returning."""
     target, content = fleet.nodes["a"].root / path, os.urandom(100_000)
     target.parent.mkdir(parents=True, exist_ok=True)
     with target.open("wb") as file:
@@ -42,7 +42,7 @@ def written_late(fleet: LocalFleet, path: str, pause_seconds: float = 0.0) -> by
 
 
 def committed(fleet: LocalFleet, path: str) -> int:
-    """How many games a live database holds."""
+    """Return the number of games in a live database."""
     with closing(sqlite3.connect(fleet.nodes["a"].root / path)) as database:
         return int(database.execute("SELECT count(*) FROM games").fetchone()[0])
 
@@ -55,9 +55,7 @@ def copied_games(fleet: LocalFleet, node: str) -> int:
 @pytest.mark.parametrize(
     "command", [["flush"], ["wait", f"game/a/{GAMES}", "--copies", "2"], ["safe"], ["drain", "--copies", "1"]]
 )
-def test_an_answer_holds_for_every_game_that_was_committed_before_the_question(
-    fleet: LocalFleet, command: list[str]
-) -> None:
+def test_the_result_covers_every_game_committed_before_the_request(fleet: LocalFleet, command: list[str]) -> None:
     (fleet.nodes["a"].root / "games").mkdir(exist_ok=True)
     with writing(fleet.nodes["a"].root / GAMES, "wal") as writer:
         writer.tell("play")
@@ -72,7 +70,7 @@ def test_an_answer_holds_for_every_game_that_was_committed_before_the_question(
     fleet.spore("a", "drain", "--undo")
 
 
-def test_safe_answers_for_a_file_that_was_just_closed_and_names_one_that_is_being_written(fleet: LocalFleet) -> None:
+def test_safe_covers_a_file_that_was_just_closed_and_reports_one_that_is_being_written(fleet: LocalFleet) -> None:
     content = written_late(fleet, "models/just.pth")
     assert "safe to destroy this machine" in fleet.spore("a", "safe").stdout
     assert all(copies_below(fleet, node, content) for node in ("b", "c"))
@@ -85,7 +83,7 @@ def test_safe_answers_for_a_file_that_was_just_closed_and_names_one_that_is_bein
     fleet.spore("a", "safe")
 
 
-def test_safe_names_what_no_kind_takes_unless_it_may_be_lost(fleet: LocalFleet) -> None:
+def test_safe_reports_files_that_match_no_kind_unless_they_may_be_lost(fleet: LocalFleet) -> None:
     notes = fleet.nodes["a"].root / "notes"
     notes.mkdir()
     (notes / "ideas.txt").write_text("one")
@@ -96,7 +94,7 @@ def test_safe_names_what_no_kind_takes_unless_it_may_be_lost(fleet: LocalFleet) 
 
 
 @pytest.mark.parametrize(("path", "seconds"), [("checkpoints/just-before", 0.0), ("checkpoints/on-sigterm", 1.0)])
-def test_the_last_checkpoint_is_saved_though_it_is_written_when_the_agent_is_told_to_end(
+def test_a_checkpoint_that_is_being_written_when_shutdown_starts_is_saved(
     fleet: LocalFleet, path: str, seconds: float
 ) -> None:
     if not seconds:
@@ -109,7 +107,7 @@ def test_the_last_checkpoint_is_saved_though_it_is_written_when_the_agent_is_tol
     started(fleet, "a")
 
 
-def test_writes_that_never_end_hold_up_no_flush(fleet: LocalFleet) -> None:
+def test_continuous_writes_do_not_block_a_flush(fleet: LocalFleet) -> None:
     (fleet.nodes["a"].root / "games").mkdir(exist_ok=True)
     with writing(fleet.nodes["a"].root / "games/busy.db", "wal") as writer:
         writer.tell("hurry")
@@ -117,7 +115,7 @@ def test_writes_that_never_end_hold_up_no_flush(fleet: LocalFleet) -> None:
     assert committed(fleet, "games/busy.db")
 
 
-def test_a_machine_that_was_called_safe_takes_nothing_with_it() -> None:
+def test_destroying_a_machine_that_was_reported_safe_loses_nothing() -> None:
     with running() as others:
         answers = [ended(others, f"spot-{number}", Random(number), 2.0) for number in range(3)]
     assert any(safe for safe, _ in answers)
@@ -125,7 +123,7 @@ def test_a_machine_that_was_called_safe_takes_nothing_with_it() -> None:
 
 
 @pytest.mark.parametrize("last", ["a", "c"], ids=["its maker", "a holder"])
-def test_of_machines_that_end_one_after_the_other_the_last_is_not_safe(last: str) -> None:
+def test_when_machines_shut_down_one_by_one_the_last_is_not_safe(last: str) -> None:
     with running() as fleet:
         written_late(fleet, "models/best.pth")
         fleet.spore("a", "safe")

@@ -1,4 +1,4 @@
-"""A fleet whose only issuer may be lost: who says so, and the one command that makes a second."""
+"""Tests the warnings about a cluster with a single issuer, and the command that adds a second."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.agents import GENEROUS_SECONDS, running
 ALONE = "cluster: x\nsync_routing: {min_copies: 1}\nhosts: {a: {address: a, issuer: true}, b: {address: b}}"
 
 
-def test_a_hosts_file_with_one_issuer_is_warned_of() -> None:
+def test_a_hosts_file_with_one_issuer_produces_a_warning() -> None:
     (alone,) = inspect_fleet(ALONE).warnings
     assert alone.message == "only a can issue certificates: if it is lost, nobody can join or renew"
     assert "spore issuer HOST" in alone.suggestion
@@ -29,7 +29,7 @@ def test_a_hosts_file_with_one_issuer_is_warned_of() -> None:
     assert inspect_fleet(ALONE.replace("address: b", "address: b, issuer: true")).warnings == ()
 
 
-def test_a_new_cluster_has_a_second_issuer_proposed() -> None:
+def test_a_second_issuer_is_suggested_for_a_new_cluster() -> None:
     fleet = inspect_fleet(starter_hosts_file("x", "a", "10.0.0.1", {"b": "10.0.0.2", "c": "10.0.0.3"})).fleet
     assert fleet is not None
     assert [name for name, host in fleet.hosts.items() if host.issuer] == ["a", "b"]
@@ -53,7 +53,7 @@ def test_one_command_makes_a_second_issuer() -> None:
 
 
 @pytest.mark.processes
-def test_a_fleet_with_one_issuer_says_so() -> None:
+def test_a_cluster_with_one_issuer_reports_it() -> None:
     with running({"a": {}, "b": {}}) as fleet:
         message = "only a can issue certificates"
         assert message in fleet.spore("b", "status").stdout
@@ -61,7 +61,7 @@ def test_a_fleet_with_one_issuer_says_so() -> None:
         assert [row["action"] for row in rows if message in row["why"]] == ["issuer"]
 
 
-def test_the_key_of_another_authority_is_not_taken(tmp_path: Path) -> None:
+def test_the_key_of_another_ca_is_rejected(tmp_path: Path) -> None:
     now = time.time()
     ours, other = (init_identity(tmp_path / name, "x", "a", now=now) for name in ("ours", "other"))
     request = begin_join(tmp_path / "b", "b")

@@ -1,4 +1,4 @@
-"""A real agent on a small file system of its own: filled to the cap by us, over it by others, and freed again."""
+"""Tests a real agent on a small file system that spore fills to its limit and another program fills beyond it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def used_percent(root: Path) -> float:
     return 100 * used / (used + status.f_bavail)
 
 
-def test_the_cap_holds_an_emergency_frees_what_others_hold_and_room_is_used_again(tmp_path: Path) -> None:
+def test_the_disk_limit_holds_an_emergency_evicts_replicated_data_and_freed_space_is_reused(tmp_path: Path) -> None:
     limits = {
         "max_disk_usage_percent": CAP_PERCENT,
         "min_free_disk_percent": 100 - CAP_PERCENT,
@@ -42,19 +42,20 @@ def test_the_cap_holds_an_emergency_frees_what_others_hold_and_room_is_used_agai
         root = small.at
         hosts = {**HOSTS, "d": {"provider": "four", "root": str(root), **limits}}
         with running(hosts) as fleet:
-            # by ourselves: up to the cap, and no byte over it
+            # spore fills the disk up to the limit and no further.
             for number in range(14):
                 written(fleet, "a", f"models/{number:02}.pth", os.urandom(8 * MIB))
                 durable(fleet, "a", f"model/models/{number:02}.pth")
             fleet.until(
-                lambda: len(held(root)) >= 8 and not fleet.ask("d", "status")["transfers"],  # none is on its way
+                # no transfer is in progress
+                lambda: len(held(root)) >= 8 and not fleet.ask("d", "status")["transfers"],
                 "d holds what it may",
                 GENEROUS_SECONDS,
             )
             assert used_percent(root) <= CAP_PERCENT
             assert len(held(root)) < 14
             before = held(root)
-            # by others: what enough nodes confirm makes room, and nothing else
+            # Another program fills the disk. The agent evicts only replicas that enough other nodes confirm.
             own = root / "training/own.npz"
             own.parent.mkdir(exist_ok=True)
             own.write_bytes(os.urandom(100_000))
@@ -72,9 +73,9 @@ def test_the_cap_holds_an_emergency_frees_what_others_hold_and_room_is_used_agai
             assert set(left) < set(before)
             assert own.exists()
             assert not disk(fleet)["accepting"]
-            for name in set(before) - set(left):  # what went is durable without it
+            for name in set(before) - set(left):  # evicted artifacts are still durable
                 assert durable(fleet, "a", f"model/models/{name}")["copies"] >= 3
-            # freed again: it takes what it should hold
+            # Once space is free again, the node fetches the replicas that placement assigns to it.
             filler.unlink()
             fleet.until(lambda: disk(fleet)["accepting"], "it accepts again", GENEROUS_SECONDS)
             fleet.until(lambda: len(held(root)) > len(left), "it holds more again", GENEROUS_SECONDS)

@@ -1,4 +1,4 @@
-"""First light, as the README tells it: three commands on each of three machines, and what appears on one is safe."""
+"""Smoke test of the README's setup: after three commands on each of three machines, new files are replicated."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.processes
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[LocalFleet]:
-    """Three machines that were set up by the commands of the README and nothing else."""
+    """Yield three machines that were set up only with the README's commands."""
     folder = Path(tempfile.mkdtemp(prefix="spore-first-light-"))
     ports = dict(zip(HOSTS, free_ports(len(HOSTS)), strict=True))
     made = LocalFleet(folder, HOSTS, nodes={name: Node(name, folder / name, port) for name, port in ports.items()})
@@ -66,7 +66,9 @@ def _set_up(fleet: LocalFleet) -> None:
 
 
 def _set_limits(path: Path) -> None:
-    """What the README does not need: limits that a busy test machine does not decide, short timers, domains."""
+    """Add test-only settings: limits that do not depend on the test machine's load, short timers, and failure
+    domains.
+    """
     content = yaml.safe_load(path.read_text())
     routing = {**LIMITS, **ROUTING}
     content["sync_routing"] = {**(content.get("sync_routing") or {}), **routing}
@@ -75,7 +77,7 @@ def _set_limits(path: Path) -> None:
     path.write_text(yaml.safe_dump(content))
 
 
-def test_a_file_in_a_watched_folder_is_durable_on_two_others(fleet: LocalFleet) -> None:
+def test_a_file_in_a_watched_directory_is_durable_on_two_other_nodes(fleet: LocalFleet) -> None:
     content = os.urandom(3 << 20)
     written(fleet, "a", "models/first.pth", content)
     facts = durable(fleet, "b", "model/models/first.pth", plain(content))
@@ -84,7 +86,7 @@ def test_a_file_in_a_watched_folder_is_durable_on_two_others(fleet: LocalFleet) 
         holds(fleet, node, "models/first.pth", content)
 
 
-def test_files_of_one_name_that_two_nodes_wrote_lie_beside_each_other(fleet: LocalFleet) -> None:
+def test_files_that_two_nodes_wrote_under_one_name_are_stored_side_by_side(fleet: LocalFleet) -> None:
     for node in ("a", "b"):
         path = fleet.nodes[node].root / "games/self.db"
         path.parent.mkdir()
@@ -111,7 +113,7 @@ def test_put_waits_for_two_and_get_ls_and_where_agree(fleet: LocalFleet, tmp_pat
     assert target.read_bytes() == source.read_bytes()
     rows = json.loads(fleet.spore("a", "ls", "checkpoint/step-*", "--json").stdout)
     assert [(row["name"], row["digest"], row["origin"]) for row in rows] == [(put["name"], put["digest"], "b")]
-    durable(fleet, "c", put["name"])  # b was told by both; c hears of the other one later
+    durable(fleet, "c", put["name"])  # both receivers acknowledged to b, but c learns of the other copy later
     where = json.loads(fleet.spore("c", "where", put["name"], "--json").stdout)
     assert where["durable"]
     assert where["digest"] == put["digest"]
@@ -137,7 +139,7 @@ def test_flush_says_that_all_is_durable(fleet: LocalFleet, tmp_path: Path) -> No
     assert fleet.ask("c", "risk") == []
 
 
-def test_a_node_alone_has_everything_at_risk_and_says_why(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_a_single_node_reports_everything_as_at_risk_and_says_why(fleet: LocalFleet, tmp_path: Path) -> None:
     source = tmp_path / "lonely"
     source.write_bytes(os.urandom(10_000))
     fleet.terminate("b")
@@ -157,7 +159,7 @@ def test_a_node_alone_has_everything_at_risk_and_says_why(fleet: LocalFleet, tmp
     durable(fleet, "a", "checkpoint/lonely", plain(source.read_bytes()))
 
 
-def test_a_deleted_artifact_is_gone_everywhere_and_does_not_return_with_a_node_that_was_away(
+def test_a_deleted_artifact_is_removed_everywhere_and_not_resurrected_by_a_node_that_was_down(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:
     contents = {"checkpoint/doomed": os.urandom(100_000), "model/models/doomed.pth": os.urandom(2_000_000)}
@@ -176,7 +178,7 @@ def test_a_deleted_artifact_is_gone_everywhere_and_does_not_return_with_a_node_t
         _gone(fleet, node, *contents.values())
     started(fleet, "c")
     _gone(fleet, "c", *contents.values())
-    source.write_bytes(os.urandom(1_000))  # something new goes round: whatever the node brought would have come too
+    source.write_bytes(os.urandom(1_000))  # once this has spread, a resurrected artifact would have spread too
     fleet.spore("c", "put", str(source), "--kind", "checkpoint", "--name", "after", "--wait", "2", "--timeout", "90")
     for node in HOSTS:
         _gone(fleet, node, *contents.values())
@@ -184,11 +186,11 @@ def test_a_deleted_artifact_is_gone_everywhere_and_does_not_return_with_a_node_t
 
 
 def _gone(fleet: LocalFleet, node: str, *contents: bytes) -> None:
-    """None of these bytes lies anywhere below the node's root."""
+    """Check that none of these contents remains below the node's root."""
     fleet.until(lambda: not copies_below(fleet, node, *contents), f"{node} has dropped the bytes", GENEROUS_SECONDS)
 
 
-def test_revoke_ends_the_session_of_a_live_node_and_it_stays_out_until_it_joins_anew() -> None:
+def test_revoke_ends_the_session_of_a_live_node_and_rejects_it_until_it_rejoins() -> None:
     with running() as fleet:
         fleet.spore("a", "revoke", "c")
         for node in ("a", "b"):

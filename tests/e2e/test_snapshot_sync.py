@@ -1,4 +1,6 @@
-"""Real agents catch up by the table: both killed on the way, on a full disk, after a week, and beside a release."""
+"""Tests snapshot sync on real agents: with kills, on a full disk, after a week of downtime, and with a released
+peer.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ ARTIFACTS = "FROM records WHERE name LIKE 'npz/%'"
 
 @contextmanager
 def pair(folder: Path, records: int) -> Iterator[LocalFleet]:
-    """`a` has so many records, and three holdings of each; nobody runs."""
+    """Yield a stopped cluster in which `a` has this many records, each with three holdings."""
     with LocalFleet(folder, HOSTS, {"gossip_interval_seconds": 2}) as fleet:
         fill(manifest(fleet, "a"), "a", records)
         yield fleet
@@ -51,7 +53,7 @@ def readings(fleet: LocalFleet, node: str) -> list[str]:
 
 
 def end_equal(fleet: LocalFleet, records: int, node: str = "b") -> None:
-    """It gets all rows, and its counts and its sketch are those of its rows."""
+    """Wait until the node has all rows, and check that its counts and its sketch match them."""
     fleet.until(lambda: fleet.ask(node, "status")["artifacts"] == records, "it has all records", 3 * GENEROUS_SECONDS)
     fleet.until(lambda: holdings(fleet, node) == 3 * records, "it has all holdings", GENEROUS_SECONDS)
     fleet.stop()
@@ -63,7 +65,7 @@ def end_equal(fleet: LocalFleet, records: int, node: str = "b") -> None:
     assert " fault: " not in fleet.nodes["a"].log.read_text() + fleet.nodes["b"].log.read_text()
 
 
-def test_a_newcomer_gets_all_though_its_peer_is_killed_and_then_itself(tmp_path: Path) -> None:
+def test_a_new_node_gets_all_rows_although_its_peer_and_then_the_node_are_killed(tmp_path: Path) -> None:
     with pair(tmp_path, 60_000) as fleet:
         fleet.start()
         for victim in "ab":
@@ -75,7 +77,7 @@ def test_a_newcomer_gets_all_though_its_peer_is_killed_and_then_itself(tmp_path:
         assert "whole" in readings(fleet, "b")
 
 
-def test_who_was_away_for_a_week_reads_only_what_is_newer(tmp_path: Path) -> None:
+def test_a_node_that_was_down_for_a_week_reads_only_newer_rows(tmp_path: Path) -> None:
     with pair(tmp_path, 12_000) as fleet:
         fill(manifest(fleet, "b"), "b", 9_000)
         went = FIRST_MS + 9_000 * 10 << COUNTER_BITS
@@ -89,7 +91,7 @@ def test_who_was_away_for_a_week_reads_only_what_is_newer(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("released", "ab")
-def test_beside_a_released_agent_rows_come_one_by_one(tmp_path: Path, released_code: Path, released: str) -> None:
+def test_rows_are_synced_one_by_one_with_a_released_agent(tmp_path: Path, released_code: Path, released: str) -> None:
     with pair(tmp_path, 3_000) as fleet:
         keep_released(fleet, released_code, released)
         fleet.start()
@@ -98,7 +100,7 @@ def test_beside_a_released_agent_rows_come_one_by_one(tmp_path: Path, released_c
 
 
 @pytest.mark.root
-def test_a_newcomer_whose_disk_fills_says_so_and_goes_on_once_there_is_room(tmp_path: Path) -> None:
+def test_a_new_node_whose_disk_fills_reports_it_and_resumes_once_there_is_space(tmp_path: Path) -> None:
     with loop_disk(tmp_path, 128 << 20) as disk, pair(tmp_path / "fleet", 20_000) as fleet:
         node = fleet.nodes["b"]
         node.folder = Path(shutil.move(node.folder, disk.at))

@@ -1,4 +1,4 @@
-"""Real agents and writers that take their time: what travels before the close, and what is left when there is none."""
+"""Tests speculative uploads on real agents: chunks sent before a file is closed, and cleanup if it never is."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def fleet() -> Iterator[LocalFleet]:
 
 
 def guessed(fleet: LocalFleet, node: str) -> list[int]:
-    """The sizes of the drafts in a node's staging."""
+    """Return the sizes of the speculative temp files in a node's staging directory."""
     sizes = []
     for path in (fleet.nodes[node].root / ".spore/staging").glob("*/draft-*"):
         with suppress(FileNotFoundError):
@@ -78,7 +78,7 @@ def grow(fleet: LocalFleet, until: Callable[[], object], *files: BinaryIO) -> No
 
 
 def closed(file: BinaryIO) -> bytes:
-    """Its header comes last, as in an archive."""
+    """Write the header last, as archive writers do, then close the file and return its content."""
     file.seek(0)
     file.write(b"header")
     file.seek(0)
@@ -90,7 +90,7 @@ def nothing_is_left(fleet: LocalFleet) -> None:
     fleet.until(lambda: not any(guessed(fleet, node) for node in fleet.nodes), "no guess is left", GENEROUS_SECONDS)
 
 
-def test_at_the_close_only_the_header_and_the_end_travel_to_those_who_got_the_guess(fleet: LocalFleet) -> None:
+def test_after_the_close_only_the_header_and_the_tail_are_sent_to_the_speculative_receivers(fleet: LocalFleet) -> None:
     file = begun(fleet, "training/set.npz")
     grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 2, file)
     assert fleet.where("a", "npz/training/set.npz") is None
@@ -98,14 +98,14 @@ def test_at_the_close_only_the_header_and_the_end_travel_to_those_who_got_the_gu
     content = closed(file)
     durable(fleet, "a", "npz/training/set.npz")
     assert holders(fleet, "a", "npz/training/set.npz") == {"a", *ahead}
-    assert sent_bytes(fleet) - before < len(content)  # of twice as much
+    assert sent_bytes(fleet) - before < len(content)  # two full uploads would be twice this size
     for node in ahead:
         holds(fleet, node, "training/set.npz", content)
     logged(fleet, "a", "sent_ahead", "npz/training/set.npz")
     nothing_is_left(fleet)
 
 
-def test_the_shards_of_a_checkpoint_travel_before_it_has_its_name(fleet: LocalFleet) -> None:
+def test_the_shards_of_a_checkpoint_are_uploaded_before_it_is_renamed_into_place(fleet: LocalFleet) -> None:
     temp_file = fleet.nodes["a"].root / "checkpoints/run/tmp-checkpoint-5"
     written(fleet, "a", "checkpoints/run/tmp-checkpoint-5/training_args.bin", b"arguments")
     files = [begun(fleet, f"checkpoints/run/tmp-checkpoint-5/{name}") for name in ("a.weights", "z.weights")]
@@ -121,7 +121,7 @@ def test_the_shards_of_a_checkpoint_travel_before_it_has_its_name(fleet: LocalFl
     nothing_is_left(fleet)
 
 
-def test_a_file_that_has_its_size_first_and_is_filled_through_a_mapping_travels_ahead(fleet: LocalFleet) -> None:
+def test_a_preallocated_file_that_is_filled_through_mmap_is_uploaded_speculatively(fleet: LocalFleet) -> None:
     with begun(fleet, "training/mapped.npy", b"?") as file:
         file.truncate(4 * SIZE_BYTES_MIN)
         mapping = mmap.mmap(file.fileno(), 0)
@@ -132,7 +132,7 @@ def test_a_file_that_has_its_size_first_and_is_filled_through_a_mapping_travels_
 
         fill(SIZE_BYTES_MIN + 2 * MIB)
         fleet.until(lambda: fill(MIB // 32) and len(receivers(fleet)) == 2, "it is guessed", GENEROUS_SECONDS)
-        with stopped(fleet, "a"):  # on a busy machine it could read chunks that are mapped and not yet filled
+        with stopped(fleet, "a"):  # on a busy machine, the agent could read chunks that are mapped but not yet filled
             fill(len(mapping))
         fleet.until(lambda: len(receivers(fleet, 60 * MIB)) == 2, "nearly all was guessed", GENEROUS_SECONDS)
         ahead, before, content = receivers(fleet), sent_bytes(fleet), mapping[:]
@@ -142,7 +142,7 @@ def test_a_file_that_has_its_size_first_and_is_filled_through_a_mapping_travels_
     nothing_is_left(fleet)
 
 
-def test_a_node_that_comes_to_refuse_a_kind_drops_its_guesses_before_the_origin_knows() -> None:
+def test_a_node_that_stops_receiving_a_kind_drops_its_speculative_data_before_the_origin_knows() -> None:
     with running(min_copies=2) as fleet, begun(fleet, "models/big.pth") as file:
         grow(fleet, lambda: receivers(fleet) == {"b", "c"}, file)
         fleet.hosts = {**HOSTS, "c": {**HOSTS["c"], "receive": {"model": False}}}
@@ -152,7 +152,7 @@ def test_a_node_that_comes_to_refuse_a_kind_drops_its_guesses_before_the_origin_
         grow(fleet, lambda: receivers(fleet) == {"b"}, file)
 
 
-def test_a_file_that_is_removed_leaves_nothing_and_an_unwatched_one_never_leaves(fleet: LocalFleet) -> None:
+def test_a_deleted_file_leaves_no_speculative_data_and_an_unwatched_one_is_never_sent(fleet: LocalFleet) -> None:
     others = [begun(fleet, path) for path in ("private/x.npz", "training/.x.npz.part", "training/x.tmp")]
     file = begun(fleet, "training/removed.npz")
     grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 2, file, *others)
@@ -163,7 +163,7 @@ def test_a_file_that_is_removed_leaves_nothing_and_an_unwatched_one_never_leaves
     nothing_is_left(fleet)
 
 
-def test_a_new_version_that_is_much_like_the_old_one_is_not_sent_ahead() -> None:
+def test_a_new_version_similar_to_the_old_one_is_not_uploaded_speculatively() -> None:
     with running(min_copies=2) as fleet:
         content = bytearray(os.urandom(2 * SIZE_BYTES_MIN))
         written(fleet, "a", "models/best.pth", bytes(content))
@@ -174,11 +174,11 @@ def test_a_new_version_that_is_much_like_the_old_one_is_not_sent_ahead() -> None
         file = begun(fleet, "models/best.pth", bytes(content))
         grow(fleet, lambda: sent_bytes(fleet) - before >= 16 * MIB, file)
         nothing_is_left(fleet)
-        assert sent_bytes(fleet) - before < 17 * MIB  # eight chunks told each receiver
+        assert sent_bytes(fleet) - before < 17 * MIB  # each receiver needs eight chunks to detect the similarity
         holds(fleet, "b", "models/best.pth", closed(file))
 
 
-def test_a_file_that_is_saved_in_place_travels_ahead_though_no_scan_finds_it_open() -> None:
+def test_a_file_saved_in_place_is_uploaded_speculatively_although_no_scan_finds_it_open() -> None:
     with running(min_copies=2, auto_sync_interval_seconds=3600) as fleet:
         written(fleet, "a", "checkpoints/last.pt", os.urandom(SIZE_BYTES_MIN))
         durable(fleet, "a", "checkpoint/checkpoints/last.pt")
@@ -190,7 +190,7 @@ def test_a_file_that_is_saved_in_place_travels_ahead_though_no_scan_finds_it_ope
             holds(fleet, node, "checkpoints/last.pt", content)
 
 
-def test_kills_of_either_side_lose_nothing_and_leave_nothing() -> None:
+def test_killing_either_side_loses_no_data_and_leaves_no_temp_files() -> None:
     with running(min_copies=2) as fleet:
         file = begun(fleet, "models/big.pth")
         grow(fleet, lambda: len(receivers(fleet, SIZE_BYTES_MIN)) == 2, file)
@@ -206,14 +206,14 @@ def test_kills_of_either_side_lose_nothing_and_leave_nothing() -> None:
 
 
 @pytest.mark.soak
-def test_the_guesses_of_an_origin_that_died_go_by_themselves() -> None:
+def test_speculative_data_from_a_dead_origin_expires() -> None:
     with running(min_copies=2) as fleet, begun(fleet, "models/big.pth") as file:
         grow(fleet, lambda: len(receivers(fleet)) == 2, file)
         fleet.kill("a")
         nothing_is_left(fleet)
 
 
-def test_a_released_agent_gets_the_file_as_ever(tmp_path: Path) -> None:
+def test_a_released_agent_receives_the_file_by_a_normal_transfer(tmp_path: Path) -> None:
     with running(HOSTS, only=("a", "b"), min_copies=2, linger_seconds=None) as fleet:
         keep_released(fleet, unpacked(tmp_path), "c")
         started(fleet, "c")
@@ -226,7 +226,7 @@ def test_a_released_agent_gets_the_file_as_ever(tmp_path: Path) -> None:
         assert [line for line in lines(fleet, "c") if "ERROR" in line or "bulk_closed" in line] == []
 
 
-def test_switched_off_nothing_leaves_before_the_close() -> None:
+def test_nothing_is_sent_before_the_close_when_speculative_upload_is_disabled() -> None:
     with running(env={"SPORE_GUESSES": "false"}, min_copies=2) as fleet:
         file = begun(fleet, "models/big.pth")
         grow(fleet, lambda: file.tell() > SIZE_BYTES_MIN + 200_000, file)

@@ -1,4 +1,4 @@
-"""Real agents that must go: within their budget, nothing lost that could be saved, and the truth about the rest."""
+"""Tests the final flush on real agents: it meets its deadline, saves what fits, and reports the rest accurately."""
 
 import json
 import signal
@@ -25,8 +25,8 @@ from tests.support.final_flushes import GOING, HOSTS, UPLINK_MBPS, Farewell, con
 from tests.support.metadata_servers import AwsService, serving
 
 BUDGET_SECONDS = 6
-SPARE_SECONDS = 2.0  # of a machine that has much else to do, until the end of the process is seen
-FITS = 0.5  # of budget times uplink: the rest is for that machine, too; chaos/test_spot_soak.py has four fifths
+SPARE_SECONDS = 2.0  # allowance for a busy machine to notice that the process has exited
+FITS = 0.5  # share of (grace period × uplink), with a margin for a busy machine; chaos/test_spot_soak.py uses 0.8
 
 
 @pytest.fixture(scope="module")
@@ -38,14 +38,14 @@ def agents() -> Iterator[LocalFleet]:
 
 @pytest.fixture
 def fleet(agents: LocalFleet) -> Iterator[LocalFleet]:
-    """Whoever left in a test, however that ended, is started again, and all that it still owed is safe then."""
+    """After each test, restart the node that shut down and wait until its backlog is replicated."""
     yield agents
     agents.env = {}  # type: ignore[misc]
     back(agents)
 
 
 def left_with(fleet: LocalFleet, seed: int, share: float) -> Farewell:
-    """Put this share of budget times uplink, then SIGTERM."""
+    """Put this share of (grace period × uplink), then send SIGTERM."""
     artifacts = contents(seed, int(share * BUDGET_SECONDS * UPLINK_MBPS * 1e6))
     put_all(fleet, GOING, artifacts)
     result = end(fleet, artifacts, signal.SIGTERM, BUDGET_SECONDS)
@@ -56,7 +56,7 @@ def left_with(fleet: LocalFleet, seed: int, share: float) -> Farewell:
 
 
 def back(fleet: LocalFleet) -> None:
-    """Whoever does not run is started again, and all that was owed from before is safe."""
+    """Restart every stopped agent, and wait until the earlier backlog is replicated."""
     gone = [name for name, node in fleet.nodes.items() if not node.running]
     if gone:
         started(fleet, *gone)
@@ -64,14 +64,14 @@ def back(fleet: LocalFleet) -> None:
 
 
 def back_with(fleet: LocalFleet, **env: str) -> None:
-    """Whoever is going to leave has these variables from now on."""
+    """Restart the departing node with these environment variables."""
     fleet.env = env  # type: ignore[misc]
     fleet.terminate(GOING)
     back(fleet)
 
 
 def test_a_second_signal_ends_the_wait_for_a_last_checkpoint(fleet: LocalFleet) -> None:
-    """It has a minute; closing what is open takes a busy machine some seconds."""
+    """The grace period is a minute, and a busy machine needs several seconds to shut down."""
     back_with(fleet, SPORE_FLUSH_SECONDS="60")
     began = time.monotonic()
     signalled(fleet, GOING, signal.SIGTERM)
@@ -83,13 +83,13 @@ def test_a_second_signal_ends_the_wait_for_a_last_checkpoint(fleet: LocalFleet) 
     logged(fleet, GOING, "unsafe", "not all checked")
 
 
-def test_what_fits_into_the_budget_is_saved(fleet: LocalFleet) -> None:
+def test_a_backlog_that_fits_the_grace_period_is_saved(fleet: LocalFleet) -> None:
     result = left_with(fleet, 1, FITS)
     assert result.backlog
     assert result.lost == [], result.report
 
 
-def test_beyond_the_budget_the_log_names_exactly_what_is_lost_and_so_do_the_peers(fleet: LocalFleet) -> None:
+def test_the_log_and_the_peers_report_exactly_the_artifacts_lost_to_a_short_grace_period(fleet: LocalFleet) -> None:
     result = left_with(fleet, 2, 1.8)
     assert result.code == 1
     assert result.lost
@@ -97,19 +97,19 @@ def test_beyond_the_budget_the_log_names_exactly_what_is_lost_and_so_do_the_peer
     assert "are nowhere else" in said
 
 
-def test_a_stalled_neighbour_costs_neither_the_budget_nor_what_it_was_offered(fleet: LocalFleet) -> None:
+def test_a_stalled_peer_neither_delays_the_exit_nor_loses_the_artifacts_offered_to_it(fleet: LocalFleet) -> None:
     with stopped(fleet, "c"):
         result = left_with(fleet, 3, FITS)
     assert result.lost == [], result.report
 
 
-def test_a_dead_neighbour_costs_nothing(fleet: LocalFleet) -> None:
+def test_a_dead_peer_causes_no_loss(fleet: LocalFleet) -> None:
     fleet.kill("d")
     result = left_with(fleet, 4, FITS)
     assert result.lost == [], result.report
 
 
-def test_a_second_signal_means_now_and_nothing_accepted_is_lost(fleet: LocalFleet) -> None:
+def test_a_second_signal_exits_immediately_and_loses_nothing_accepted(fleet: LocalFleet) -> None:
     artifacts = contents(5, int(BUDGET_SECONDS * UPLINK_MBPS * 1e6))
     put_all(fleet, GOING, artifacts)
     process = fleet.nodes[GOING].process
@@ -126,8 +126,8 @@ def test_a_second_signal_means_now_and_nothing_accepted_is_lost(fleet: LocalFlee
     durable(fleet, GOING, f"npz/{name}", plain(content))
 
 
-def test_a_signal_that_comes_twice_at_once_is_one(fleet: LocalFleet) -> None:
-    """From who signals a whole process group, and from a parent in it that forwards."""
+def test_two_simultaneous_signals_count_as_one(fleet: LocalFleet) -> None:
+    """This happens when a process group is signalled and a parent in that group also forwards the signal."""
     put_all(fleet, GOING, contents(6, int(FITS * BUDGET_SECONDS * UPLINK_MBPS * 1e6)))
     before = len(lines(fleet, GOING))
     signalled(fleet, GOING, signal.SIGTERM)
@@ -139,8 +139,8 @@ def test_a_signal_that_comes_twice_at_once_is_one(fleet: LocalFleet) -> None:
     assert not any("stopped_now:" in line for line in said)
 
 
-def test_a_job_that_will_end_is_told_by_a_signal_and_goes_by_itself(fleet: LocalFleet) -> None:
-    """Slurm's --signal; the variable of the fleet says that so many seconds are left."""
+def test_a_warning_signal_from_the_scheduler_makes_the_agent_flush_and_exit(fleet: LocalFleet) -> None:
+    """Simulates Slurm's --signal. An environment variable gives the number of seconds that remain."""
     back_with(fleet, SPORE_NOTICE_SECONDS="12")
     process = fleet.nodes[GOING].process
     assert process is not None
@@ -152,8 +152,10 @@ def test_a_job_that_will_end_is_told_by_a_signal_and_goes_by_itself(fleet: Local
     durable(fleet, "b", "checkpoint/checkpoints/last", plain(content))
 
 
-def test_an_instance_of_aws_saves_what_it_has_before_it_is_taken(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """The metadata service says when; the node says that it is a spot one, and why, and goes before that moment."""
+def test_an_aws_instance_saves_its_data_before_it_is_preempted(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """The metadata service announces the time. The node reports that it is a spot instance and why, and exits before
+    that time.
+    """
     service = AwsService()
     hosts = {"b": {"provider": "two"}, "c": {"provider": "three"}, "a": {"provider": "aws"}}
     with serving(service) as url, running(hosts, only=()) as fleet:
@@ -183,8 +185,8 @@ def test_an_instance_of_aws_saves_what_it_has_before_it_is_taken(tmp_path_factor
         assert service.count("/latest/api/token") >= 1
 
 
-def test_an_instance_of_aws_that_goes_on_has_its_agent(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """All processes stand still while it hibernates. What an agent that is started later reads is an old notice."""
+def test_an_aws_instance_that_resumes_still_has_a_running_agent(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Hibernation freezes all processes. An agent that starts afterwards reads a stale preemption notice."""
     service = AwsService()
     hosts = {"b": {"provider": "two"}, "c": {"provider": "three"}, "a": {"provider": "aws"}}
     with serving(service) as url, running(hosts, env={"SPORE_METADATA_URL": url}) as fleet:

@@ -1,4 +1,4 @@
-"""What a real network mount says of syncs, writers and locks. Those of sshfs count within one mount alone."""
+"""Tests syncs, writer detection and locks on a real network mount. With sshfs, each applies only within one mount."""
 
 import subprocess
 import sys
@@ -27,7 +27,7 @@ with open(sys.argv[1], "r+") as file:
 
 @pytest.fixture
 def mounts(sshd: Sshd, tmp_path: Path) -> Iterator[tuple[Path, Path]]:
-    """One file, as two hosts see it."""
+    """Yield the paths of one file in two mounts, as two hosts would see it."""
     shared = tmp_path / "shared"
     shared.mkdir()
     (shared / "games.db").write_bytes(b"games")
@@ -35,20 +35,20 @@ def mounts(sshd: Sshd, tmp_path: Path) -> Iterator[tuple[Path, Path]]:
         yield here / "games.db", there / "games.db"
 
 
-def test_a_finished_file_has_no_writer_and_syncfs_is_not_believed(mounts: tuple[Path, Path]) -> None:
+def test_a_finished_file_has_no_writer_and_syncfs_is_not_trusted(mounts: tuple[Path, Path]) -> None:
     with mounts[0].open("rb") as file:
         assert writer_of(file.fileno()) is not OpenState.PRESENT
         assert FileLayer().syncfs(file.fileno()) is False
 
 
-def test_a_file_that_another_host_is_writing_is_not_called_finished(mounts: tuple[Path, Path]) -> None:
+def test_a_file_that_another_host_is_writing_is_not_reported_as_finished(mounts: tuple[Path, Path]) -> None:
     here, there = mounts
     with there.open("ab"), here.open("rb") as file:
         assert writer_of(file.fileno()) is OpenState.UNKNOWN
 
 
 @pytest.mark.parametrize("how", ["locked", "without a lock"])
-def test_a_database_is_open_on_the_host_of_its_program_alone(mounts: tuple[Path, Path], how: str) -> None:
+def test_a_database_appears_open_only_on_the_host_that_opened_it(mounts: tuple[Path, Path], how: str) -> None:
     here, there = mounts
     command = [sys.executable, "-c", HOLD, str(here), how]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:

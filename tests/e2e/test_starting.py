@@ -1,4 +1,4 @@
-"""Starts that are refused and hosts files that are not taken: exit 2 or the old one stays, always with a sentence."""
+"""Tests failed starts and reloads. A failed start exits with code 2, and a failed reload keeps the old hosts file."""
 
 from __future__ import annotations
 
@@ -39,38 +39,38 @@ def fleet() -> Iterator[LocalFleet]:
 
 
 def refused_start(folder: Path) -> str:
-    """What an agent says that does not start; exit 2."""
+    """Start an agent that must exit with code 2, and return its error message."""
     done = spore("agent", folder)
     assert done.returncode == 2, done.stderr
     return done.stderr
 
 
 def copied(fleet: LocalFleet, node: str, folder: Path) -> Path:
-    """A folder of a node, without its agent: its identity and hosts file."""
+    """Copy a node's identity and hosts file to a new data directory."""
     source = fleet.nodes[node].folder
     shutil.copytree(source / "identity", folder / "identity")
     shutil.copy(source / "distributed_hosts.yaml", folder)
     return folder
 
 
-def test_two_agents_on_one_folder_are_one_too_many(fleet: LocalFleet) -> None:
+def test_a_second_agent_on_the_same_data_directory_does_not_start(fleet: LocalFleet) -> None:
     assert "another agent runs on" in one_sentence(refused_start(fleet.nodes["a"].folder))
     assert fleet.ask("a", "status")["node"] == "a"
 
 
-def test_a_port_in_use_is_named(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported(fleet: LocalFleet, tmp_path: Path) -> None:
     message = one_sentence(refused_start(copied(fleet, "a", tmp_path / "copy")))
     assert str(fleet.nodes["a"].port) in message
     assert fleet.ask("a", "status")["node"] == "a"
 
 
-def test_a_folder_without_a_node_is_told_how_to_become_one(tmp_path: Path) -> None:
+def test_an_uninitialized_data_directory_produces_setup_instructions(tmp_path: Path) -> None:
     assert "spore init" in one_sentence(refused_start(tmp_path / "nothing"))
     (tmp_path / "empty").mkdir()
     assert "Traceback" not in refused_start(tmp_path / "empty")
 
 
-def test_a_node_that_the_hosts_file_does_not_name_is_told_where_to_be_added(fleet: LocalFleet, tmp_path: Path) -> None:
+def test_a_node_missing_from_the_hosts_file_reports_where_to_add_it(fleet: LocalFleet, tmp_path: Path) -> None:
     folder = copied(fleet, "b", tmp_path / "unlisted")
     hosts = folder / "distributed_hosts.yaml"
     hosts.write_text(hosts.read_text().replace('"b": {', '"other": {'))
@@ -79,7 +79,7 @@ def test_a_node_that_the_hosts_file_does_not_name_is_told_where_to_be_added(flee
     assert "add it under hosts" in message
 
 
-def test_a_folder_on_a_network_file_system_is_refused(
+def test_a_data_directory_on_a_network_file_system_is_rejected(
     fleet: LocalFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = copied(fleet, "a", tmp_path / "shared")
@@ -91,7 +91,7 @@ def test_a_folder_on_a_network_file_system_is_refused(
     assert not (folder / "manifest.db").exists()
 
 
-def test_a_bad_hosts_file_at_the_start_is_refused_with_every_error_and_its_line(
+def test_a_bad_hosts_file_is_rejected_at_startup_with_every_error_and_its_line(
     fleet: LocalFleet, tmp_path: Path
 ) -> None:
     folder = copied(fleet, "a", tmp_path / "bad")
@@ -104,10 +104,10 @@ def test_a_bad_hosts_file_at_the_start_is_refused_with_every_error_and_its_line(
     assert "Traceback" not in said
     assert "providr" in said
     assert "many" in said
-    assert said.count(f"{hosts.name}:") >= 2  # each with its line
+    assert said.count(f"{hosts.name}:") >= 2  # each error has a line number
 
 
-def test_a_bad_hosts_file_at_a_reload_leaves_the_old_one_in_force_and_a_good_one_is_taken(fleet: LocalFleet) -> None:
+def test_a_reload_keeps_the_old_hosts_file_if_the_new_one_is_bad_and_applies_a_good_one(fleet: LocalFleet) -> None:
     hosts = fleet.nodes["b"].folder / "distributed_hosts.yaml"
     good = hosts.read_text()
     try:
@@ -117,7 +117,7 @@ def test_a_bad_hosts_file_at_a_reload_leaves_the_old_one_in_force_and_a_good_one
         assert "providr" in line
         hosts.write_text(good.replace('"b"', '"elsewhere"'))
         signalled(fleet, "b", signal.SIGHUP)
-        logged(fleet, "b", "not_reloaded", "node b is not in")  # as the next start would say
+        logged(fleet, "b", "not_reloaded", "node b is not in")  # the next start would report the same error
         durable(fleet, "b", _put(fleet, "checkpoints/under-the-old-one"))
         hosts.write_text(fleet.hosts_file(max_disk_usage_percent=97))
         signalled(fleet, "b", signal.SIGHUP)
@@ -138,10 +138,8 @@ def test_a_bad_hosts_file_at_a_reload_leaves_the_old_one_in_force_and_a_good_one
     assert not any("Traceback" in line for line in lines(fleet, "b"))
 
 
-def test_a_running_agent_admits_nodes_from_the_reload_at_which_it_has_the_key(
-    fleet: LocalFleet, tmp_path: Path
-) -> None:
-    """And from the one at which the key is gone it does not."""
+def test_a_running_agent_admits_nodes_after_a_reload_that_finds_the_ca_key(fleet: LocalFleet, tmp_path: Path) -> None:
+    """The agent stops admitting nodes after a reload that no longer finds the key."""
     folder = fleet.nodes["b"].folder
     refused = spore("token", "--dir", folder)
     assert "does not hold the cluster's key; run this on a" in refused.stderr
@@ -163,7 +161,7 @@ def _put(fleet: LocalFleet, path: str) -> str:
     return f"checkpoint/{path}"
 
 
-def test_help_and_version_need_no_agent_and_no_folder() -> None:
+def test_help_and_version_need_no_agent_and_no_data_directory() -> None:
     for option in ("--help", "--version"):
         done = subprocess.run(
             [sys.executable, "-m", "node.cli", option],
@@ -175,7 +173,7 @@ def test_help_and_version_need_no_agent_and_no_folder() -> None:
         assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_asking_where_no_agent_runs_is_exit_3(tmp_path: Path, fleet: LocalFleet) -> None:
+def test_a_command_exits_with_3_when_no_agent_is_running(tmp_path: Path, fleet: LocalFleet) -> None:
     folder = copied(fleet, "c", tmp_path / "stopped")
     done = spore("status", "--dir", folder)
     assert done.returncode == 3
@@ -183,7 +181,7 @@ def test_asking_where_no_agent_runs_is_exit_3(tmp_path: Path, fleet: LocalFleet)
     assert set(HOSTS) <= set(fleet.nodes)
 
 
-def test_an_agent_that_starts_says_so_until_it_answers(fleet: LocalFleet) -> None:
+def test_a_starting_agent_is_reported_as_starting_until_it_answers(fleet: LocalFleet) -> None:
     node = fleet.nodes["c"]
     fleet.kill("c")
     fleet._launch(node)

@@ -1,4 +1,4 @@
-"""Swarms of real agents on loopback, each with a small egress limit: who sends how much, and what deaths cost."""
+"""Tests swarm transfers between real agents with low egress limits: bytes sent per node, and the cost of failures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.agents import GENEROUS_SECONDS, durable, holds, plain, runnin
 pytestmark = pytest.mark.processes
 MIB = 1 << 20
 SIZE = 40 * MIB
-SLOW = "8 MB/s"  # five seconds from one node: long enough for a death in the middle
+SLOW = "8 MB/s"  # an upload from one node takes five seconds, which is long enough to interrupt it
 PLAIN = {"provider": "one", "bandwidth_limit": SLOW}
 
 
@@ -28,14 +28,14 @@ def limited(names: str, **facts: Mapping[str, Any]) -> Iterator[LocalFleet]:
 
 
 def has_part(fleet: LocalFleet, node: str, path: str, share: float) -> None:
-    """Wait until a node has so much of what it fetches: not yet all, unless the rest came between two looks."""
+    """Wait until a node has downloaded this share of the file. The download may also finish between two polls."""
     whole = fleet.nodes[node].root / path
     fleet.until(
         lambda: staged_bytes(fleet, node) >= share * SIZE or whole.exists(), f"{node} has {share:.0%}", GENEROUS_SECONDS
     )
 
 
-def test_a_push_to_two_leaves_the_source_about_once() -> None:
+def test_a_push_to_two_nodes_uploads_about_one_copy_from_the_source() -> None:
     with limited("abc") as fleet:
         content = os.urandom(SIZE)
         written(fleet, "a", "checkpoints/step", content)
@@ -43,19 +43,21 @@ def test_a_push_to_two_leaves_the_source_about_once() -> None:
         for node in "bc":
             holds(fleet, node, "checkpoints/step", content)
         sent = {node: sent_payload(fleet, node) for node in "abc"}
-        assert sent["a"] <= 1.4 * SIZE, sent  # gaps are filled at the end; two pushes would be twice the size
+        # the source fills gaps at the end; two full pushes would be twice the size
+        assert sent["a"] <= 1.4 * SIZE, sent
         assert sum(sent.values()) <= 1.05 * 2 * SIZE, sent
-        assert min(sent["b"], sent["c"]) >= 0.2 * SIZE, sent  # they exchanged what they had
+        assert min(sent["b"], sent["c"]) >= 0.2 * SIZE, sent  # the receivers exchanged chunks
 
 
-def test_a_receiver_that_is_killed_half_way_costs_the_other_nothing() -> None:
+def test_killing_one_receiver_halfway_does_not_affect_the_other() -> None:
     with limited("abcd") as fleet:
         content = os.urandom(SIZE)
         written(fleet, "a", "checkpoints/step", content)
         victim = fleet.until(lambda: _fetching(fleet), "two fetch it", GENEROUS_SECONDS)[0]
         has_part(fleet, victim, "checkpoints/step", 0.3)
         fleet.kill(victim)
-        facts = durable(fleet, "a", "checkpoint/checkpoints/step", plain(content))  # the third takes its place
+        # the third node replaces the killed one
+        facts = durable(fleet, "a", "checkpoint/checkpoints/step", plain(content))
         assert victim not in {holder["node"] for holder in facts["holders"]}
 
 
@@ -69,7 +71,7 @@ def _fetching(fleet: LocalFleet) -> list[str]:
     return found if len(found) >= 2 else []
 
 
-def test_when_the_source_is_killed_half_way_and_returns_it_goes_on_where_it_was() -> None:
+def test_a_source_that_is_killed_halfway_resumes_after_its_restart() -> None:
     with limited("abc") as fleet:
         content = os.urandom(SIZE)
         written(fleet, "a", "models/best.pth", content)
@@ -81,13 +83,13 @@ def test_when_the_source_is_killed_half_way_and_returns_it_goes_on_where_it_was(
         for node in "bc":
             holds(fleet, node, "models/best.pth", content)
         sent = before + sum(sent_payload(fleet, node) for node in "abc")
-        assert sent <= 1.15 * 2 * SIZE  # what was there was not sent again
+        assert sent <= 1.15 * 2 * SIZE  # received chunks were not sent again
 
 
-def test_a_broadcast_reaches_every_eligible_node_and_names_the_others() -> None:
+def test_a_broadcast_reaches_every_eligible_node_and_lists_the_others() -> None:
     with limited("abcde", d={"excluded": True}) as fleet:
         content = os.urandom(SIZE)
-        written(fleet, "a", "checkpoints/step", content)  # hybrid: two copies, and no more
+        written(fleet, "a", "checkpoints/step", content)  # the hybrid policy makes only two copies
         durable(fleet, "a", "checkpoint/checkpoints/step", plain(content))
         done = fleet.spore("a", "broadcast", "checkpoint/checkpoints/step", "--timeout", "90s")
         assert "3 of 3 nodes have it" in done.stdout
@@ -100,7 +102,7 @@ def test_a_broadcast_reaches_every_eligible_node_and_names_the_others() -> None:
         }  # fmt: skip
 
 
-def test_a_broadcast_survives_deaths_of_receivers_in_the_middle() -> None:
+def test_a_broadcast_survives_receivers_that_die_mid_transfer() -> None:
     with limited("abcdef") as fleet:
         content = os.urandom(SIZE)
         written(fleet, "a", "models/best.pth", content)

@@ -1,4 +1,4 @@
-"""`spore transfer` with real agents: sharing, taking over, rights, budgets, artifacts."""
+"""Tests `spore transfer` on real agents: work sharing, takeover, permissions, rate limits and artifacts."""
 
 import io
 import os
@@ -69,7 +69,9 @@ def by_node(report: dict, field: str = "total_bytes_transferred") -> Counter[str
 
 
 def held(world: World, when: Callable[[Asked], object]) -> tuple[threading.Event, threading.Event]:
-    """Such requests wait at the gate: one has come; they may go on."""
+    """Block matching requests at the proxy. Return two events: one is set when a request arrives, the other releases
+    them.
+    """
     reached, released = threading.Event(), threading.Event()
 
     def hold(asked: Asked, answer: Callable[[], Reply]) -> Reply:
@@ -81,11 +83,11 @@ def held(world: World, when: Callable[[Asked], object]) -> tuple[threading.Event
     return reached, released
 
 
-def test_nodes_share_files_and_one_large_object_both_ways(world: World) -> None:
+def test_nodes_share_the_work_on_files_and_one_large_object_in_both_directions(world: World) -> None:
     size = sum(map(len, (FILES | LARGE).values()))
     up = world.transfer(fill(world.folder / "a", FILES | LARGE), world.url, "--nodes", "gpu-*", "--json").report()
     assert world.store.contents(world.url) == FILES | LARGE
-    assert world.store.gate.uploaded_bytes(world.url) - size < 5_000  # the label
+    assert world.store.gate.uploaded_bytes(world.url) - size < 5_000  # allows for the label
     down = world.transfer(world.url, f"gpu-*:{world.folder}/b", "--json").report()
     assert contents_of(world.folder / "b") == FILES | LARGE
     for report in (up, down):
@@ -94,7 +96,7 @@ def test_nodes_share_files_and_one_large_object_both_ways(world: World) -> None:
     logged(world.fleet, "gpu-1", "@desk transfers", world.url)
 
 
-def test_others_take_over_from_a_dead_node_though_the_command_died_with_it(world: World) -> None:
+def test_other_nodes_take_over_from_a_dead_node_although_the_command_died_with_it(world: World) -> None:
     reached, released = held(world, lambda asked: asked.query.get("partNumber") in ("7", "8", "9"))
     arguments = (fill(world.folder, FILES | LARGE), world.url, "--nodes", "*", "--streams", 1, "--json")
     command = world.transfer(*arguments)
@@ -110,8 +112,8 @@ def test_others_take_over_from_a_dead_node_though_the_command_died_with_it(world
     assert world.store.unfinished(world.url) == []
 
 
-def test_the_failures_of_all_nodes_are_listed_and_tried_again(world: World, tmp_path: Path) -> None:
-    files = {f"{os.urandom(60).hex()}.bin": b"x" for _ in range(60)}  # more than one record holds
+def test_the_failures_of_all_nodes_are_listed_and_retried(world: World, tmp_path: Path) -> None:
+    files = {f"{os.urandom(60).hex()}.bin": b"x" for _ in range(60)}  # more than fit in one record
     world.store.gate.fail(10**6, error(400, "Broken"), lambda asked: asked.method == "PUT" and ".bin" in asked.key)
     place = tmp_path / "result_all.json"
     arguments = (
@@ -131,7 +133,7 @@ def test_the_failures_of_all_nodes_are_listed_and_tried_again(world: World, tmp_
     assert world.store.contents(world.url) == contents_of(world.folder)
 
 
-def test_orders_that_are_given_at_once_are_all_done(world: World) -> None:
+def test_concurrent_jobs_all_complete(world: World) -> None:
     def order(number: int) -> str:
         with closing(Line(world.fleet.nodes["desk"].folder)) as line:
             places = {"source": str(world.folder), "destination": f"{world.url}/{number}"}
@@ -143,9 +145,9 @@ def test_orders_that_are_given_at_once_are_all_done(world: World) -> None:
     world.fleet.until(lambda: len(world.store.contents(world.url)) == 3, "all have arrived", GENEROUS_SECONDS)
 
 
-def test_nothing_is_dropped_when_nodes_see_different_lists(world: World) -> None:
+def test_no_file_is_skipped_when_nodes_see_different_listings(world: World) -> None:
     def change(asked: Asked, answer: Callable[[], Reply]) -> Reply:
-        """One node has read the first folder and waits here, while the other does its share of both."""
+        """Block one node after it has listed the first directory, while the other transfers its share of both."""
         world.fleet.until(lambda: len(world.store.contents(world.url)) >= 34, "one has sent", GENEROUS_SECONDS)
         fill(world.folder, {"z/0": b"new"})
         return answer()
@@ -157,7 +159,7 @@ def test_nothing_is_dropped_when_nodes_see_different_lists(world: World) -> None
     assert world.store.contents(world.url) == files | {"z/0": b"new"}
 
 
-def test_folders_of_their_own_go_whole_and_do_not_replace_each_other(world: World) -> None:
+def test_node_local_directories_are_transferred_completely_and_do_not_overwrite_each_other(world: World) -> None:
     for node in ("gpu-1", "gpu-2"):
         fill(world.fleet.nodes[node].folder / "workspace/out", {f"{node}.log": b"log", "model.pt": node.encode()})
     world.transfer("gpu-*:out", f"{world.url}/{{node}}", "--json").report()
@@ -175,7 +177,7 @@ def test_folders_of_their_own_go_whole_and_do_not_replace_each_other(world: Worl
     }
 
 
-def test_what_only_one_node_sees_of_a_shared_folder_is_moved(world: World) -> None:
+def test_files_of_a_shared_directory_that_only_one_node_sees_are_transferred(world: World) -> None:
     both, own = {f"{number}": b"x" for number in range(6)}, {f"late/{number}": b"y" for number in range(12)}
     fill(world.fleet.nodes["gpu-1"].folder / "workspace/stale", both | own)
     fill(world.fleet.nodes["gpu-2"].folder / "workspace/stale", both)
@@ -187,7 +189,7 @@ def test_what_only_one_node_sees_of_a_shared_folder_is_moved(world: World) -> No
     assert (report["moved_files"], report["source_files"]) == (18, 19)
 
 
-def test_a_command_that_finds_its_transfer_under_way_answers_for_newer_files_too(world: World) -> None:
+def test_a_command_that_attaches_to_a_running_job_also_covers_newer_files(world: World) -> None:
     reached, released = held(world, lambda asked: asked.method == "PUT")
     arguments = (fill(world.folder, {"early": b"e"}), world.url, "--nodes", "gpu-1")
     assert world.transfer(*arguments, "--background").ended().returncode == 0
@@ -200,14 +202,14 @@ def test_a_command_that_finds_its_transfer_under_way_answers_for_newer_files_too
     assert world.store.contents(world.url) == {"early": b"e", "last": b"l"}
 
 
-def test_the_object_of_a_node_that_takes_no_part_is_not_replaced(world: World) -> None:
+def test_the_object_of_a_node_that_does_not_participate_is_not_overwritten(world: World) -> None:
     world.store.write(f"{world.url}/model.pt", b"of gpu-2")
     fill(world.fleet.nodes["gpu-1"].folder / "workspace/only", {"model.pt": b"of gpu-1"})
     world.transfer("gpu-*:only", world.url, "--json").report(1)
     assert world.store.contents(world.url) == {"model.pt": b"of gpu-2"}
 
 
-def test_a_folder_and_a_file_do_not_go_to_one_object(world: World, tmp_path: Path) -> None:
+def test_a_directory_and_a_file_are_not_uploaded_to_the_same_object(world: World, tmp_path: Path) -> None:
     fill(tmp_path, {"twin.tar": b"the file", "twin/weights": b"w"})
     for name in ("twin.tar", "twin"):
         world.fleet.spore("desk", "put", str(tmp_path / name), "--kind", "checkpoint")
@@ -216,7 +218,7 @@ def test_a_folder_and_a_file_do_not_go_to_one_object(world: World, tmp_path: Pat
     assert world.store.contents(world.url) == {"checkpoint/twin.tar": b"the file"}
 
 
-def test_nodes_touch_only_what_their_hosts_file_opens(world: World, tmp_path: Path) -> None:
+def test_nodes_access_only_the_locations_that_their_hosts_file_allows(world: World, tmp_path: Path) -> None:
     def refusal(*places: object) -> str:
         (message,) = world.transfer(*places, "--nodes", "gpu-1", "--json").report(1)["failed_messages"]
         return str(message)
@@ -240,7 +242,7 @@ def test_nodes_touch_only_what_their_hosts_file_opens(world: World, tmp_path: Pa
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can ask as another user")
-def test_only_owners_set_nodes_to_work(world: World) -> None:
+def test_only_owners_can_start_jobs(world: World) -> None:
     folder = world.fleet.nodes["desk"].folder
     for path in (folder.parent, folder, folder / "agent.sock"):
         path.chmod(0o777)
@@ -256,7 +258,7 @@ def test_only_owners_set_nodes_to_work(world: World) -> None:
     line.close()
 
 
-def test_artifacts_go_by_their_names_and_folders_as_archives(world: World, tmp_path: Path) -> None:
+def test_artifacts_are_transferred_by_name_and_directories_as_archives(world: World, tmp_path: Path) -> None:
     fill(tmp_path, {"a.pt": LARGE["large"][: 17 * MIB], "b.pt": b"b", "step-1/weights": b"w"})
     for name in ("a.pt", "b.pt", "step-1"):
         world.fleet.spore("desk", "put", str(tmp_path / name), "--kind", "model")
@@ -271,7 +273,7 @@ def test_artifacts_go_by_their_names_and_folders_as_archives(world: World, tmp_p
     assert "3 there already" in world.transfer("--artifacts", "model/*", world.url).ended().stdout
 
 
-def test_a_dry_run_names_the_cost_and_the_cheaper_node(world: World) -> None:
+def test_a_dry_run_shows_the_cost_and_the_cheaper_node(world: World) -> None:
     fill(world.folder, {"a": bytes(10**7), "b": bytes(10**7)})
     said = world.transfer(world.folder, world.url, "--nodes", "gpu-*", "--dry-run").ended().stdout
     assert said.splitlines()[-2:] == ["its egress would cost 0.70", "gpu-1 would do it for 0.40: --nodes gpu-1"]
@@ -280,7 +282,7 @@ def test_a_dry_run_names_the_cost_and_the_cheaper_node(world: World) -> None:
 
 
 @pytest.mark.parametrize("nodes", [(), ("--nodes", "desk")])
-def test_uploads_keep_the_egress_limit_of_their_node(world: World, nodes: tuple[str, ...]) -> None:
+def test_uploads_respect_the_egress_limit_of_their_node(world: World, nodes: tuple[str, ...]) -> None:
     world.fleet.ask("desk", "limit", rate="1")
     try:
         report = world.transfer(
@@ -288,10 +290,10 @@ def test_uploads_keep_the_egress_limit_of_their_node(world: World, nodes: tuple[
         ).report()
     finally:
         world.fleet.ask("desk", "limit", rate="default")
-    assert report["benchmark_results"][0]["duration_ms"] > 1_500  # a busy machine can only make it longer
+    assert report["benchmark_results"][0]["duration_ms"] > 1_500  # a busy machine can only make the upload slower
 
 
-def test_ctrl_c_stops_the_nodes(world: World) -> None:
+def test_ctrl_c_stops_the_job_on_all_nodes(world: World) -> None:
     reached, released = held(world, lambda asked: asked.method == "PUT")
     command = world.transfer(fill(world.folder, FILES), world.url, "--nodes", "gpu-1", "--streams", 1, "--json")
     assert reached.wait(GENEROUS_SECONDS)
@@ -303,7 +305,7 @@ def test_ctrl_c_stops_the_nodes(world: World) -> None:
     assert len(world.store.contents(world.url)) <= 4
 
 
-def test_a_released_node_takes_no_harm_and_is_named(world: World, released_code: Path) -> None:
+def test_a_released_node_is_unaffected_and_is_reported(world: World, released_code: Path) -> None:
     with running(HOSTS, only=("desk", "gpu-1"), env=world.store.env, linger_seconds=None) as fleet:
         keep_released(fleet, released_code, "gpu-2")
         started(fleet, "gpu-2")

@@ -1,4 +1,4 @@
-"""Sync, limits, and a relay for nodes that only dial out, between real agents on loopback."""
+"""Tests `sync`, rate limits, and relaying between outbound-only nodes, with real agents on loopback."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MIB = 1 << 20
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[LocalFleet]:
-    """a and b hold; c is excluded, and only gets."""
+    """Yield a cluster in which a and b store replicas, and c is excluded and only downloads."""
     hosts = {**HOSTS, "c": {**HOSTS["c"], "excluded": True}}
     with running(hosts, min_copies=1) as made:
         yield made
@@ -32,7 +32,7 @@ def choices(fleet: LocalFleet, node: str, name: str) -> list[tuple[str, str]]:
     return [(choice["transport"], choice["outcome"]) for choice in facts["transfers"]]
 
 
-def test_sync_brings_an_artifact_to_a_node_and_says_why_it_does_not(fleet: LocalFleet) -> None:
+def test_sync_copies_an_artifact_to_a_node_or_explains_why_not(fleet: LocalFleet) -> None:
     content = os.urandom(3 * MIB)
     written(fleet, "a", "checkpoints/step-1", content)
     durable(fleet, "a", "checkpoint/checkpoints/step-1")
@@ -42,18 +42,19 @@ def test_sync_brings_an_artifact_to_a_node_and_says_why_it_does_not(fleet: Local
     refused = fleet.spore("a", "sync", "checkpoint/*", "--to", "c", check=False)
     assert (refused.returncode, "c is excluded from sync" in refused.stdout) == (1, True)
     assert fleet.spore("b", "sync").returncode == 0
-    nothing = fleet.spore("a", "sync", "checkpoints/*", check=False)  # as its folder is named, not its kind
+    # this is the name of the directory, not of the kind
+    nothing = fleet.spore("a", "sync", "checkpoints/*", check=False)
     assert (nothing.returncode, "no artifact is named like checkpoints/*" in nothing.stderr) == (1, True)
 
 
-def test_a_limit_holds_at_once_and_a_reload_brings_the_files_own(fleet: LocalFleet) -> None:
+def test_a_limit_applies_at_once_and_a_reload_restores_the_configured_one(fleet: LocalFleet) -> None:
     rows = json.loads(fleet.spore("a", "limit", "2", "--json").stdout)
     assert rows[0] == {"egress": "all of a", "bytes_per_second": 2_000_000, "by": "spore limit"}
     content = os.urandom(6_000_000)
     began = time.monotonic()
     written(fleet, "a", "checkpoints/step-2", content)
     holds(fleet, "b", "checkpoints/step-2", content)
-    assert time.monotonic() - began >= 2.4  # three seconds of the budget, less its burst
+    assert time.monotonic() - began >= 2.4  # three seconds at this rate, minus the burst
     fleet.spore("a", "limit", "default")
     path = fleet.nodes["a"].folder / HOSTS_FILE_NAME
     path.write_text(fleet.hosts_file(bandwidth_limit="80 Mbit/s", peer_limits={"b": "1 MB/s"}))
@@ -63,8 +64,8 @@ def test_a_limit_holds_at_once_and_a_reload_brings_the_files_own(fleet: LocalFle
     assert [(row["egress"], row["bytes_per_second"]) for row in rows][-1] == ("to b", 1_000_000)
 
 
-def test_two_nodes_that_only_dial_out_exchange_an_artifact_through_one_that_both_dial() -> None:
-    """Neither can be dialled, and the coordinator between them holds nothing: it carries."""
+def test_two_outbound_only_nodes_exchange_an_artifact_through_a_relay() -> None:
+    """Neither node accepts connections. The coordinator relays the artifact without storing it."""
     hosts = {
         "c": {"provider": "three", "excluded": True},
         "a": {"provider": "one", "address": None},

@@ -1,4 +1,4 @@
-"""`rm` with patterns, `undelete`, and the notice of `put`, on one fleet of real agents."""
+"""Tests `rm` with patterns, `undelete`, and the overwrite notice of `put`, on one cluster of real agents."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def test_a_put_from_another_path_says_how_to_get_the_old_version_back(
     assert (saved.replaced, "--name" in caplog.text) == (row["digest"], True)
 
 
-def test_a_small_put_that_never_left_the_log_can_be_restored(tmp_path: Path) -> None:
+def test_a_small_put_that_never_left_the_wal_can_be_restored(tmp_path: Path) -> None:
     with running(HOSTS, only=("a",)) as alone:
         name = spore.put(b"small", kind="npz", name="small", directory=alone.nodes["a"].folder).name
         alone.ask("a", "rm", name=name)

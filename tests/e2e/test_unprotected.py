@@ -1,4 +1,4 @@
-"""A real agent names what it does not protect, in `risk`, `status` and its metrics."""
+"""Tests that a real agent reports unprotected files in `risk`, `status` and its metrics."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.agents import GENEROUS_SECONDS, running, written
 pytestmark = pytest.mark.processes
 
 
-def test_an_agent_tells_what_lies_in_its_root_and_is_not_protected() -> None:
+def test_an_agent_reports_the_unprotected_files_in_its_root() -> None:
     (port,) = free_ports(1)
     with running({"a": {"metrics_port": port}}) as fleet:
         written(fleet, "a", "models/kept.pth", b"kept")

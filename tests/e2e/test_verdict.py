@@ -36,7 +36,7 @@ pytestmark = pytest.mark.processes
 
 PATH = "checkpoints/last.ckpt"
 NAME = f"checkpoint/{PATH}"
-QUIET = {"auto_sync_interval_seconds": 3600}  # no scan or sweep notices anything by itself
+QUIET = {"auto_sync_interval_seconds": 3600}  # no periodic scan or reconciliation runs during a test
 
 
 def verdict(fleet, node, *options):
@@ -132,7 +132,7 @@ def test_a_replica_that_was_truncated_on_disk_is_not_mistaken_for_an_unfinished_
 
 @pytest.mark.root
 @pytest.mark.parametrize("path", [PATH, "games/live.db"])
-def test_what_a_full_disk_cannot_record_is_not_safe_until_there_is_room(tmp_path, path):
+def test_a_file_that_cannot_be_recorded_on_a_full_disk_is_not_safe_until_there_is_space(tmp_path, path):
     with LocalFleet(tmp_path / "fleet", HOSTS, {**ROUTING, "min_free_bytes": "1 MiB"}) as fleet:
         folder = fleet.nodes["b"].folder
         folder.rename(tmp_path / "b")

@@ -1,4 +1,4 @@
-"""Real agents on older versions: what a save that was cut off has replaced can be had again."""
+"""Tests that real agents can restore the version that an interrupted save replaced."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def digest(content: bytes) -> str:
 
 
 def like(content: bytes) -> bytes:
-    """Other bytes, whose digest begins as that of these."""
+    """Return different content whose digest has the same prefix."""
     return next(made for _ in range(10_000) if digest(made := os.urandom(100))[0] == digest(content)[0])
 
 
@@ -41,7 +41,7 @@ def got(fleet: LocalFleet, node: str, version: str, name: str = NAME) -> bytes:
 
 @pytest.fixture(scope="module")
 def saves(fleet: LocalFleet) -> tuple[bytes, bytes]:
-    """A good save, and a torn one over it."""
+    """Save a good version, overwrite it with a truncated one, and return both."""
     good = os.urandom(100_000)
     torn = like(good)
     for content in (good, torn):
@@ -66,7 +66,7 @@ def test_the_version_before_a_torn_save_is_listed_and_fetched_on_every_node(
         assert got(fleet, node, digest(torn)[:12].upper()) == torn
 
 
-def test_copies_are_as_old_as_their_originals_and_nobody_takes_them_for_new_files(fleet: LocalFleet) -> None:
+def test_replicas_keep_the_mtime_of_their_originals_and_are_not_ingested_as_new_files(fleet: LocalFleet) -> None:
     saved = {"checkpoints/step-2": 1_600_000_000, "checkpoints/step-10": 1_700_000_000, "put-1": 1_500_000_000}
     for path, seconds in saved.items():
         source = (fleet.folder if path == "put-1" else fleet.nodes["a"].root) / path
@@ -87,7 +87,7 @@ def test_copies_are_as_old_as_their_originals_and_nobody_takes_them_for_new_file
 
 
 @pytest.mark.usefixtures("saves")
-def test_a_version_that_is_unknown_or_ambiguous_is_refused_with_what_there_is(fleet: LocalFleet) -> None:
+def test_an_unknown_or_ambiguous_version_is_rejected_with_the_available_versions(fleet: LocalFleet) -> None:
     there = [row["digest"][:12] for row in fleet.ask("b", "versions", name=NAME)]
     for asked, why in ((there[0][0], f"several versions of {NAME} begin"), ("x", f"no version of {NAME} begins")):
         refused = fleet.spore("b", "get", NAME, "--version", asked, "-o", str(fleet.folder / "none"), check=False)
@@ -96,7 +96,7 @@ def test_a_version_that_is_unknown_or_ambiguous_is_refused_with_what_there_is(fl
     assert "there is no artifact checkpoint/none" in fleet.spore("b", "versions", "checkpoint/none", check=False).stderr
 
 
-def test_what_another_node_wrote_under_the_name_is_a_version_of_it(fleet: LocalFleet) -> None:
+def test_another_nodes_write_under_the_same_name_is_listed_as_a_version(fleet: LocalFleet) -> None:
     path, name = "checkpoints/both.pt", "checkpoint/checkpoints/both.pt"
     ours, theirs, given = os.urandom(200), os.urandom(300), fleet.folder / "given"
     written(fleet, "a", path, ours)

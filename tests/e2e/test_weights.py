@@ -1,4 +1,4 @@
-"""Real agents, and the ways in which people save weights again and again: little travels."""
+"""Tests that repeated saves of weights are sent as small deltas, for each common way of saving them."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.support.weights import trained, weights
 
 pytestmark = pytest.mark.processes
 SIZE = 12 << 20
-SLOW = {"bandwidth_limit": "50 MB/s"}  # on loopback itself, whole chunks may be there sooner
+SLOW = {"bandwidth_limit": "50 MB/s"}  # at full loopback speed, whole chunks can be faster than deltas
 
-Save = Callable[[LocalFleet, int, bytes], str]  # the step and the weights; gives their path
+Save = Callable[[LocalFleet, int, bytes], str]  # takes the step and the weights, and returns the path
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +69,7 @@ def sent_bytes(fleet: LocalFleet) -> int:
 @pytest.mark.parametrize(
     ("seed", "save"), list(enumerate([by_put, by_rename, in_place, as_series, in_numbered_folders, as_trainer]))
 )
-def test_a_further_save_costs_a_small_part_of_its_bytes(fleet: LocalFleet, seed: int, save: Save) -> None:
+def test_a_later_save_transfers_a_small_fraction_of_its_bytes(fleet: LocalFleet, seed: int, save: Save) -> None:
     content, costs = weights(SIZE, seed), []
     for step in (500, 1000, 1500)[: 3 if save is in_place else 2]:
         content, before = trained(content, step), sent_bytes(fleet)
@@ -79,10 +79,11 @@ def test_a_further_save_costs_a_small_part_of_its_bytes(fleet: LocalFleet, seed:
         fleet.until(lambda: not fleet.ask("a", "status")["at_risk"]["artifacts"], "it is durable", GENEROUS_SECONDS)
         costs.append((sent_bytes(fleet) - before) / (2 * SIZE))
     assert costs[0] > 0.9
-    assert costs[-1] < (0.25 if save is as_trainer else 0.1)  # a listing comes whole, and a slow piece twice
+    # a listing is sent in full, and a slow piece is sent twice
+    assert costs[-1] < (0.25 if save is as_trainer else 0.1)
 
 
-def test_released_agents_get_and_give_whole_weights(released_code: Path) -> None:
+def test_released_agents_receive_and_send_weights_without_deltas(released_code: Path) -> None:
     with running({node: HOSTS[node] for node in "ab"}, only=("a",), linger_seconds=None, min_copies=1) as fleet:
         keep_released(fleet, released_code, "b")
         started(fleet, "b")
