@@ -1,13 +1,13 @@
-"""Breakages of agreement: who is alive, who is told, what differs, what a node forgets."""
+"""Mutants of SWIM, rumor spreading and anti-entropy."""
 
 from __future__ import annotations
 
-from breakages import GOSSIP, Mutant
+from mutant import GOSSIP, Mutant
 
 AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         GOSSIP,
-        "keeps in its sketch what went from its rows",
+        "keeps the fingerprints of deleted rows in its sketch",
         "simulations/fakes/manifest.py",
         "        self._sketch.remove(fingerprint)\n",
         "",
@@ -15,7 +15,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "tells what it heard before it is committed",
+        "gossips received rows before they are committed",
         "protocol/gossip/rumors.py",
         "            self.ctx.commit(Batch(rumors), lambda: self._committed(rumors, peer, backlog))",
         "            self.ctx.commit(Batch(rumors), lambda: None)\n            self._committed(rumors, peer, backlog)",
@@ -23,7 +23,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "takes over what others say of its own disk",
+        "accepts a peer's holdings for its own store without correcting them",
         "protocol/gossip/rumors.py",
         "        if holding.node == self.ctx.node:\n            self._correct(holding)",
         "        if False:\n            self._correct(holding)",
@@ -31,7 +31,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lets a peer believe what is outdated",
+        "does not correct a peer that sends outdated rows",
         "protocol/gossip/rumors.py",
         "        if better:\n",
         "        if False:\n",
@@ -39,7 +39,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lets machines that can vanish delete what others made",
+        "lets ephemeral nodes delete other nodes' artifacts",
         "protocol/gossip/rumors.py",
         "        return own or not self.members.is_ephemeral(tombstone.origin)",
         "        return True",
@@ -47,7 +47,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "tells one neighbour only: every death cuts somebody off",
+        "gossips to only one neighbour, so that every failure cuts a node off",
         "protocol/swim/rings.py",
         "        return (*first, *second[:1])",
         "        return tuple(first)",
@@ -55,7 +55,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "orders both rings alike",
+        "gives both rings the same order",
         "protocol/swim/rings.py",
         'b"spore.ring.a", b"spore.ring.b"',
         'b"spore.ring.a", b"spore.ring.a"',
@@ -63,7 +63,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lays nodes of one domain side by side",
+        "places nodes of one failure domain next to each other in a ring",
         "protocol/swim/rings.py",
         "    order_b = _interleave(sorted(domains, key=lambda node: _position(node, PERSON_B)), domains)",
         "    order_b = sorted(domains, key=lambda node: _position(node, PERSON_B))",
@@ -71,7 +71,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "counts its own absence as the silence of others",
+        "counts its own pause towards its peers' timeouts",
         "protocol/swim/state.py",
         "            self.lived_ms += min(max(0, now_ms - self.now_ms), STEP_MS_MAX)",
         "            self.lived_ms += max(0, now_ms - self.now_ms)",
@@ -79,7 +79,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lets others call it dead without a word",
+        "does not refute a report that it is dead",
         "protocol/swim/incarnation.py",
         "            self._refute(claim, peer)\n",
         "            pass\n",
@@ -87,7 +87,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "begins each life with the incarnation of the first",
+        "starts every run with the incarnation number of the first",
         "protocol/swim/claims.py",
         "    return boot << REFUTATION_BITS",
         "    return 1 << REFUTATION_BITS",
@@ -95,7 +95,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "looks for the dead no more",
+        "stops reconnecting to dead members",
         "protocol/swim/reconnection.py",
         "            self._seek_absent()\n",
         "            pass\n",
@@ -103,7 +103,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "forgets machines that will come back",
+        "forgets persistent members that are down",
         "protocol/swim/reconnection.py",
         "for node in view.absent() if self._ephemeral(node)]",
         "for node in view.absent()]",
@@ -111,7 +111,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "takes every sketch for its own",
+        "assumes that every peer's sketch equals its own",
         "protocol/gossip/anti_entropy.py",
         "        if theirs.fold == own.fold():\n",
         "        if True:\n",
@@ -119,7 +119,7 @@ AGREEMENT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "exchanges in vain for ever what a peer does not take",
+        "repeats anti-entropy without backoff for rows that a peer rejects",
         "protocol/gossip/anti_entropy.py",
         "            if now >= due_ms:\n",
         "            if True:\n",

@@ -1,13 +1,13 @@
-"""Breakages of the data path: what is reused, compared, retried and read again."""
+"""Mutants of the data path: chunk reuse, block comparison, retries and scrubbing."""
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, GOSSIP, Mutant
+from mutant import CORRUPTING, FILLING, GOSSIP, Mutant
 
 DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
-        "reads a file through the cache while chunks are written past it",
+        "reads a file through the page cache during direct writes",
         "storage/blobstore/direct_writes.py",
         "            self._changed.wait_for(lambda: not self._writing)\n",
         "",
@@ -15,7 +15,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "writes chunks into the file that a guess has taken the place of",
+        "writes chunks to a file that a speculative upload has replaced",
         "storage/blobstore/staged_bytes.py",
         "        self._direct[old].end()\n",
         "",
@@ -23,7 +23,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "hashes chunks in the order in which their threads are ready",
+        "hashes chunks in thread completion order",
         "storage/blobstore/hashing.py",
         "            self._changed.wait_for(lambda: self._next == index or self.ended)\n",
         "",
@@ -31,7 +31,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "writes a chunk that is not what its digest says",
+        "writes a chunk that does not match its digest",
         "storage/blobstore/partials.py",
         "        if chunk_digest(chunk) != self._leaves[index]:",
         "        if False:",
@@ -39,7 +39,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "blames a peer for a chunk that a damaged older version of our own made wrong",
+        "blames a peer for a bad chunk that came from a corrupt local delta base",
         "node/bulk/range_reader.py",
         "            if not blocks:\n                raise",
         "            raise",
@@ -47,7 +47,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "compares blocks with an older version that was changed since",
+        "compares blocks with a delta base that has been modified",
         "node/bulk/store.py",
         "    blob.check()\n    if at < len(view):",
         "    if at < len(view):",
@@ -63,7 +63,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "fetches chunks that lie here under another name",
+        "downloads chunks that are stored locally under another name",
         "storage/blobstore/reuse.py",
         "            if not wanted.keys().isdisjoint(leaves):",
         "            if False:",
@@ -71,7 +71,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "never tries a way again whose probing transfer was lost",
+        "never retries a transport whose probe transfer was lost",
         "protocol/links/breakers.py",
         "            breaker.failures, breaker.waits, now_ms + TRY_MS_MAX, trying=True, why=breaker.why",
         "            breaker.failures, breaker.waits, 1 << 62, trying=True, why=breaker.why",
@@ -79,7 +79,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "goes on dialling a peer that failed three times in a row",
+        "keeps dialling a peer after three consecutive failures",
         "protocol/links/breakers.py",
         "        if now_ms < breaker.until_ms:\n            return False",
         "        if False:\n            return False",
@@ -87,7 +87,7 @@ DATAPATH_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "begins each round of the scrubber anew after a restart and never comes to its end",
+        "restarts the scrub round at every start and never completes it",
         "protocol/maintenance/scrub_round.py",
         '    return Round(int(parts[0]), int(parts[1]), parts[3], parts[2] == "1")',
         "    return Round(int(parts[0]), 0)",

@@ -1,13 +1,13 @@
-"""Breakages of gossip and membership."""
+"""Mutants of gossip and membership."""
 
 from __future__ import annotations
 
-from breakages import GOSSIP, Mutant
+from mutant import GOSSIP, Mutant
 
 GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         GOSSIP,
-        "remembers as seen what failed to be committed",
+        "treats rows as known after their commit failed",
         "protocol/context.py",
         "            self._hide(ended[-1].batch)\n",
         "",
@@ -23,7 +23,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lets versions below a tombstone live",
+        "keeps versions that a tombstone covers",
         "protocol/replication/retention.py",
         "            if version.state is State.DELETED:\n                unnamed",
         "            if False:\n                unnamed",
@@ -31,7 +31,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "does not say that a file it held is gone",
+        "does not retract the holding of a missing file",
         "protocol/replication/acceptance.py",
         "        rows = Rows(holdings=() if others or not held else (self.ctx.holding(place.digest, False),))",
         "        rows = Rows()",
@@ -39,7 +39,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "gives a dead neighbour up after one dial",
+        "stops redialling a dead neighbour after one attempt",
         "protocol/swim/reconnection.py",
         "        self._retries[node] = (now_ms + interval_ms, min",
         "        self._retries[node] = (now_ms + (1 << 40), min",
@@ -55,7 +55,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "judges durability without its own store instead of the origin's",
+        "computes durability by excluding its own store instead of the origin's",
         "protocol/replication/pending.py",
         "        return self.members.candidates(self.origin_store(record), record.kind)",
         "        return self.members.candidates(self.ctx.store, record.kind)",
@@ -63,7 +63,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "takes names that lead out of the root",
+        "accepts names that escape the root",
         "protocol/names.py",
         "        if part in NOT_PARTS:",
         "        if False:",
@@ -71,7 +71,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lets one row that cannot be stored stop all others",
+        "lets one unstorable row block all other rows",
         "storage/manifest/writer.py",
         "            for row, single in single_rows(batch):\n                reason = await self._try([single])",
         "            for row, single in single_rows(batch):\n                reason = str(row)",
@@ -79,7 +79,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "believes a node that says it is another",
+        "accepts a peer whose hello names another node",
         "node/network/sessions.py",
         "        if hello.member.node != peer:",
         "        if False:",
@@ -87,7 +87,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "queues without end for a peer that does not read",
+        "queues without limit for a peer that does not read",
         "node/network/session.py",
         "        if len(self._queue) >= self._limits.queue_messages_max or "
         "self._queued_bytes >= self._limits.queue_bytes_max:",
@@ -104,7 +104,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lets the files of one member of a group stand in the way of the others",
+        "lets one shared-root peer's files block the other peers",
         "storage/blobstore/destinations.py",
         "        if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):",
         "        if not alone:",
@@ -113,7 +113,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "keeps the rows of a node that joins anew: what was deleted meanwhile rises",
+        "keeps its records when it rejoins, which resurrects deleted artifacts",
         "storage/manifest/rejoining.py",
         '_FORGET = ("records", "holdings",',
         '_FORGET = ("holdings",',
@@ -121,7 +121,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "forgets deletes after seconds: who was away meanwhile brings them back to life",
+        "expires tombstones after seconds, so that a returning node resurrects deleted artifacts",
         "protocol/replication/retention.py",
         "TOMBSTONE_MS = 120 * 24 * 3600 * 1000",
         "TOMBSTONE_MS = 5_000",
@@ -129,7 +129,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "joins anew after months with all that it knew",
+        "rejoins after months without clearing its metadata",
         "simulations/engine/disks.py",
         "        self.catalog.restore(Tables(places=tables.places, paths=tables.paths, last_hlc=tables.last_hlc))\n",
         "        del tables\n",
@@ -137,7 +137,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "keeps tombstones for ever",
+        "keeps tombstones forever",
         "protocol/replication/retention.py",
         "return record.state is State.DELETED and self.ctx.now_ms - stamp_ms(record.hlc) > TOMBSTONE_MS",
         "return False",
@@ -145,7 +145,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "drops a tombstone before what it deletes",
+        "drops a tombstone before the versions that it covers",
         "protocol/replication/retention.py",
         "outlived = index == len(ranked) - 1 and self._outlived(version)",
         "outlived = self._outlived(version)",
@@ -153,7 +153,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "forgets who has bytes no more while a record counts their copies",
+        "drops a retracted holding while a record still counts its copies",
         "protocol/replication/withdrawals.py",
         " if not self.ctx.catalog.sharers(digest) and not self.ctx.coming(digest)]",
         "]",
@@ -161,7 +161,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lets a copy of a connected node take its place",
+        "lets a clone of a connected node replace it",
         "protocol/swim/machine.py",
         "        self.swim_state.out.append(Verdict(peer, challenge.instance, False, why))",
         "        self.swim_state.out.append(Verdict(peer, challenge.instance, True, why))",
@@ -169,7 +169,7 @@ GOSSIP_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lets newcomers in without asking the core",
+        "lets a new instance replace a session without asking the core",
         "node/network/sessions.py",
         "        if current is None or current.hello.instance == hello.instance:\n            return\n        if key",
         "        if True:\n            return\n        if key",

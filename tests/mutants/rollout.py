@@ -1,8 +1,8 @@
-"""Breakages of what takes nodes out of a fleet and lets others in."""
+"""Mutants of draining, node removal and CA rotation."""
 
 from __future__ import annotations
 
-from breakages import GOSSIP, LOSING, Mutant
+from mutant import GOSSIP, LOSING, Mutant
 
 ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
@@ -23,7 +23,7 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "refuses what is written on a drained node",
+        "refuses local writes on a drained node",
         "protocol/shutdown/drain.py",
         "        self.hold_nothing_more(True, True)",
         "        self.hold_nothing_more(True, False)",
@@ -31,7 +31,7 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "counts what a removed node held for a minute more",
+        "counts a removed node's copies for another minute",
         "protocol/gossip/members.py",
         "        left = node in self.removed or self.standing(node) is Standing.LEFT",
         "        left = self.standing(node) is Standing.LEFT",
@@ -39,7 +39,7 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "is brought back by what others tell of a removed node",
+        "lets gossip revive a removed node",
         "protocol/gossip/members.py",
         "self.swim.is_alive(node) and node != self.ctx.node and node not in self.removed:",
         "self.swim.is_alive(node) and node != self.ctx.node:",
@@ -47,7 +47,7 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "forgets at a restart who was removed",
+        "forgets removed nodes at a restart",
         "protocol/gossip/removed_nodes.py",
         "            if said.get(name) and _removes(said[name][0]):",
         "            if False:",
@@ -55,7 +55,7 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "lets in whom a retired authority admitted",
+        "accepts certificates from a retired CA",
         "node/pki/tls.py",
         "if certificate and not any(issued_by(certificate, authority) for authority in self.identity.authorities):",
         "if False:",
@@ -63,7 +63,7 @@ ROLLOUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "takes a new authority from an issuer that shares none with it",
+        "accepts a new CA from an issuer with which it shares no CA",
         "node/pki/identity.py",
         "    if not known & {ca_pin(trusted) for trusted in authorities}:",
         "    if False:",

@@ -1,11 +1,11 @@
-"""Break the code on purpose, one line at a time: every breakage must be caught by the simulator or a test.
+"""Apply each mutant to a copy of the code and check that a test or the simulator catches it.
 
     python tests/mutants/run.py [--workers N] [WORDS…]
 
-With words, only the breakages whose heading, name and command together hold all of them.
+WORDS select the mutants whose heading, name and command together contain all of them.
 
-Works on copies in a temporary folder. First every command must pass on the unbroken code, else it proves nothing.
-Exit 1 when a breakage survives. One that the simulator is to catch must break a rule in two seeds: one may be luck.
+Every command must first pass on the unmodified code. Exits with 1 if a mutant survives. The simulator must report a
+violation in two seeds, because a single one may be chance.
 """
 
 from __future__ import annotations
@@ -24,52 +24,52 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
 from agreement import AGREEMENT_MUTANTS
-from asked import ASKED_MUTANTS
-from breakages import Mutant
-from corrupting import CORRUPTING_MUTANTS
+from conflicts import CONFLICT_MUTANTS
+from corruption import CORRUPTION_MUTANTS
+from data_loss import DATA_LOSS_MUTANTS
 from datapath import DATAPATH_MUTANTS
-from differences import DIFFERENCE_MUTANTS
-from edge import EDGE_MUTANTS
-from filling import FILLING_MUTANTS
+from deltas import DELTA_MUTANTS
+from features import FEATURE_MUTANTS
 from gossip import GOSSIP_MUTANTS
-from guesses import GUESS_MUTANTS
-from losing import LOSING_MUTANTS
-from mirroring import MIRROR_MUTANTS
+from mirrors import MIRROR_MUTANTS
+from mutant import Mutant
+from resources import RESOURCE_MUTANTS
 from rollout import ROLLOUT_MUTANTS
 from safety import SAFETY_MUTANTS
-from shortcuts import SHORTCUT_MUTANTS
+from simulated_uploads import SIMULATED_UPLOAD_MUTANTS
+from speculative import SPECULATIVE_MUTANTS
 from spot import SPOT_MUTANTS
 from swarms import SWARM_MUTANTS
 from transports import TRANSPORT_MUTANTS
 
 ALL = (
-    *LOSING_MUTANTS,
-    *CORRUPTING_MUTANTS,
-    *FILLING_MUTANTS,
+    *DATA_LOSS_MUTANTS,
+    *CORRUPTION_MUTANTS,
+    *RESOURCE_MUTANTS,
     *GOSSIP_MUTANTS,
-    *ASKED_MUTANTS,
+    *FEATURE_MUTANTS,
     *AGREEMENT_MUTANTS,
     *ROLLOUT_MUTANTS,
     *SPOT_MUTANTS,
     *SWARM_MUTANTS,
-    *GUESS_MUTANTS,
+    *SPECULATIVE_MUTANTS,
     *DATAPATH_MUTANTS,
-    *DIFFERENCE_MUTANTS,
-    *SHORTCUT_MUTANTS,
-    *EDGE_MUTANTS,
+    *DELTA_MUTANTS,
+    *SIMULATED_UPLOAD_MUTANTS,
+    *CONFLICT_MUTANTS,
     *MIRROR_MUTANTS,
     *TRANSPORT_MUTANTS,
     *SAFETY_MUTANTS,
 )
 ROOT = Path(__file__).resolve().parents[2]
 COPIED = ("protocol", "storage", "node", "simulations", "client", "tests", "pyproject.toml", "distributed_hosts.yaml")
-SECONDS_MAX = 600  # a breakage that hangs is caught, too
+SECONDS_MAX = 600  # a mutant that hangs counts as caught
 WORKERS = min(4, os.cpu_count() or 1)
-SEEDS_MAX = 60  # of a scenario: what one seed in eight notices is then missed once in 300 times
-NOTICED = 2
+SEEDS_MAX = 60  # per scenario: a mutant that one seed in eight catches is then missed once in 300 runs
+FAILING_SEEDS_MIN = 2
 SEEDS = f"""
 import sys, protocol, simulations
-assert protocol.__file__.startswith(sys.argv[2]), f"the copy is not what runs: {{protocol.__file__}}"
+assert protocol.__file__.startswith(sys.argv[2]), f"imported the original instead of the copy: {{protocol.__file__}}"
 noticed = []
 for seed in range(1, {SEEDS_MAX} + 1):
     report = simulations.run(sys.argv[1], seed=seed)
@@ -81,17 +81,17 @@ for seed in range(1, {SEEDS_MAX} + 1):
 
 def copy_tree(to: Path) -> None:
     to.mkdir()
-    (to / ".git").symlink_to(ROOT / ".git")  # half-upgraded fleets read the released core from the history
+    (to / ".git").symlink_to(ROOT / ".git")  # mixed-version scenarios load the released core from git
     for name in COPIED:
         source = ROOT / name
         if source.is_dir():
-            shutil.copytree(source, to / name)  # with its bytecode, which stays valid because the times are kept
+            shutil.copytree(source, to / name)  # the bytecode stays valid because mtimes are preserved
         elif source.exists():
             shutil.copy2(source, to / name)
 
 
 def commands(line: str, tree: Path, noticed: int) -> list[list[str]]:
-    """The processes of a command line: pytest, the simulator, or one after the other."""
+    """Return the processes to run for a mutant's command: pytest, the simulator, or both in that order."""
     tests, _, seeds = line.partition("seeds ")
     found = []
     if tests.strip():
@@ -102,8 +102,8 @@ def commands(line: str, tree: Path, noticed: int) -> list[list[str]]:
     return found
 
 
-def caught_by(line: str, tree: Path, noticed: int = NOTICED) -> str:
-    """What noticed: the last line of the first process that failed; "" when all passed."""
+def caught_by(line: str, tree: Path, noticed: int = FAILING_SEEDS_MIN) -> str:
+    """Run the command and return a one-line summary of the first failure, or "" if everything passed."""
     environment = {**os.environ, "PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": "1"}
     for command in commands(line, tree, noticed):
         try:
@@ -111,7 +111,7 @@ def caught_by(line: str, tree: Path, noticed: int = NOTICED) -> str:
                 command, cwd=tree, env=environment, capture_output=True, text=True, timeout=SECONDS_MAX, check=False
             )
         except subprocess.TimeoutExpired:
-            return f"it did not end within {SECONDS_MAX} s"
+            return f"timed out after {SECONDS_MAX} s"
         if done.returncode:
             return summary(done.stdout, done.stderr)
     return ""
@@ -120,33 +120,33 @@ def caught_by(line: str, tree: Path, noticed: int = NOTICED) -> str:
 def summary(output: str, errors: str) -> str:
     lines = [line for line in (output + "\n" + errors).splitlines() if line.strip()]
     failed = [line for line in lines if re.match(r"FAILED |ERROR ", line)]
-    return (failed or lines or ["it failed without a word"])[0 if failed else -1][:110]
+    return (failed or lines or ["failed without output"])[0 if failed else -1][:110]
 
 
-def broken(mutant: Mutant, folder: Path) -> str:
-    """Apply one breakage to a copy and see what notices."""
+def apply_and_run(mutant: Mutant, folder: Path) -> str:
+    """Apply the mutant to a copy of the tree and return the failure that it causes, or "" if it survives."""
     tree = folder / "tree"
     copy_tree(tree)
     target = tree / mutant.file
     text = target.read_text()
     count = text.count(mutant.old)
     if count != 1:
-        raise SystemExit(f"{mutant.file} holds the text of {mutant.name!r} {count} times: bring it up to date")
+        raise SystemExit(f"{mutant.file} contains the text of {mutant.name!r} {count} times: update the mutant")
     mutated = text.replace(mutant.old, mutant.new)
     compile(mutated, mutant.file, "exec")
     target.write_text(mutated)
     return caught_by(mutant.command, tree)
 
 
-def in_a_folder(mutant: Mutant) -> tuple[Mutant, str, float]:
+def run_mutant(mutant: Mutant) -> tuple[Mutant, str, float]:
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="mutant-") as folder:
-        caught = broken(mutant, Path(folder).resolve())
+        caught = apply_and_run(mutant, Path(folder).resolve())
     return mutant, caught, time.monotonic() - started
 
 
-def unbroken(line: str) -> str:
-    with tempfile.TemporaryDirectory(prefix="unbroken-") as folder:
+def run_baseline(line: str) -> str:
+    with tempfile.TemporaryDirectory(prefix="baseline-") as folder:
         tree = Path(folder).resolve() / "tree"
         copy_tree(tree)
         return caught_by(line, tree, noticed=1)
@@ -156,18 +156,16 @@ def main(words: list[str], workers: int) -> int:
     chosen = [b for b in ALL if all(word.lower() in f"{b.heading} {b.name} {b.command}".lower() for word in words)]
     lines = list(dict.fromkeys(mutant.command for mutant in chosen))
     with ThreadPoolExecutor(workers) as pool:
-        failing = {
-            line: complaint for line, complaint in zip(lines, pool.map(unbroken, lines), strict=True) if complaint
-        }
-        for line, complaint in failing.items():
-            print(f"proves nothing: the unbroken code fails `{line}`: {complaint}", flush=True)
+        failing = {line: failure for line, failure in zip(lines, pool.map(run_baseline, lines), strict=True) if failure}
+        for line, failure in failing.items():
+            print(f"skipped: the unmodified code fails `{line}`: {failure}", flush=True)
         chosen = [mutant for mutant in chosen if mutant.command not in failing]
         survivors = 0
-        for mutant, caught, seconds in pool.map(in_a_folder, chosen):
+        for mutant, caught, seconds in pool.map(run_mutant, chosen):
             survivors += not caught
             verdict = f"caught in {seconds:3.0f} s" if caught else "SURVIVED      "
             print(f"{verdict}  {mutant.heading:22} {mutant.name}\n{'':17}{caught}", flush=True)
-    print(f"{len(chosen) - survivors} of {len(chosen)} breakages caught")
+    print(f"{len(chosen) - survivors} of {len(chosen)} mutants caught")
     return 1 if survivors or failing or not chosen else 0
 
 
@@ -175,5 +173,5 @@ if __name__ == "__main__":
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("words", nargs="*")
     options.add_argument("--workers", type=int, default=WORKERS)
-    asked = options.parse_args()
-    sys.exit(main(asked.words, asked.workers))
+    arguments = options.parse_args()
+    sys.exit(main(arguments.words, arguments.workers))

@@ -1,8 +1,8 @@
-"""Breakages of the `safe` verdict, of the gate for deletions, and of what a restore returns."""
+"""Mutants of the `safe` verdict, of the checks before a deletion, and of restores."""
 
 from __future__ import annotations
 
-from breakages import Mutant
+from mutant import Mutant
 
 VERDICT = "The safe verdict"
 DELETION = "Deleting data"
@@ -70,7 +70,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         VERDICT,
-        "thins its copies on account of a node that has just answered yes",
+        "thins its copies relying on a node that was just declared safe to stop",
         "protocol/gossip/members.py",
         "return self.ctx.now_ms < self._may_end_until_ms.get(node, 0)",
         "return False",
@@ -86,7 +86,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         VERDICT,
-        "never withdraws the holdings of its former store",
+        "never retracts the holdings of its former store",
         "protocol/maintenance/former_stores.py",
         "    if gone:",
         "    if False:",
@@ -110,7 +110,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         VERDICT,
-        "says yes after an unfinished audit",
+        "reports safe after an unfinished audit",
         "protocol/verdict.py",
         "if not copies.complete and not evidence.store_trouble:",
         "if False:",
@@ -118,7 +118,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         VERDICT,
-        "says yes although copies are missing",
+        "reports safe although copies are missing",
         "protocol/verdict.py",
         "if record.key not in evidence.backed_up:",
         "if False:",
@@ -126,7 +126,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         VERDICT,
-        "says yes for a group whose members hold each other's only copies",
+        "reports safe for a group whose members hold each other's only copies",
         "protocol/shutdown/audit.py",
         "if event.ending and matches_any(event.ending, node)]",
         "if False]",
@@ -142,7 +142,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "drops games that a machine restored from an image never saw",
+        "drops database contents that a machine restored from an image never saw",
         "protocol/replication/lineage.py",
         "    return not any(after < version.hlc < before for after, before in _unseen(newer))",
         "    return True",
@@ -174,7 +174,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "claims at a start a private copy that was lost with a former store",
+        "claims at startup a private copy that was lost with a former store",
         "protocol/core.py",
         "        missed = any(not h.present or h.store != self.ctx.store for h in stated)",
         "        missed = any(not h.present for h in stated)",
@@ -198,7 +198,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "makes room with a checkpoint that the trainer still has",
+        "frees space by deleting a checkpoint that the trainer still has",
         "protocol/replication/rotation.py",
         "        if not self._was_deleted_by_trainer(record):",
         "        if False:",
@@ -206,7 +206,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "makes room with a checkpoint that lacks newer durable ones",
+        "frees space by deleting a checkpoint that has too few newer durable ones",
         "protocol/replication/rotation.py",
         "        return len(list(islice(durable, keep))) == keep",
         "        return True",
@@ -238,7 +238,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "deletes a user's own file to make room",
+        "deletes a user's own file to free space",
         "protocol/replication/deletion.py",
         "        if SPACE_MARK in tombstone.meta or not self._was_deleted(place.path):",
         "        if not self._was_deleted(place.path):",
@@ -246,7 +246,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "takes a truncated replica for a user's file",
+        "treats a truncated replica as a user's file",
         "storage/blobstore/safe_paths.py",
         "stamp.size < place.size",
         "False",
@@ -278,7 +278,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "thins old checkpoints on account of a node that has just answered yes",
+        "thins old checkpoints relying on a node that was just declared safe to stop",
         "protocol/replication/series.py",
         "        return self.backlog.stays_durable(record)",
         "        return self.backlog.enough(record, 0, 0)",
@@ -342,7 +342,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "refuses the tombstones with which a spot trainer makes room",
+        "refuses the tombstones with which a spot trainer frees space",
         "protocol/gossip/rumors.py",
         "if SPACE_MARK in tombstone.meta and kind and",
         "if False and kind and",
@@ -358,7 +358,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "takes the checkpoints of a replaced machine for rotated ones",
+        "treats the checkpoints of a replaced machine as rotated",
         "protocol/replication/rotation.py",
         " if text_in(each.meta, LINEAGE) == lineage)",
         ")",
@@ -390,7 +390,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "takes checkpoints without lineage for rotated ones",
+        "treats checkpoints without lineage as rotated",
         "protocol/replication/rotation.py",
         "        if not lineage:",
         "        if False:",
@@ -536,7 +536,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         RESTORE,
-        "takes a copy of an old checkpoint for a new save",
+        "treats a copy of an old checkpoint as a new save",
         "protocol/replication/save_times.py",
         "_of_original(ctx, record) or _by_file_time(ctx, record)",
         "_by_file_time(ctx, record)",
@@ -560,7 +560,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         RESTORE,
-        "gives the checkpoint that was ingested last as the newest",
+        "returns the checkpoint that was ingested last as the newest",
         "node/api/lookup.py",
         "save_order(record), record.order",
         "record.hlc, record.order",
@@ -608,7 +608,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         RESTORE,
-        "hands out damaged chunks of its own copy",
+        "serves corrupt chunks of its own copy",
         "node/api/verified_chunks.py",
         "if not self._is_right(index, chunk_digest(chunk)):",
         "if False:",
@@ -712,7 +712,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         OVERLAPS,
-        "keeps the debts of a drain that was undone",
+        "keeps the pending replications of a drain that was undone",
         "protocol/shutdown/drain.py",
         "if holding.store == self.ctx.store:  # our own copy",
         "if False:  # our own copy",
@@ -752,7 +752,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         OVERLAPS,
-        "goes on repairing bytes that it no longer has",
+        "keeps repairing content that it no longer has",
         "protocol/replication/repair.py",
         "not self.ctx.places(pending.record.digest):",
         "False:",
@@ -760,7 +760,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         OVERLAPS,
-        "takes the receipt of a replaced machine for that of its old store",
+        "attributes a replaced machine's receipt to its old store",
         "protocol/replication/pending.py",
         "self.members.peers[node].store if node in self.members.sessions else member.store",
         "member.store",
@@ -808,7 +808,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         OVERLAPS,
-        "leaves an older replica at the path of an own version that came back",
+        "leaves an older replica at the path of its own restored version",
         "protocol/transfers/publication.py",
         "        if self._replaces_replica(record):",
         "        if False:",
@@ -816,7 +816,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         OVERLAPS,
-        "never expires the sibling of a version that was durable",
+        "never expires the conflict copy of a version that was durable",
         "protocol/replication/retention.py",
         ".was_durable = not unsent",
         ".was_durable = False",
@@ -824,7 +824,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         OVERLAPS,
-        "expires the sibling of a version that was never replicated",
+        "expires the conflict copy of a version that was never replicated",
         "protocol/replication/retention.py",
         ".was_durable = not unsent",
         ".was_durable = True",
@@ -840,7 +840,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         OVERLAPS,
-        "replicates the sibling of an expired version anew",
+        "replicates the conflict copy of an expired version again",
         "protocol/replication/retention.py",
         " or self._is_aged(apart)",
         "",
@@ -864,7 +864,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "holders need not acknowledge the sibling of a restarted database",
+        "holders need not acknowledge the conflict copy of a recreated database",
         "protocol/replication/retention.py",
         "            self._replicate_sibling(record)",
         "            pass",
@@ -872,7 +872,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "a start forgets to replicate a sibling",
+        "does not resume replicating a conflict copy at startup",
         "protocol/core.py",
         "        self.retention.restored(record)\n",
         "",
@@ -888,7 +888,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         DELETION,
-        "abandons a checkpoint on account of an audited node",
+        "abandons a checkpoint relying on an audited node",
         "protocol/replication/rotation.py",
         " or self.members.may_end(peer):",
         ":",
@@ -896,7 +896,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         VERDICT,
-        "the origin deletes its copy on account of audited holders",
+        "the origin deletes its copy relying on audited holders",
         "protocol/transfers/release.py",
         "if audited and not self._stays_durable(record):",
         "if False:",

@@ -1,15 +1,15 @@
-"""Breakages of what a machine that may vanish must do."""
+"""Mutants of preemption handling and adoption."""
 
 from __future__ import annotations
 
-from breakages import Mutant
+from mutant import Mutant
 
 SPOT = "Spot life"
 
 SPOT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         SPOT,
-        "makes second copies before first ones when it must go",
+        "makes second copies before first copies during shutdown",
         "protocol/shutdown/evacuation.py",
         "        return 2 * len(pending.receipts) + self._on_the_way(pending)",
         "        return -2 * len(pending.receipts) - self._on_the_way(pending)",
@@ -17,7 +17,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         SPOT,
-        "waits for a neighbour that does not answer until the end",
+        "waits until the deadline for an unresponsive neighbour",
         "protocol/shutdown/evacuation.py",
         "            if others and transfer in late:",
         "            if False:",
@@ -25,7 +25,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         SPOT,
-        "does not give up what cannot end in time",
+        "does not abandon a transfer that cannot finish in time",
         "protocol/shutdown/evacuation.py",
         "            if offer.taken and soon:",
         "            if offer.taken:",
@@ -33,7 +33,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         SPOT,
-        "brings back from a disk what newer versions have outlived",
+        "adopts versions that newer ones have superseded",
         "protocol/transfers/adoption.py",
         "        if len(newer) >= kind.versions and self._is_there(newer[0]):",
         "        if False:",
@@ -41,7 +41,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         SPOT,
-        "forgets after a crash that it answers for what it adopted",
+        "forgets after a crash that it must replicate adopted versions",
         "protocol/core.py",
         "            self.ctx.adopted[record.key] = None",
         "            pass",
@@ -49,7 +49,7 @@ SPOT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         SPOT,
-        "says in its farewell that what nobody has is safe",
+        "reports unreplicated artifacts as safe in its farewell message",
         "protocol/shutdown/evacuation.py",
         "        lost = [pending for pending in own if not self.backlog.counting(pending.receipts)]",
         "        lost = []",

@@ -1,13 +1,13 @@
-"""Breakages of one to many: what would waste uplinks, trust what was not verified, or leave somebody waiting."""
+"""Mutants of swarm downloads that would waste bandwidth, trust unverified chunks or stall."""
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, LOSING, Mutant
+from mutant import CORRUPTING, FILLING, LOSING, Mutant
 
 SWARM_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         FILLING,
-        "lets every receiver take all from the source: its uplink is halved",
+        "lets every receiver download everything from the source, which splits its uplink",
         "protocol/transfers/swarm.py",
         "        if near and not new:\n            return (lacking,)",
         "        if near:\n            return (lacking,)",
@@ -15,7 +15,7 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "crosses into a domain for what a node there has already",
+        "downloads across domains chunks that its own domain already has",
         "protocol/transfers/swarm.py",
         "        new_here = lacking & ~(spread.near | spread.near_asked)",
         "        new_here = lacking",
@@ -23,7 +23,7 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "gives a node with a small uplink as much as any: it holds the others up",
+        "gives a node with a slow uplink a full share, which delays the others",
         "protocol/transfers/swarm.py",
         "        return (self._brought & ~beside_us).bit_count() + coming >= self._alone_max()",
         "        return False",
@@ -31,7 +31,7 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "waits for receivers that nobody can dial to pass on what they have",
+        "waits for undialable receivers to forward their chunks",
         "protocol/transfers/swarm.py",
         "            if near and not source.seed:\n",
         "            if not source.serves:\n                continue\n            if near and not source.seed:\n",
@@ -47,7 +47,7 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "serves chunks of an unfinished artifact before they came",
+        "serves chunks of an unfinished artifact before they arrive",
         "storage/blobstore/blobs.py",
         "        return first < end and not self._partial.lacking(chunks)",
         "        return True",
@@ -55,7 +55,7 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "waits for ever for the receipt of a receiver that fetches no more",
+        "waits forever for the receipt of a receiver that stopped fetching",
         "protocol/transfers/outbound.py",
         "            offer.fetching, offer.deadline_ms = True, self.ctx.now_ms + PULL_MS_MAX",
         "            offer.fetching, offer.deadline_ms = True, self.ctx.now_ms + (1 << 40)",
@@ -63,7 +63,7 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "never tells those who fetch the same bytes of each other",
+        "never introduces nodes that download the same content to each other",
         "protocol/transfers/swarms.py",
         "            if introduce:\n                self._introduce(peer, message.digest)",
         "            pass",
@@ -71,7 +71,7 @@ SWARM_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "ends a fetch that nobody serves without trying other ways",
+        "abandons a fetch without sources instead of trying other transports",
         "protocol/transfers/inbound.py",
         "            self.ctx.emit(Fetch(transfer, record, tuple(sources), direct=incoming.direct))\n        else:",
         "            pass\n        else:",

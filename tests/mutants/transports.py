@@ -1,13 +1,13 @@
-"""Breakages of how bytes travel: budgets, transports, what is carried for others."""
+"""Mutants of rate limits, transports and relays."""
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, LOSING, Mutant
+from mutant import CORRUPTING, FILLING, LOSING, Mutant
 
 TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
-        "believes whatever an external program wrote",
+        "does not verify the bytes that an external program wrote",
         "node/transports/scratch.py",
         "            wrong = chunk_digest(chunk) != leaves[index] if chunk else True\n",
         "            wrong = False\n",
@@ -15,7 +15,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "believes any host that answers over SSH",
+        "accepts any SSH host key",
         "node/transports/ssh.py",
         '        "StrictHostKeyChecking yes",\n',
         '        "StrictHostKeyChecking no",\n',
@@ -23,7 +23,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "serves what it carries for one node to every other",
+        "serves content relayed for one node to every other node",
         "node/transports/relay_server.py",
         "            if errand is None or peer not in errand.asked_at:\n                return None\n",
         "            if errand is None:\n                return None\n",
@@ -31,7 +31,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "goes on sending a file that has rotted",
+        "keeps sending a corrupt file",
         "protocol/transfers/outbound.py",
         "            self.ctx.emit(ReadAgain(digest))\n",
         "            pass\n",
@@ -39,7 +39,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "holds for ever what it only carries",
+        "keeps relayed content forever",
         "protocol/transfers/upload_requests.py",
         "if not self._came(record) or self.policy.wants(record)]",
         "if not self._came(record) or True]",
@@ -47,7 +47,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "waits for ever for a session when a small artifact could come another way",
+        "waits forever for a session although a small artifact could use another transport",
         "protocol/transfers/inbound.py",
         " and not wanted.alone(now):",
         ":",
@@ -55,7 +55,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "lets a budget go into debt without end",
+        "exceeds the rate limit by charging too few tokens",
         "protocol/links/egress.py",
         "            bucket.tokens -= ask.size_bytes\n",
         "            bucket.tokens -= ask.size_bytes / 2\n",
@@ -71,7 +71,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "leaves programs running when their transfer is over",
+        "leaves subprocesses running after their transfer ends",
         "node/transports/subprocesses.py",
         "                start_new_session=True,\n",
         "",
@@ -79,7 +79,7 @@ TRANSPORT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "carries for others without a bound",
+        "accepts any number of relay jobs",
         "node/transports/relay_server.py",
         "                if len(self._errands) >= most:\n",
         "                if not most:\n",

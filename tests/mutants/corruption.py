@@ -1,13 +1,13 @@
-"""Breakages that would corrupt data."""
+"""Mutants that would corrupt data."""
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, Mutant
+from mutant import CORRUPTING, Mutant
 
-CORRUPTING_MUTANTS: tuple[Mutant, ...] = (
+CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
-        "takes a chunk without comparing its digest",
+        "accepts a chunk without verifying its digest",
         "storage/blobstore/partials.py",
         "        if chunk_digest(chunk) != self._leaves[index]:",
         "        if False:",
@@ -15,7 +15,7 @@ CORRUPTING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "serves a file that was changed since it was accepted",
+        "serves a file that was modified after ingestion",
         "storage/blobstore/blobs.py",
         "        if now != self.stamp:",
         "        if False:",
@@ -23,7 +23,7 @@ CORRUPTING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "does not sync the folder of a published file",
+        "does not fsync the directory of a published file",
         "storage/blobstore/publication.py",
         "        self._files.fsync_dir(self._store.root / parent)\n",
         "",
@@ -31,7 +31,7 @@ CORRUPTING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "lets an older version that arrives late take the file's name",
+        "lets an older version that arrives late replace the newer file",
         "protocol/replication/policy.py",
         "if kind is None or (newest is not None and newest.order > record.order and newest.digest != record.digest):",
         "if kind is None:",
@@ -39,7 +39,7 @@ CORRUPTING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "takes a superseded file for a new version at the next scan",
+        "ingests a superseded file as a new version at the next scan",
         "protocol/replication/deletion.py",
         "        forget = (*(place.path for place in removable if place.private), *rumors)",
         "        forget = tuple(place.path for place in gone)",
@@ -55,7 +55,7 @@ CORRUPTING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "replaces a live database beside its sidecars",
+        "replaces a live database that has sidecar files",
         "storage/blobstore/destinations.py",
         "            if possible and entry_status(self._files, around.folder.path / other):",
         "            if False:",

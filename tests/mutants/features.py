@@ -1,15 +1,15 @@
-"""Breakages of what users ask for and do not get elsewhere, and of what would end unseen."""
+"""Mutants of features that users ask for, and of failures that would go unnoticed."""
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, GOSSIP, LOSING, Mutant
+from mutant import CORRUPTING, FILLING, GOSSIP, LOSING, Mutant
 
-ASKED = "What users ask for"
+FEATURES = "What users ask for"
 
-ASKED_MUTANTS: tuple[Mutant, ...] = (
+FEATURE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         GOSSIP,
-        "starts as a node that the hosts file does not name",
+        "starts as a node that the hosts file does not list",
         "node/pki/load_node.py",
         "    if identity.node not in fleet.hosts and not identity.facts.ephemeral:",
         "    if False:",
@@ -17,38 +17,38 @@ ASKED_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         GOSSIP,
-        "does not see that a work which should never end has ended",
+        "does not notice that a permanent background task has exited",
         "node/runtime/context.py",
         "            self._dead.append(for_ever)",
         "            pass",
         "-x tests/node/agent/test_unexpected.py",
     ),
     Mutant(
-        ASKED,
-        "calls copies in one domain durable over two",
+        FEATURES,
+        "counts copies in one failure domain as durable when two are required",
         "protocol/placement/ranking.py",
         "    return len(counting) >= around.copies and len({candidate.domain for candidate in counting}) >= needed",
         "    return len(counting) >= around.copies and len(counting) >= needed",
         "tests/protocol/test_placement.py",
     ),
     Mutant(
-        ASKED,
-        "sends the token's secret to whoever answers",
+        FEATURES,
+        "sends the join token's secret to an unverified server",
         "node/enrollment/join.py",
         "        context = pinned_join_context(fetched.body, token.ca_pin, token.issuer, clock)",
         "        context = unverified_join_context()",
         "-x tests/node/pki/test_join.py -k man_in_the_middle",
     ),
     Mutant(
-        ASKED,
-        "does not say that a transfer stalls",
+        FEATURES,
+        "does not report a stalled transfer",
         "node/workflows/progress.py",
         '            parts.append("stalled")',
         "            pass",
         "tests/node/cli/test_cli_files.py -k stalls",
     ),
     Mutant(
-        ASKED,
+        FEATURES,
         "gives every provider the same bandwidth",
         "protocol/fleet.py",
         '        provider = PROVIDER_BANDWIDTH.get(host.provider or "")',
@@ -56,24 +56,24 @@ ASKED_MUTANTS: tuple[Mutant, ...] = (
         "-x tests/protocol/test_fleet.py",
     ),
     Mutant(
-        ASKED,
-        "rehearses a fleet of its own making instead of the hosts file's",
+        FEATURES,
+        "simulates a generated cluster instead of the one in the hosts file",
         "node/cli/cmd/simulate.py",
         "        _fleet(hosts) if hosts is not None else None,",
         "        None,",
         "tests/simulations/test_what_if.py -k is_exit_0",
     ),
     Mutant(
-        ASKED,
-        "takes for durable what has too few receipts while it lists the risk",
+        FEATURES,
+        "omits under-replicated artifacts from the risk list",
         "protocol/replication/pending.py",
         "(pending for pending in self.open.values() if pending.own)",
         "(pending for pending in self.open.values() if pending.own and not pending.receipts)",
         "-x tests/protocol/core/test_waiting.py",
     ),
     Mutant(
-        ASKED,
-        "publishes a snapshot that is not whole",
+        FEATURES,
+        "publishes a database snapshot without checking its integrity",
         "storage/blobstore/publication.py",
         "        if SNAPSHOT_MARK in job.record.meta and self._quick_check and job.source:",
         "        if False:",
@@ -82,7 +82,7 @@ ASKED_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "never reads the root again once the kernel tells of changes",
+        "never rescans the root while inotify is active",
         "node/ingest/watcher.py",
         "            async with asyncio.timeout(max(wait_seconds, pause_seconds)):",
         "            async with asyncio.timeout(None):",
@@ -91,7 +91,7 @@ ASKED_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "waits for room in a log that is full of what is dead",
+        "waits for space in a full WAL without compacting it",
         "node/runtime/group_commit.py",
         "            if logs or released or short:",
         "            if logs or released:",
@@ -99,7 +99,7 @@ ASKED_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "removes what a mate of its store published and it has not heard of",
+        "deletes an unknown file that a shared-root peer published",
         "protocol/transfers/publication.py",
         "        if self.ctx.host.nfs_group:",
         "        if False:",

@@ -1,13 +1,13 @@
-"""Breakages that would lose data."""
+"""Mutants that would lose data."""
 
 from __future__ import annotations
 
-from breakages import FILLING, LOSING, Mutant
+from mutant import FILLING, LOSING, Mutant
 
-LOSING_MUTANTS: tuple[Mutant, ...] = (
+DATA_LOSS_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
-        "says nothing of a file that was saved anew before it left an excluded node",
+        "does not report a file that was overwritten on an excluded node before replication",
         "protocol/replication/acceptance.py",
         "        if replaced is not None:",
         "        if replaced is not None and not self.ctx.excluded:",
@@ -15,7 +15,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "goes on stating a file that went together with its private copy",
+        "keeps the holding of a file that was deleted together with its private copy",
         "protocol/transfers/publication.py",
         "self.ctx.holding(digest, False) for digest in last)",
         "self.ctx.holding(digest, False) for digest in last[:0])",
@@ -23,7 +23,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "forgets the version that made room just before a crash",
+        "forgets the version that was moved aside just before a crash",
         "storage/blobstore/private.py",
         "            if recorded and not any(map(self._stands, recorded)):",
         "            if recorded and all(map(self._stands, recorded)):",
@@ -31,7 +31,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "takes the files of a disk that was attached elsewhere for others",
+        "does not recognize its files after the disk's device number changes",
         "storage/blobstore/safe_paths.py",
         "    return place.inode == stamp.inode and ",
         "    return place.device == stamp.device and place.inode == stamp.inode and ",
@@ -39,7 +39,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "believes the size and time of a file",
+        "trusts a file's size and mtime",
         "storage/blobstore/revalidation.py",
         "            likeness = self._read_some(fd, place, stamp)",
         "            likeness = Likeness.SAME",
@@ -47,7 +47,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "lets others give up their copies for a file that was read in part",
+        "lets peers evict their copies on the strength of a partly verified file",
         "storage/blobstore/blobstore.py",
         "                blob = self._open_file(digest, Likeness.SAME)",
         "                blob = self._open_file(digest)",
@@ -55,7 +55,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "has only the user's name for a file too large to copy",
+        "does not hard-link a file that is too large to copy",
         "storage/blobstore/ingest.py",
         "        temp_file = self._private.second_name(self._store.root / relpath, stamp)",
         "        temp_file = None",
@@ -63,7 +63,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "waits for ever for a receipt that a full disk did not take",
+        "waits forever for a receipt that a full disk could not record",
         "protocol/core.py",
         "            self.outbound.on_disk_recovered()\n",
         "",
@@ -71,7 +71,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "tells, pushes and answers before anything is on the disk",
+        "gossips, pushes and replies before the commit is on disk",
         "protocol/context.py",
         "        self._started.append(Started(self._seq, batch, then, failed or self._shrug))",
         "        then()\n        self._started.append(Started(self._seq, batch, lambda: None, failed or self._shrug))",
@@ -79,7 +79,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "sends the receipt before the file has its name",
+        "sends the receipt before the file is renamed into place",
         "protocol/transfers/publication.py",
         "        self._publishing[op] = incoming\n",
         "        self._publishing[op] = None\n"
@@ -114,7 +114,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "lets the WAL entry go after the first receipt",
+        "releases the WAL entry after the first receipt",
         "protocol/replication/pending.py",
         "        if not self._is_durable(pending.record, pending.receipts, pending.copies, 0):",
         "        if not pending.receipts:",
@@ -138,7 +138,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "counts whoever has the bytes, if only for a name that may be deleted",
+        "counts a peer that stores the content only under another name",
         "protocol/replication/pending.py",
         "            pending.knowing = (self.ctx.store,)",
         "            pending.knowing = None",
@@ -146,7 +146,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "says that it has the bytes, and does not write down for which name",
+        "confirms that it has the content without storing the record",
         "protocol/transfers/inbound.py",
         "        return held and self.ctx.catalog.record(record.key) is None",
         "        return False",
@@ -154,7 +154,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "leaves bytes put again to the node that accepted them first",
+        "relies on the first origin to replicate content that is put again",
         "protocol/replication/acceptance.py",
         "        return stays or self._protected(put) or self.backlog.enough(current, 0, 0)",
         "        return True",
@@ -162,7 +162,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "leaves without naming what only this node has",
+        "exits without listing its unreplicated artifacts",
         "protocol/shutdown/sequence.py",
         "            self.ctx.emit(Exit(tuple(pending.record for pending in self.backlog.own_open()), farewell))",
         "            self.ctx.emit(Exit((), farewell))",
@@ -178,7 +178,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "forgets at the start what the WAL still promises",
+        "does not restore pending replications from the WAL at startup",
         "protocol/core.py",
         "            self.ctx.clock.restate(min(entry.record.hlc, event.last_hlc) or entry.record.hlc)\n"
         "            self._restore(entry)\n",
@@ -203,7 +203,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "takes files for deleted while their disk is away",
+        "treats files as deleted while their disk is unmounted",
         "storage/blobstore/store.py",
         '            return _read_id(files, self.own / "store") == self.uuid',
         "            return True",
@@ -219,7 +219,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "passes over what is large",
+        "silently skips large files",
         "protocol/replication/acceptance.py",
         "        refusal = self._refusal(put)\n",
         "        if put.size > 50 << 20:\n            return\n        refusal = self._refusal(put)\n",
@@ -227,7 +227,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "stays until everything is safe, whatever the deadline",
+        "ignores the shutdown deadline while artifacts are unreplicated",
         "protocol/shutdown/sequence.py",
         "        if working and self.ctx.now_ms < self._last.deadline_ms:",
         "        if working:",
@@ -235,7 +235,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "answers who waits for copies before they stand",
+        "answers a wait before the copies exist",
         "protocol/replication/pending.py",
         "        if self.enough(wait.record, wait.copies, wait.domains):\n            self._answer(wait",
         "        if True:\n            self._answer(wait",
@@ -243,7 +243,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "gives a file its name before its record is written: after a crash old would beat new",
+        "publishes a file before its record is written, so that an old version wins after a crash",
         "protocol/transfers/publication.py",
         "        if not rows:\n            self._name(op, records)\n            return\n",
         "        self._name(op, records)\n        return\n",
@@ -251,7 +251,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "drops a version while its bytes take their name",
+        "drops a version while it is being published",
         "protocol/context.py",
         "        return self.is_naming(record) or record.key in self._records.get(record.name, {})",
         "        return record.key in self._records.get(record.name, {})",
@@ -259,7 +259,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "drops versions after a start before the root was read",
+        "drops versions at startup before the root was scanned",
         "protocol/replication/retention.py",
         "        if self.ctx.now_ms < self._from_ms:\n            return\n",
         "",
@@ -267,7 +267,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "forgets where a referenced file went when a newer version took its path",
+        "forgets the new location of a referenced file when a newer version replaces it",
         "protocol/core.py",
         "            Batch(rows, private if known else places),",
         "            Batch(rows, () if known else places),",
@@ -275,7 +275,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "gives up a copy by what rows say, without asking its holders",
+        "evicts a copy based on the manifest alone, without asking the holders",
         "protocol/maintenance/eviction.py",
         "        for node in sorted(questions):\n            self.ctx.send(node, Confirm(tuple(questions[node])))\n",
         "        for each in chosen:\n            self._drop(Asking(each.record, 0, {}, False, {b'': None}))\n",
@@ -283,7 +283,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "counts a holder that has lost its file as one that confirms",
+        "counts a holder that has lost its file as a confirmation",
         "protocol/maintenance/eviction.py",
         "            if digest in named and peer in self.members.alive:",
         "            if peer in self.members.alive:",
@@ -291,7 +291,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "of two that give up the same content lets both go on",
+        "lets two nodes evict the same content at the same time",
         "protocol/maintenance/eviction.py",
         "            if self.ctx.node < peer:\n                return False",
         "            if False:\n                return False",
@@ -299,7 +299,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "gives up what it has promised to keep",
+        "evicts a copy that it has promised to keep",
         "protocol/replication/deletion.py",
         "if digest in self.promised or self.backlog.of(digest)",
         "if self.backlog.of(digest)",
@@ -307,7 +307,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "gives up a file that a user put there",
+        "evicts a user's own file",
         "protocol/replication/deletion.py",
         "    return place.private or place.published or",
         "    return True or",
@@ -315,7 +315,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "gives up copies while a hosts file is rolled out",
+        "evicts copies while a hosts file is being rolled out",
         "protocol/maintenance/eviction.py",
         "        if not self.members.policies_agree():\n            return False\n",
         "",
@@ -323,7 +323,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "gives up older checkpoints while newer ones are not durable",
+        "evicts older checkpoints while newer ones are not durable",
         "protocol/replication/series.py",
         " and sum(map(self._is_durable, newer)) >= self.kept(record)",
         "",
@@ -331,7 +331,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "gives up the last copy of an older checkpoint",
+        "evicts the last copy of an older checkpoint",
         "protocol/maintenance/eviction.py",
         "            if not durable(receipts, unranked(candidates, copies), candidates):",
         "            if not spared and not durable(receipts, unranked(candidates, copies), candidates):",
@@ -339,7 +339,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "gives up a user's own file with the copies of a rotated put",
+        "evicts a user's own file together with the copies of a rotated put",
         "protocol/replication/deletion.py",
         "ours == [self.ctx.node] and all(map(is_ours, self.ctx.places(digest)))",
         "ours == [self.ctx.node]",
@@ -347,7 +347,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "takes a run's newest checkpoints for its oldest",
+        "treats a run's newest checkpoints as its oldest",
         "protocol/replication/series.py",
         "later = member.order > order and",
         "later = member.order < order and",
@@ -355,7 +355,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "repairs in the order in which it finds, not by danger",
+        "repairs in discovery order instead of by risk",
         "protocol/replication/repair.py",
         "Danger(len(there), lasting, record.size, record.key)",
         "Danger(0, 0, 0, record.key)",
@@ -363,7 +363,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "believes a mate by its store's UUID alone: a copied root passes for a shared one",
+        "trusts a store UUID alone, so that a copied root counts as a shared one",
         "protocol/maintenance/shared_root.py",
         "        if event.found:",
         "        if True:",
@@ -371,7 +371,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "goes on sending to a host that came to be excluded",
+        "keeps sending to a node that has become excluded",
         "protocol/transfers/outbound.py",
         "        return excluded or not all(",
         "        return False and not all(",
@@ -379,7 +379,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "counts what is held for others without what came since the last count",
+        "omits recently received replicas from the replica byte count",
         "storage/blobstore/disk_space.py",
         "        return self._held_bytes() + self._uncounted_bytes + self._reserved_bytes",
         "        return self._held_bytes() + self._reserved_bytes",
@@ -387,7 +387,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "takes a folder for a checkpoint before its last file is there",
+        "ingests a checkpoint directory before its last file exists",
         "simulations/fakes/watcher.py",
         "        if folder + LAST_FILE not in files:",
         "        if not files:",
@@ -395,7 +395,7 @@ LOSING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "makes folders of checkpoints while an older member refuses them",
+        "creates directory artifacts while an older member does not support them",
         "protocol/gossip/capabilities.py",
         "            self._since_ms = {node: min(now, stamp_ms(rows[node].seq)) for",
         "            self._since_ms = {node: now for",

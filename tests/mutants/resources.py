@@ -1,13 +1,13 @@
-"""Breakages that would fill disks and exhaust machines."""
+"""Mutants that would fill disks or exhaust other resources."""
 
 from __future__ import annotations
 
-from breakages import FILLING, Mutant
+from mutant import FILLING, Mutant
 
-FILLING_MUTANTS: tuple[Mutant, ...] = (
+RESOURCE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         FILLING,
-        "takes bytes for others although the disk is at its cap",
+        "accepts replicas although the disk is at its limit",
         "protocol/transfers/inbound.py",
         '        if not self.members.own.accepting:\n            return f"the disk of {self.ctx.node} is at its cap"\n',
         "",
@@ -15,7 +15,7 @@ FILLING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "reserves room without looking at the cap",
+        "reserves space without checking the disk limit",
         "storage/blobstore/disk_space.py",
         "        if not self._accepting or used_bytes > cap_bytes:",
         "        if not self._accepting:",
@@ -23,7 +23,7 @@ FILLING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "never gives back what a transfer reserved",
+        "never releases a transfer's reservation",
         "protocol/transfers/inbound.py",
         "        self.ctx.emit(Unreserve(incoming.peer, incoming.transfer))\n\n    # --- upkeep ---",
         "        pass\n\n    # --- upkeep ---",
@@ -31,7 +31,7 @@ FILLING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "keeps receiving for a sender that is gone",
+        "keeps a transfer open after its sender disconnects",
         "protocol/transfers/inbound.py",
         "x.peer == peer and not self.publications.is_under_way(x)]:\n            self._close(incoming)\n",
         "x.peer == peer and not self.publications.is_under_way(x)]:\n            pass\n",
@@ -39,7 +39,7 @@ FILLING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "takes a disk of unknown size for one with room",
+        "assumes that a disk of unknown size has free space",
         "storage/blobstore/disk_space.py",
         "        if usage is None:\n            self._accepting = self._local = False\n            return",
         "        if usage is None:\n            return",
@@ -47,7 +47,7 @@ FILLING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "takes any number of transfers at once",
+        "accepts any number of concurrent transfers",
         "protocol/transfers/inbound.py",
         "        full = len(self.incoming) >= INCOMING_MAX or",
         "        full = ",
@@ -55,7 +55,7 @@ FILLING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "commits every put for itself",
+        "commits puts without batching them",
         "node/runtime/group_commit.py",
         "        group, self._queue = self._queue[:GROUP_MAX], self._queue[GROUP_MAX:]",
         "        group, self._queue = self._queue[:2], self._queue[2:]",
@@ -63,7 +63,7 @@ FILLING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "asks for the same bytes twice in one offer",
+        "requests the same content twice in one offer",
         "protocol/transfers/inbound.py",
         "            verdict = m.BUSY if record.digest in coming else self._verdict(record)",
         "            verdict = self._verdict(record)",
@@ -71,7 +71,7 @@ FILLING_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "begins every interrupted transfer anew",
+        "restarts every interrupted transfer from the beginning",
         "storage/blobstore/partials.py",
         "        marks = decode_map(content, self.record.digest, self.record.size) if content else None",
         "        marks = None",

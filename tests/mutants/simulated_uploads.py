@@ -1,31 +1,31 @@
-"""Breakages of guesses and differences that the simulator must notice: one for each of its rules about them.
+"""Mutants for the simulator's invariants on speculative uploads and deltas, one per invariant.
 
-Those in `simulations/` break its picture of the agent, and so prove the rule; the agent's own lines are broken in
-guesses.py and differences.py.
+The mutants in `simulations/` break the simulator's model of the agent, which shows that the invariant is checked.
+`speculative.py` and `deltas.py` mutate the agent itself.
 """
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, Mutant
+from mutant import CORRUPTING, FILLING, Mutant
 
-_DECIDING, _GUESSING, _SEEDS = (
+_POLICY, _SIMULATED_SENDER, _SEEDS = (
     "protocol/replication/speculative.py",
     "simulations/fakes/speculative.py",
     "seeds weights",
 )
 
-SHORTCUT_MUTANTS: tuple[Mutant, ...] = (
+SIMULATED_UPLOAD_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
-        "sends a receipt for a guess whose header was rewritten",
-        _DECIDING,
+        "sends a receipt for a speculative upload whose header was rewritten",
+        _POLICY,
         "if guessed.get(index) == leaf]",
         "if index in guessed]",
         _SEEDS,
     ),
     Mutant(
         CORRUPTING,
-        "sends a receipt for what a difference made of an older version that has rotted or gone",
+        "sends a receipt for a delta applied to a corrupt or missing base",
         "simulations/fakes/xor_delta.py",
         " in made.items() if chunk == chunks[index]}",
         " in made.items()}",
@@ -33,23 +33,23 @@ SHORTCUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "keeps for ever what an origin guessed before it died",
-        _DECIDING,
+        "keeps a dead origin's speculative uploads forever",
+        _POLICY,
         "LEASE_SECONDS = 60.0",
         "LEASE_SECONDS = 6e9",
         _SEEDS,
     ),
     Mutant(
         FILLING,
-        "goes on naming the guess of a file that was removed",
-        _GUESSING,
+        "keeps announcing the speculative upload of a deleted file",
+        _SIMULATED_SENDER,
         "if gone or now_ms",
         "if now_ms",
         _SEEDS,
     ),
     Mutant(
         FILLING,
-        "is short of room for what it only guessed",
+        "runs out of space because of speculative uploads",
         "simulations/fakes/blobstore.py",
         "            for key in list(self.store.guesses):\n                self.drop_guess(key)\n",
         "",
@@ -57,7 +57,7 @@ SHORTCUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "is short of room for weights that were replaced",
+        "runs out of space because of cached delta bases",
         "simulations/fakes/blobstore.py",
         "            self.store.last_saves.clear()\n",
         "",
@@ -65,15 +65,15 @@ SHORTCUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "lets guesses share the uplink with real bytes",
-        _GUESSING,
+        "lets speculative uploads share the uplink with real transfers",
+        _SIMULATED_SENDER,
         "(lane.waits or streams.is_busy(node.name))",
         "lane.waits",
         _SEEDS,
     ),
     Mutant(
         FILLING,
-        "guesses at agents of a release that knows no guesses",
+        "uploads speculatively to agents whose release does not support it",
         "protocol/gossip/capabilities.py",
         "and self._word(node) is True",
         "",
@@ -81,8 +81,8 @@ SHORTCUT_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "guesses at other stores than those that will be offered the artifact",
-        _DECIDING,
+        "uploads speculatively to stores that will not be offered the artifact",
+        _POLICY,
         "pool(stand_in(name).encode(),",
         "pool(name.encode(),",
         "-x tests/simulations/test_simulator_weights.py -k header",

@@ -1,15 +1,15 @@
-"""Breakages of mirrors."""
+"""Mutants of mirrors."""
 
 from __future__ import annotations
 
-from breakages import Mutant
+from mutant import Mutant
 
 MIRRORS = "Mirrors"
 
 MIRROR_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         MIRRORS,
-        "overwrites what was edited at the destination",
+        "overwrites a file that was edited at the destination",
         "node/mirror/endpoint/destination.py",
         "row.digest == digest or",
         "True or",
@@ -17,7 +17,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         MIRRORS,
-        "trusts size and time at the destination",
+        "trusts size and mtime at the destination",
         "node/mirror/endpoint/destination.py",
         "status.st_ino if self.whole else status.st_ctime_ns",
         "0",
@@ -25,7 +25,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         MIRRORS,
-        "forgets what it renamed before it died",
+        "forgets the renames that it made before a crash",
         "node/mirror/endpoint/destination.py",
         "if self.ledger.coming and not dry:",
         "if False:",
@@ -33,7 +33,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         MIRRORS,
-        "renames before it has synced",
+        "renames before fsync",
         "node/mirror/endpoint/receiver.py",
         "staging.sync()",
         "pass",
@@ -41,7 +41,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         MIRRORS,
-        "deletes what is only ignored",
+        "deletes files that are only ignored",
         "node/mirror/endpoint/sender.py",
         " and folder.status(path) is None",
         "",
@@ -65,7 +65,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         MIRRORS,
-        "gives unverified bytes a name",
+        "publishes unverified bytes",
         "node/mirror/endpoint/staging.py",
         "self._digest.hexdigest() != digest or ",
         "",
@@ -73,7 +73,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         MIRRORS,
-        "removes a job's results with an earlier folder",
+        "deletes a job's results together with an earlier directory version",
         "node/mirror/endpoint/generations.py",
         "elif identity(now := os.lstat(last, dir_fd=above)) in known or now.st_nlink > 1:",
         "else:",
@@ -81,7 +81,7 @@ MIRROR_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         MIRRORS,
-        "follows links out of a place",
+        "follows symlinks out of the destination",
         "node/mirror/endpoint/folder.py",
         "os.O_DIRECTORY | os.O_NOFOLLOW",
         "os.O_DIRECTORY",

@@ -1,13 +1,13 @@
-"""Breakages at the edge, where users' files come in and names have several writers."""
+"""Mutants of file ingestion, and of conflicts between several writers of one name."""
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, LOSING, Mutant
+from mutant import CORRUPTING, LOSING, Mutant
 
-EDGE_MUTANTS: tuple[Mutant, ...] = (
+CONFLICT_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         LOSING,
-        "takes every file at a path for a copy, and replaces what a user wrote",
+        "treats any file at the path as a replica and overwrites a user's file",
         "protocol/replication/policy.py",
         "        if place.digest == NO_DIGEST or not self._is_copy(place, record):",
         "        if place.digest == NO_DIGEST:",
@@ -15,7 +15,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "replaces a file that came to lie there after the core had looked",
+        "overwrites a file that appeared after the core checked the path",
         "storage/blobstore/destinations.py",
         "        return known if known.published or known.digest in (item.record.digest, item.over) else None",
         "        return known",
@@ -24,7 +24,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "reads a file that is nobody's artifact",
+        "reads a file that belongs to no artifact",
         "storage/blobstore/destinations.py",
         "        if not (alone or self._claims.published(relpath, now.st_size, now.st_mtime_ns)):\n",
         "        if relpath is None:\n",
@@ -33,7 +33,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "lets the last version of another writer go with the count",
+        "drops another writer's last version because of the version limit",
         "protocol/replication/retention.py",
         "        if not are_kept(self.ctx, version.name) or ranked[0].digest == version.digest:",
         "        if version.origin:",
@@ -41,7 +41,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "records what another writer saved last only after its own version",
+        "does not record conflict copies together with its own new version",
         "protocol/replication/acceptance.py",
         "        rows = Rows((*siblings, record), held + self._withdrawals(replaced))",
         "        rows = Rows((record,), held + self._withdrawals(replaced))",
@@ -49,7 +49,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "never names what was outranked in a partition",
+        "never creates conflict copies for versions superseded during a partition",
         "protocol/replication/conflicts.py",
         "        ours = [sibling for sibling in missing if self._is_our_turn(sibling)]",
         "        ours = list[Record]()",
@@ -57,7 +57,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "lets a database that was begun anew take the old games along",
+        "lets a recreated database supersede the old database's contents",
         "protocol/replication/acceptance.py",
         "        begun_anew = [set_apart(version, label) for version, label in put.apart]",
         "        begun_anew = list[Record]()",
@@ -65,7 +65,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "forgets what it accepted when the name it was saved under is deleted",
+        "forgets an unreplicated version when its original name is deleted",
         "protocol/replication/retention.py",
         "here\n            and (unreplicated or not (self.backlog.enough(apart, 0, 0) or self._is_aged(apart)))",
         "apart.digest != record.digest",
@@ -73,7 +73,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "brings a file that programs read unasked under its own name",
+        "publishes another node's hidden file under its original name",
         "protocol/replication/policy.py",
         "        others = record.origin != self.ctx.node and is_hidden(wished)",
         "        others = False",
@@ -81,7 +81,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "takes a database that was begun anew for the old one that goes on",
+        "treats a recreated database as a continuation of the old one",
         "node/ingest/sqlite/reset_detection.py",
         "return continues(copy, earlier, scan=scan, stop=stop)",
         "return True",
@@ -89,7 +89,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "does not know a database by its first bytes",
+        "does not detect a database by its header",
         "node/ingest/stability.py",
         "writer_of(descriptor), is_database(descriptor)",
         "writer_of(descriptor), False",
@@ -105,7 +105,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "lets the newest removed checkpoint go first when the disk runs full",
+        "deletes the newest removed checkpoint first when the disk fills up",
         "protocol/replication/deletion.py",
         "(d.receipts), d.record.hlc)",
         "(d.receipts), -d.record.hlc)",
@@ -113,7 +113,7 @@ EDGE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         LOSING,
-        "does not end its first scan while something cannot be taken in",
+        "never finishes its first scan while a file cannot be ingested",
         "node/ingest/preexisting.py",
         "        if complete:",
         "        if complete and not self.files and not unread:",

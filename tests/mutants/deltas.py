@@ -1,15 +1,15 @@
-"""Breakages of the differences between versions of weights, and of what is kept for them."""
+"""Mutants of XOR deltas between versions of weights, and of the delta base cache."""
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, Mutant
+from mutant import CORRUPTING, FILLING, Mutant
 
 _WIRE, _SAVES = "-x tests/node/bulk/test_xor_delta.py", "-x tests/storage/test_delta_base.py"
 
-DIFFERENCE_MUTANTS: tuple[Mutant, ...] = (
+DELTA_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
-        "blames a peer for a difference that a damaged older version made wrong",
+        "blames a peer for a bad delta result that came from a corrupt local base",
         "node/bulk/range_reader.py",
         "        self._writer.write(index, buffer, len(view), made)",
         "        self._writer.write(index, buffer, len(view), blocks)",
@@ -17,7 +17,7 @@ DIFFERENCE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "makes differences of chunks that have not come yet",
+        "computes deltas for chunks that have not arrived yet",
         "node/bulk/server.py",
         '            return self._refuse(404, f"{node} does not have these bytes yet", keep=keep)',
         "            pass",
@@ -25,7 +25,7 @@ DIFFERENCE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "stops serving weights because the version before them was changed",
+        "stops serving weights because their delta base was modified",
         "node/bulk/xor_delta.py",
         "            with suppress(StoreError):\n                packed =",
         "            with suppress():\n                packed =",
@@ -33,7 +33,7 @@ DIFFERENCE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "unpacks with as large a window as a peer's frame asks for",
+        "decompresses with any window size that a peer's frame requests",
         "node/bulk/xor_delta.py",
         "ZstdDecompressor(max_window_size=CHUNK_BYTES)",
         "ZstdDecompressor()",
@@ -41,7 +41,7 @@ DIFFERENCE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "packs weights that have nothing in common with those before",
+        "sends a delta for weights that have nothing in common with their base",
         "node/bulk/xor_delta.py",
         "        return 100 * len(self._pack(self._spare[:filled])) <= percent * filled",
         "        return True",
@@ -49,7 +49,7 @@ DIFFERENCE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "keeps replaced weights open on a disk that is at its cap",
+        "keeps replaced weights open on a disk that is at its limit",
         "storage/blobstore/disk_space.py",
         "kept = any(self._spares)",
         "kept = self._guessed_bytes()",
@@ -57,7 +57,7 @@ DIFFERENCE_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "keeps a copy of weights whose kind keeps one version",
+        "keeps a delta base for a kind that keeps only one version",
         "storage/blobstore/delta_base_cache.py",
         " and (save.instead_of is None or self._is_recorded(save.instead_of))",
         "",

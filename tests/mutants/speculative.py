@@ -1,16 +1,16 @@
-"""Breakages of guesses: what would trust one, let it cost real work anything, or leave it behind."""
+"""Mutants of speculative upload that would trust unverified chunks, delay real transfers or leak disk space."""
 
 from __future__ import annotations
 
-from breakages import CORRUPTING, FILLING, Mutant
+from mutant import CORRUPTING, FILLING, Mutant
 
 BLOBSTORE, ORIGIN = "storage/blobstore/speculative.py", "node/ingest/open_files.py"
 TESTS = "-x tests/node/bulk/test_speculative.py"
 
-GUESS_MUTANTS: tuple[Mutant, ...] = (
+SPECULATIVE_MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         CORRUPTING,
-        "counts a guessed chunk that its writer has patched since",
+        "counts a speculative chunk that the writer has since modified",
         "protocol/replication/speculative.py",
         "if guessed.get(index) == leaf]",
         "if index in guessed]",
@@ -18,7 +18,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "loses the chunks that had come before a guess took the place of their file",
+        "loses the chunks received before a speculative upload replaced their file",
         "storage/blobstore/partials.py",
         "                    self._files.pwrite(fd, chunk, (index - first) * CHUNK_BYTES)\n",
         "",
@@ -26,7 +26,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "publishes the end of a guess at a file that was cut shorter",
+        "publishes the speculative tail of a file that was truncated",
         "storage/blobstore/staged_bytes.py",
         "        self._files.ftruncate(fd, size)\n",
         "",
@@ -34,7 +34,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "guesses at a database between two commits",
+        "uploads a database speculatively between two commits",
         ORIGIN,
         "self.barred |= is_database(fd)",
         "self.barred |= False",
@@ -42,7 +42,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         CORRUPTING,
-        "guesses on with whatever file has taken the name",
+        "continues a speculative upload after another file replaced the original",
         ORIGIN,
         "if (status.st_dev, status.st_ino) != seen.identity:",
         "if False:",
@@ -50,7 +50,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "refuses real work for the room that guesses take",
+        "refuses real transfers because speculative uploads use the space",
         "storage/blobstore/disk_space.py",
         "spare.drop_all()",
         "pass",
@@ -58,7 +58,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "lets guesses grow past the cap",
+        "lets speculative uploads exceed the disk limit",
         BLOBSTORE,
         "return fits and self._space.can_spare(size_bytes + CHUNK_BYTES)",
         "return fits",
@@ -66,7 +66,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "keeps the guesses of an origin that has died",
+        "keeps the speculative uploads of a dead origin",
         BLOBSTORE,
         "                if self.clock() - guess.heard_seconds > LEASE_SECONDS:",
         "                if False:",
@@ -74,7 +74,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "sends guesses beside real bytes",
+        "sends speculative chunks while real transfers are running",
         "node/bulk/speculative_sender.py",
         "while wanted_bytes > FRAMING_BYTES and self._gave_way():",
         "while False:",
@@ -82,7 +82,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "guesses for ever at a file that is begun anew again and again",
+        "never stops uploading speculatively a file that is rewritten repeatedly",
         "node/agent/speculative_upload.py",
         " or not self._waste.allows_more(now):",
         ":",
@@ -90,7 +90,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "offers an artifact to others than those who got its guess",
+        "offers an artifact to nodes other than those that have its speculative upload",
         "protocol/transfers/outbound.py",
         "pending.record.ranked_by, candidates,",
         "pending.record.digest, candidates,",
@@ -98,7 +98,7 @@ GUESS_MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         FILLING,
-        "lets stores that got no guess fetch its artifact as well",
+        "lets stores without the speculative upload fetch the artifact as well",
         "protocol/replication/policy.py",
         "record.ranked_by",
         "record.digest",
