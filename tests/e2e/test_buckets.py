@@ -252,7 +252,7 @@ def test_a_scheduled_backup_uploads_the_newest_version_from_one_node_within_its_
         fleet.until(lambda: bucket_of(fleet, "a")["done_for"], "a has run", GENEROUS_SECONDS)
         assert readable(store, url) == {"npz/training/t.npz": content}
         assert bucket_of(fleet, "a")["last"]["files"] == 1
-        with closing(HTTPConnection("127.0.0.1", port)) as connection:  # the rate limiter counts this metric
+        with closing(HTTPConnection("127.0.0.1", port)) as connection:  # the rate limiter reports the bytes sent
             connection.request("GET", "/metrics")
             paced = re.findall(r"^spore_sent_payload_bytes\S* (\S+)", connection.getresponse().read().decode(), re.M)
         assert float(paced[0]) >= len(content)

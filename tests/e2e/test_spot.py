@@ -26,7 +26,7 @@ from tests.support.metadata_servers import AwsService, serving
 
 BUDGET_SECONDS = 6
 SPARE_SECONDS = 2.0  # allowance for a busy machine to notice that the process has exited
-FITS = 0.5  # share of (grace period × uplink), with a margin for a busy machine; chaos/test_spot_soak.py uses 0.8
+FITS = 0.5  # share of (grace period * uplink), with a margin for a busy machine; chaos/test_spot_soak.py uses 0.8
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +45,7 @@ def fleet(agents: LocalFleet) -> Iterator[LocalFleet]:
 
 
 def left_with(fleet: LocalFleet, seed: int, share: float) -> Farewell:
-    """Put this share of (grace period × uplink), then send SIGTERM."""
+    """Put this share of (grace period * uplink), then send SIGTERM."""
     artifacts = contents(seed, int(share * BUDGET_SECONDS * UPLINK_MBPS * 1e6))
     put_all(fleet, GOING, artifacts)
     result = end(fleet, artifacts, signal.SIGTERM, BUDGET_SECONDS)
