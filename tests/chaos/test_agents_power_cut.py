@@ -1,4 +1,4 @@
-"""A real agent after a power cut: what its log had not synced is gone, what its manifest committed since stands."""
+"""Tests a real agent after a power cut that lost the unsynced end of its WAL but kept later manifest commits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PATH, NAME = "models/large.pth", "model/models/large.pth"
 
 
 def cut_releases(folder: Path) -> int:
-    """Take away the releases at the end of a log, which no sync has covered; how many there were."""
+    """Remove the unsynced release entries at the end of a WAL, and return their number."""
     (segment,) = folder.glob("*.wal")
     with segment.open("r+b") as file:
         scanned = fmt.scan(fmt.Window(FileLayer(), file.fileno()), int(segment.stem, 16), segment.stat().st_size)
@@ -27,7 +27,7 @@ def cut_releases(folder: Path) -> int:
     return sum(frame.end > end for frame in frames)
 
 
-def test_a_durable_file_that_its_user_removed_just_before_is_not_reported_as_lost() -> None:
+def test_a_durable_file_that_its_user_deleted_just_before_the_cut_is_not_reported_as_lost() -> None:
     content = os.urandom(2 << 20)
     with running(copy_max="1 MiB") as fleet:
         file = written(fleet, "a", PATH, content)
@@ -38,7 +38,7 @@ def test_a_durable_file_that_its_user_removed_just_before_is_not_reported_as_los
         for node in fleet.nodes:
             fleet.kill(node)
         assert cut_releases(fleet.nodes["a"].folder / "wal") == 1
-        fleet.start("a")  # before anybody who could say that it has the file
+        fleet.start("a")  # before any peer that could confirm a copy
         fleet.until(lambda: not fleet.ask("a", "risk"), "nothing is at risk", GENEROUS_SECONDS)
         assert [line for line in lines(fleet, "a") if " lost: " in line] == []
         assert holders(fleet, "a", NAME) == {"b", "c"}

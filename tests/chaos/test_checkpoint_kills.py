@@ -1,4 +1,4 @@
-"""The long form of `checkpoint_kills.py`. `e2e/test_folders.py` has the short one: kills at chosen moments."""
+"""Runs `checkpoint_kills.py` at full length. `e2e/test_folders.py` has short tests with kills at chosen moments."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from tests.support.checkpoint_kills import ordeal
 @pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.timeout(7200)
-def test_a_thousand_kills_lose_no_checkpoint_and_leave_none_half(tmp_path: Path) -> None:
+def test_a_thousand_kills_lose_no_checkpoint_and_publish_no_partial_one(tmp_path: Path) -> None:
     broken, counts = ordeal(tmp_path, kills=1000, seed=1)
     assert broken == []
     assert [what for what, count in counts.items() if not count] == []

@@ -1,4 +1,4 @@
-"""The killing script in its short form; the long one runs with the soak tests."""
+"""Runs `support/kills.py`: briefly by default, and at full length with the soak tests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def held_promises(kills: int, seed: int, folder: Path) -> dict[str, int]:
     assert problems == []
     assert counts["names"] > 50
     assert counts["small puts"] > 100
-    assert counts["kills with bytes in staging"] + counts["small puts unanswered"] > 0  # they hit something
+    assert counts["kills with bytes in staging"] + counts["small puts unanswered"] > 0  # some kills interrupted work
     assert [aim for aim in (*AIMS.values(), AMID_DIRECT) if not counts.get(aim)] == []
     return counts
 
@@ -33,14 +33,14 @@ def test_two_hundred_kills_lose_no_accepted_artifact(tmp_path: Path) -> None:
     held_promises(200, 1, tmp_path)
 
 
-def test_the_oracle_tells_what_may_be_current() -> None:
+def test_the_oracle_lists_the_versions_that_may_be_current() -> None:
     promises = Promises()
     first, second, third = (promises.attempt("a", "checkpoint/x", digest, 1) for digest in ("1", "2", "3"))
     assert promises.unreplicated() == []
     promises.accepted(first, "puts")
     assert promises.current("checkpoint/x") == {"1", "2", "3"}
     promises.accepted(second, "puts")
-    assert promises.current("checkpoint/x") == {"2", "3"}  # the third was not answered, and may have been accepted
+    assert promises.current("checkpoint/x") == {"2", "3"}  # the third got no response, so it may have been accepted
     promises.accepted(third, "puts")
     assert promises.current("checkpoint/x") == {"3"}
     assert promises.unreplicated() == ["checkpoint/x"]

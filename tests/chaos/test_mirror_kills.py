@@ -1,4 +1,4 @@
-"""`kill -9` of any process on a mirror's way, while files are saved and a reader over there checks all that it sees."""
+"""Kills each process of a mirror with SIGKILL while files are saved and a reader checks the destination."""
 
 import os
 import threading
@@ -17,7 +17,7 @@ from tests.support.agents import GENEROUS_SECONDS, process_id, running
 from tests.support.mirrors import live, until_equal, workspace, write
 
 SIZES = {f"d{number % 3}/f{number}": 400_000 if number < 2 else 8 * number for number in range(20)}
-VICTIMS = ["mirror", "far end"] * 4 + ["near", "far"]  # an agent takes a second to come back
+VICTIMS = ["mirror", "far end"] * 4 + ["near", "far"]  # agents are killed less often, because a restart takes a second
 
 
 def content(path: str, version: int) -> bytes:
@@ -25,7 +25,7 @@ def content(path: str, version: int) -> bytes:
 
 
 class Witnesses:
-    """One saves ever newer versions, in place or by a rename; one reads, and knows nothing of mirrors."""
+    """A writer that saves new versions in place or by rename, and an independent reader that checks the destination."""
 
     def __init__(self, here: Path, there: Path) -> None:
         self.here, self.there, self.random = here, there, Random(1)
@@ -54,7 +54,7 @@ class Witnesses:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kills", [10, pytest.param(1000, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])])
-def test_no_file_is_half_written_or_older_and_all_edits_arrive(tmp_path: Path, kills: int) -> None:
+def test_no_file_is_partly_written_or_rolled_back_and_all_edits_arrive(tmp_path: Path, kills: int) -> None:
     here, random, killed = write(tmp_path, {path: content(path, 0) for path in SIZES}), Random(2), Counter()
     with running({"near": {}, "far": {}}) as fleet, ExitStack() as stack, ThreadPoolExecutor(2) as threads:
         arguments = (fleet, "near", f"{here}/", "far:p", "--debounce", 0.005, "--debounce-max", 0.01)
@@ -87,5 +87,5 @@ def test_no_file_is_half_written_or_older_and_all_edits_arrive(tmp_path: Path, k
             both.over.set()
         for work in works:
             work.result()
-        until_equal(fleet, here, both.there)  # so no kill has left a false conflict, or a temporary file
+        until_equal(fleet, here, both.there)  # no kill left a false conflict or a temp file
         print(killed, both.version, "bursts saved")

@@ -1,4 +1,4 @@
-"""Long forms of spot life: many last flushes with every budget, and two hundred nodes that are killed and stay away."""
+"""Soak tests for spot nodes: many final flushes with each grace period, and 200 nodes that are killed permanently."""
 
 import os
 import signal
@@ -17,14 +17,14 @@ KINDS = {"kinds": {"npz": {"paths": ["training/*.npz"], "versions": 1}}}
 SPARE_SECONDS = 0.5
 
 
-SHARES = (0.0, 0.4, 0.8, 1.6)  # of budget times uplink are at risk when the signal comes
-TROUBLES = ("", "", "", "", "dead", "stalled", "slow")  # of one neighbour out of three
+SHARES = (0.0, 0.4, 0.8, 1.6)  # backlog at the signal, as a share of (grace period * uplink)
+TROUBLES = ("", "", "", "", "dead", "stalled", "slow")  # the fault of one of the three peers
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
 @pytest.mark.parametrize(("budget_seconds", "runs", "uplink_mbps"), [(4, 50, 2.0), (25, 10, 1.0), (110, 3, 0.5)])
-def test_last_flushes_lose_nothing_that_fits_and_name_exactly_the_rest(
+def test_final_flushes_save_everything_that_fits_and_report_exactly_the_rest(
     budget_seconds: int, runs: int, uplink_mbps: float
 ) -> None:
     with running(hosts(uplink_mbps), KINDS, flush_seconds=budget_seconds) as fleet:
@@ -35,7 +35,7 @@ def test_last_flushes_lose_nothing_that_fits_and_name_exactly_the_rest(
 
 
 def flushed(fleet: LocalFleet, budget_seconds: int, backlog_bytes: int, seed: int, share: float, trouble: str) -> None:
-    """One debt and one SIGTERM; the node is started again afterwards, and delivers what it still owes."""
+    """Build a backlog and send SIGTERM. Then restart the node and let it replicate the remainder."""
     artifacts = contents(1_000 * budget_seconds + seed, backlog_bytes)
     with troubled(fleet, trouble):
         put_all(fleet, GOING, artifacts)
@@ -50,7 +50,7 @@ def flushed(fleet: LocalFleet, budget_seconds: int, backlog_bytes: int, seed: in
     assert result.told_truly
     assert share > (0.4 if trouble else 0.8) or result.lost == [], result.report
     started(fleet, GOING)
-    fleet.ask(GOING, "limit", rate="none")  # what it still owes is not what this is about
+    fleet.ask(GOING, "limit", rate="none")  # the remainder is not under test, so send it at full speed
     fleet.until(lambda: not fleet.ask(GOING, "risk"), "nothing is at risk", 4 * GENEROUS_SECONDS)
     fleet.ask(GOING, "limit", rate="default")
 
@@ -78,19 +78,19 @@ def killed(runs: int) -> None:
     )
 
 
-def test_what_a_killed_node_had_two_receipts_for_is_there() -> None:
+def test_artifacts_with_two_receipts_survive_the_kill_of_their_node() -> None:
     killed(2)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
-def test_two_hundred_nodes_are_killed_and_stay_away() -> None:
+def test_two_hundred_nodes_are_killed_permanently() -> None:
     killed(200)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(7_200)
-def test_two_hundred_machines_that_were_called_safe_take_nothing_with_them() -> None:
+def test_destroying_two_hundred_machines_that_were_reported_safe_loses_nothing() -> None:
     with running() as fleet:
         answers = [ended(fleet, f"spot-{number}", Random(number), 3.0) for number in range(200)]
     safe = sum(safe for safe, _ in answers)

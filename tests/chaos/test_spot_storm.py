@@ -1,4 +1,4 @@
-"""The ephemeral third of a fleet is taken away within a minute: nothing durable is lost, copies are made again soon."""
+"""Simulates the preemption of a third of a cluster within a minute. Durable data must survive and be re-replicated."""
 
 from dataclasses import replace
 from itertools import combinations
@@ -11,11 +11,13 @@ from simulations.reporting.losses import durable_losses, judge_storm
 from simulations.scenarios import build, build_case, run
 from tests.simulations.test_what_if import fleet_of, rehearsal
 
-RESTORED_MS_MAX = 180_000  # from the last machine taken until every artifact has its copies again
+RESTORED_MS_MAX = 180_000  # from the last preemption until every artifact is fully replicated again
 
 
 def storm(seed: int, nodes: int | None = None) -> int:
-    """Milliseconds of virtual time from the last machine taken to everything restored; raises on a broken promise."""
+    """Return the virtual milliseconds from the last preemption to full replication. Raise if a guarantee is
+    violated.
+    """
     world = build("spot-storm", nodes, seed)
     world.run()
     assert world.oracle.violations == []
@@ -33,19 +35,19 @@ def test_a_storm_loses_nothing_durable_and_is_repaired_within_three_minutes(seed
     assert storm(seed) <= RESTORED_MS_MAX
 
 
-def test_a_storm_is_judged_by_whether_ephemeral_machines_took_durable_artifacts_along() -> None:
+def test_a_storm_fails_if_durable_artifacts_were_lost_with_ephemeral_machines() -> None:
     fleet = fleet_of("a", "b", "c", "d", min_copies=1)
     world = build_case(rehearsal(fleet, Request("kill", "[ab]:90")))
     world.run()
     judge_storm(world.oracle)
-    assert world.oracle.violations == []  # they are persistent: that is reported, with what it may cost
+    assert world.oracle.violations == []  # losing persistent nodes is reported with its cost, but is no violation
     hosts = {name: replace(host, ephemeral=name in "ab") for name, host in fleet.hosts.items()}
     world.oracle.fleet = replace(fleet, hosts=hosts)
     judge_storm(world.oracle)
     assert "ephemeral machines took it along: a, b" in world.oracle.violations[0]
 
 
-def test_what_further_deaths_would_lose_is_counted_over_all_ways_to_die() -> None:
+def test_the_loss_from_further_failures_is_computed_over_all_combinations_of_nodes() -> None:
     holders = [{0, 1}, {0, 1}, {2, 3}, {1, 2, 4}, {0, 2, 3, 4}]
     copies = Copies(6, ((2, 3), (3, 1), (4, 1)))
     for further_failure in copies.perils():
@@ -59,7 +61,7 @@ def test_what_further_deaths_would_lose_is_counted_over_all_ways_to_die() -> Non
     ]
 
 
-def test_persistent_machines_that_die_besides_are_reported_with_what_that_may_cost() -> None:
+def test_additional_failures_of_persistent_machines_are_reported_with_their_possible_cost() -> None:
     report = run("spot-storm", seed=15)
     assert dict(report.bites)["died_besides"] > 0
     assert report.passed

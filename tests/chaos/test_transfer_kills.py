@@ -1,7 +1,8 @@
-"""Transfers by three nodes while agents, workers, the store's server and the network are killed at random.
+"""Tests transfers by three nodes while agents, workers, the object store and connections are killed at random.
 
-The oracle is outside: the store's contents by boto3, and what passed the gate. The store is MinIO where that is
-installed, killed with SIGKILL; else it is moto, which forgets everything when it dies, and the gate is closed instead.
+The checks are external: boto3 reads the objects, and the proxy records the requests. If MinIO is installed, it is the
+object store and is killed with SIGKILL. Otherwise the test uses moto, which keeps no data across restarts, and closes
+the proxy instead.
 """
 
 import json
@@ -28,13 +29,13 @@ NODES = ["gpu-1", "gpu-2", "gpu-3"]
 HOSTS = {"desk": {}, **{node: {} for node in NODES}}
 FILES = some_files(120, middle=12, large=20, shared=66)
 STREAMS = 2
-FLYING_BYTES = STREAMS * 8 * MIB  # of one node
+FLYING_BYTES = STREAMS * 8 * MIB  # the most that one node has in flight
 KILLS = ("agent", "worker", "server", "network")
 
 
 @contextmanager
 def killable_store(folder: Path) -> Iterator[tuple[Store, Callable[[float], None]]]:
-    """And how its server is dead for so long."""
+    """Yield an object store, and a function that takes it down for a number of seconds."""
     if not shutil.which("minio"):
         with s3_store() as store:
 
@@ -67,7 +68,7 @@ class Storm:
         self.figures: Counter[str] = Counter()
 
     def transfer(self, places: tuple[object, object], report: Path, kills: int) -> tuple[list[dict], int]:
-        """Its failures, and the bytes that were in flight at its kills, at most."""
+        """Run a transfer with kills. Return its failures and an upper bound on the bytes in flight at the kills."""
         options = ("--nodes", "gpu-*", "--streams", STREAMS, "--patience", self.chance.choice([0.5, 20, 20]))
         command, flying_bytes = self.command(*places, *options, "--report", report), 0
         for _ in range(kills):
@@ -86,12 +87,12 @@ class Storm:
         return Command(self.store.env, *arguments, directory=self.fleet.nodes["desk"].folder)
 
     def kill(self) -> int:
-        """How many nodes it has hit."""
+        """Inject the next kill, and return the number of nodes that it affects."""
         kind, node = KILLS[self.kills.total() % len(KILLS)], self.chance.choice(NODES)
         self.kills[kind] += 1
         if kind == "agent":
             self.fleet.kill(node)
-            time.sleep(self.chance.choice([0, 0, 6]))  # it is back before or after the others have given it up
+            time.sleep(self.chance.choice([0, 0, 6]))  # restart either before or after the others declare the node dead
             self.fleet.start(node)
         elif kind == "worker":
             for worker in workers_of(self.fleet, node):
@@ -130,7 +131,7 @@ def named(folder: Path) -> dict[str, bytes]:
 
 
 def stored_twice(seen: list[Asked]) -> int:
-    """Bytes of files and parts that were sent again after the store had taken them."""
+    """Return the bytes of files and parts that were uploaded again after the object store had accepted them."""
     taken, twice = set(), 0
     for asked in seen:
         if asked.method == "PUT" and int((what := (asked.key, asked.query.get("partNumber", "0")))[1]) < 9_990:
@@ -152,11 +153,11 @@ def storm(folder: Path, kills: int, seed: int) -> None:
                 print(dict(weather.kills), dict(weather.figures), flush=True)
 
 
-def test_killed_four_times_everything_arrives_whole(tmp_path: Path) -> None:
+def test_everything_arrives_intact_after_four_kills(tmp_path: Path) -> None:
     storm(tmp_path, kills=4, seed=1)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-def test_killed_two_hundred_times_everything_arrives_whole(tmp_path: Path) -> None:
+def test_everything_arrives_intact_after_two_hundred_kills(tmp_path: Path) -> None:
     storm(tmp_path, kills=200, seed=2)

@@ -1,4 +1,4 @@
-"""A fleet in the middle of an upgrade: two agents of the released version, two of the work tree's, and all promises."""
+"""Tests the guarantees of a half-upgraded cluster: two agents run the released version and two run the work tree."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ HASH_OF_EACH = "import sys; from node.config import load_fleet; print(*(load_fle
 
 @contextmanager
 def half_upgraded(code: Path) -> Iterator[LocalFleet]:
-    with running(FOUR, only=TODAY, linger_seconds=None) as fleet:  # the released agents do not know it
+    with running(FOUR, only=TODAY, linger_seconds=None) as fleet:  # released agents do not know this setting
         keep_released(fleet, code, *RELEASED)
         started(fleet, *RELEASED)
         assert {node: runs(fleet, node) for node in FOUR} == {"a": code, "b": code, "c": ROOT, "d": ROOT}
@@ -48,16 +48,16 @@ def half_upgraded(code: Path) -> Iterator[LocalFleet]:
 
 
 def runs(fleet: LocalFleet, node: str) -> Path:
-    """From which folder an agent took its packages."""
+    """Return the directory from which an agent loaded its packages."""
     process = fleet.nodes[node].process
     assert process is not None
     return Path(os.readlink(f"/proc/{process.pid}/cwd"))
 
 
-def test_a_fleet_is_upgraded_in_halves_and_one_node_goes_back(released_code: Path, tmp_path: Path) -> None:
-    """Whatever one half accepts the other has as well; and each version goes on with what the other left on a disk."""
+def test_a_cluster_is_upgraded_in_halves_and_one_node_is_rolled_back(released_code: Path, tmp_path: Path) -> None:
+    """Each half replicates what the other accepts, and each version can use the data directory that the other left."""
     models = {f"models/{node}.pth": os.urandom(300_000) for node in FOUR}
-    usual = {"models/run/best.safetensors": os.urandom(300_000)}  # what the released defaults do not match
+    usual = {"models/run/best.safetensors": os.urandom(300_000)}  # the released default patterns do not match this path
     with half_upgraded(released_code) as fleet:
         for path, model in models.items():
             written(fleet, Path(path).stem, path, model)
@@ -90,8 +90,8 @@ def test_a_fleet_is_upgraded_in_halves_and_one_node_goes_back(released_code: Pat
         assert [line for node in FOUR for line in lines(fleet, node) if "Traceback" in line] == []
 
 
-def test_checkpoints_in_a_half_upgraded_fleet_and_after_a_rollback(released_code: Path, tmp_path: Path) -> None:
-    """Released agents hold no folders: each file goes by itself to them, and none ever gets a folder's tar."""
+def test_checkpoints_in_a_half_upgraded_cluster_and_after_a_rollback(released_code: Path, tmp_path: Path) -> None:
+    """Released agents do not support directory artifacts, so they receive individual files and never an archive."""
     step, put = "checkpoints/checkpoint-500", write_folder(tmp_path / "checkpoint-7", CHECKPOINT)
     with half_upgraded(released_code) as fleet:
         write_folder(fleet.nodes["c"].root / step, CHECKPOINT)
@@ -110,8 +110,10 @@ def test_checkpoints_in_a_half_upgraded_fleet_and_after_a_rollback(released_code
         assert [line for node in FOUR for line in lines(fleet, node) if "Traceback" in line] == []
 
 
-def test_a_checkpoint_goes_file_by_file_after_a_restart_at_which_no_older_agent_answers(released_code: Path) -> None:
-    """As a folder it would stay at risk: only one other node could hold it."""
+def test_a_checkpoint_is_replicated_file_by_file_after_a_restart_while_the_older_agents_are_down(
+    released_code: Path,
+) -> None:
+    """As a directory artifact it would stay at risk, because only one other node could store it."""
     step = "checkpoints/checkpoint-500"
     with half_upgraded(released_code) as fleet:
         written(fleet, "c", "models/c.pth", b"after this, all that c has heard before is committed")
@@ -138,7 +140,7 @@ def put_by_each_half_and_got_by_the_other(fleet: LocalFleet, code: Path, folder:
 
 
 def hidden_got_by_the_released(fleet: LocalFleet, code: Path, folder: Path) -> None:
-    """What a checkpoint of torch.distributed needs beside its shards."""
+    """Check that released agents get the hidden file that a torch.distributed checkpoint needs besides its shards."""
     written(fleet, "d", "checkpoints/step-7/.metadata", b"which shard has what")
     durable(fleet, "a", "checkpoint/checkpoints/step-7/.metadata")
     released_spore(fleet, code, "a", "get", "checkpoint/checkpoints/step-7/.metadata", "-o", str(folder / "metadata"))
@@ -146,16 +148,16 @@ def hidden_got_by_the_released(fleet: LocalFleet, code: Path, folder: Path) -> N
 
 
 def played(fleet: LocalFleet, node: str) -> int:
-    """A live database grows for a while; by how many games."""
+    """Write to a live database for a while, and return the number of games added."""
     play = SelfPlay(fleet.nodes[node].root / "games/live.db", seed=1)
     play.start()
-    fleet.until(lambda: play.games > 60, "some games are played", GENEROUS_SECONDS)  # of more than one snapshot
+    fleet.until(lambda: play.games > 60, "some games are played", GENEROUS_SECONDS)  # enough for several snapshots
     play.stop()
     return play.games
 
 
 def whole(fleet: LocalFleet, models: dict[str, bytes], games: int, folder: Path) -> None:
-    """Every node has every model and nothing that was removed; both halves get every game."""
+    """Check that every node has every model and no deleted artifact, and that both halves can get every game."""
     removed = (folder / "put").read_bytes()
     for node in FOUR:
         for path, model in models.items():
@@ -173,12 +175,12 @@ def is_gone(fleet: LocalFleet, node: str, content: bytes) -> bool:
 
 
 def got(fleet: LocalFleet, node: str, folder: Path) -> int:
-    """How many games the newest version has that a node gets; 0 when it has heard of one and of no holder yet."""
+    """Return the number of games in the newest version that a node can get, or 0 if it knows of no holder yet."""
     done = fleet.spore(node, "get", "game/b/games/live.db", "-o", str(folder / "copy.db"), check=False)
     return 0 if done.returncode else count_games(folder / "copy.db")
 
 
-# --- one policy ---
+# --- the config hash ---
 
 HOSTS_FILES = {
     "least": {"cluster": "c", "hosts": {"a": {"address": "10.0.0.1:7946", "issuer": True}}},
@@ -213,12 +215,12 @@ HOSTS_FILES = {
 }
 
 
-def test_an_unchanged_hosts_file_is_one_policy_to_both_versions(released_code: Path, tmp_path: Path) -> None:
-    """Nothing is given up between nodes that go by different ones: a fleet that is half upgraded would fill up."""
+def test_an_unchanged_hosts_file_has_the_same_config_hash_in_both_versions(released_code: Path, tmp_path: Path) -> None:
+    """Nodes with different config hashes evict nothing, so a half-upgraded cluster would fill its disks."""
     files = [ROOT / "distributed_hosts.yaml"]
     for name, content in HOSTS_FILES.items():
         files.append(tmp_path / f"{name}.yaml")
-        files[-1].write_text(json.dumps(content))  # every JSON text is YAML
+        files[-1].write_text(json.dumps(content))  # JSON is valid YAML
     said = python(released_code, "-c", HASH_OF_EACH, *map(str, files)).split()
     assert dict(zip(files, said, strict=True)) == {file: load_fleet(file).hash for file in files}
     assert len(set(said)) == len(files)

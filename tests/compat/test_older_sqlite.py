@@ -1,4 +1,4 @@
-"""RHEL 9 has SQLite 3.34.1. What that lacks is taken from the one that is here, or looked for in the source."""
+"""Tests compatibility with SQLite 3.34.1 (RHEL 9), by emulating its behaviour or by searching the source."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.table_readers import manifest_of
 
 
 class CutAtZero:
-    """`group_concat` before 3.37."""
+    """Emulates `group_concat` before SQLite 3.37, which truncates values at a zero byte."""
 
     def __init__(self) -> None:
         self.joined = b""
@@ -31,13 +31,13 @@ class CutAtZero:
         return self.joined.partition(b"\0")[0].decode()
 
 
-def test_every_upsert_names_its_key() -> None:
-    """Before 3.35 it is an error of syntax otherwise, and no manifest can be opened."""
+def test_every_upsert_names_its_conflict_target() -> None:
+    """Before SQLite 3.35, omitting it is a syntax error, and no manifest could be opened."""
     sources = [path for layer in ("storage", "node") for path in (ROOT / layer).rglob("*.py")]
     assert [path.name for path in sources if re.search(r"ON CONFLICT\W+DO UPDATE", path.read_text())] == []
 
 
-def test_digests_with_zeros_in_them_are_read_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digests_that_contain_zero_bytes_are_read_in_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 34, 1))
     known, new = holding("beta", 1), holding("beta", 2)
     with manifest_of(tmp_path, "alpha") as ours, closing(sqlite3.connect(ours.path)) as connection:

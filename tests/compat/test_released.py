@@ -1,4 +1,4 @@
-"""What released agents left on disk, killed and with work pending, is opened by this release and is whole."""
+"""Tests that this version recovers the data directories of released agents that were killed with work pending."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from tests.support.paths import ROOT
 
 ARCHIVES = sorted((ROOT / "tests/released").glob("*.tar.gz"))
 
-# The agents live a minute after those that left the folders: in ten years their deletes would be forgotten by rule.
+# Set the agents' clock to a minute after the archive was made. With the real clock, its tombstones would eventually
+# expire.
 CLOCK = """
 import time
 now, now_ns = time.time, time.time_ns
@@ -34,7 +35,7 @@ time.time_ns = lambda: now_ns() - {0} * 10**9
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name)
 def left(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Any, Any]]:
-    """A fleet in the folders of an archive, with certificates of its own, and what it should find there."""
+    """Yield a cluster on the data directories of an archive, with new certificates, and the expected contents."""
     with tarfile.open(request.param) as archive:
         expected = json.load(archive.extractfile("expected.json") or pytest.fail("nothing is expected"))
         then = int(archive.getmember("expected.json").mtime) + 60
@@ -50,7 +51,7 @@ def left(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def unpack(archive: tarfile.TarFile, folder: Path) -> None:
-    """Each content is in the archive once; further files with it are links there, and files of their own here."""
+    """Extract the archive. It stores duplicate files as links, which are extracted as independent files."""
     for member in archive:
         path = folder / member.name
         content = archive.extractfile(member) if not member.isdir() else None
@@ -67,7 +68,7 @@ def got(fleet: LocalFleet, node: str, name: str) -> bytes:
     return target.read_bytes()
 
 
-def test_folders_of_a_release_that_was_killed_are_opened_on_another_machine(left: tuple[LocalFleet, Any]) -> None:
+def test_data_directories_of_a_killed_release_are_opened_on_another_machine(left: tuple[LocalFleet, Any]) -> None:
     fleet, expected = left
     started(fleet)
     for name in expected["at_risk"]:
@@ -88,7 +89,7 @@ def test_folders_of_a_release_that_was_killed_are_opened_on_another_machine(left
         assert database.execute("SELECT count(*) FROM game").fetchone() == (expected["games"]["rows"],)
 
 
-def test_folders_of_a_release_that_was_killed_are_adopted_by_a_fleet_begun_anew(left: tuple[LocalFleet, Any]) -> None:
+def test_data_directories_of_a_killed_release_are_adopted_by_a_new_cluster(left: tuple[LocalFleet, Any]) -> None:
     fleet, expected = left
     alone = fleet.nodes["c"]
     for lost in (alone.root, alone.folder / "wal"):

@@ -1,7 +1,7 @@
-"""What others have written against the released version is still there: commands, options, fields, settings, names.
+"""Tests that the released version's public interface still exists: commands, options, fields, settings and names.
 
-Each table is asked of both versions by the same function, so that there is no list of it to keep. What is new may come;
-nothing that was there may go, become something else, or need more than it did.
+The same function extracts each table from both versions, so no list needs maintenance. Additions are allowed. An
+existing entry must not disappear, change its type, or require more arguments.
 """
 
 from __future__ import annotations
@@ -26,18 +26,19 @@ Table = dict[str, Any]
 
 
 def lost(before: Any, after: Any, at: str = "") -> list[str]:
-    """What of a table is gone or is another thing now. None stands for what cannot be told from this answer."""
+    """Return the entries of a table that were removed or changed. None stands for a type that cannot be determined."""
     if isinstance(before, dict) and isinstance(after, dict):
         gone = [f"{at}/{name} is gone" for name in before if name not in after]
         return gone + [
             line for name in before if name in after for line in lost(before[name], after[name], f"{at}/{name}")
         ]
-    if at.endswith("/needs") and {*after} <= {*before}:  # `wait --outside` does without `--copies`
+    # fewer requirements are fine: `wait --outside` needs no `--copies`
+    if at.endswith("/needs") and {*after} <= {*before}:
         return []
     return [] if None in (before, after) or before == after else [f"{at} was {before} and is {after}"]
 
 
-def test_what_is_gone_or_another_thing_is_named_and_what_is_new_is_not() -> None:
+def test_removed_and_changed_entries_are_reported_and_new_ones_are_not() -> None:
     before = {"put": {"needs": ["path"], "--wait": {"values": 1}, "--kind": {"values": 1}}, "rm": {"needs": []}}
     after = {"put": {"needs": ["path", "kind"], "--wait": {"values": 2}, "--new": {"values": 1}}, "new": {}}
     assert lost(before, after) == [
@@ -49,11 +50,11 @@ def test_what_is_gone_or_another_thing_is_named_and_what_is_new_is_not() -> None
     assert lost(before, before) == []
 
 
-# --- what the code says of itself ---
+# --- tables extracted from the code ---
 
 
 def commands() -> Table:
-    """By command and option: what it takes. What a command cannot do without is a list, which must not grow."""
+    """Return the type of each option of each command, and the list of required options, which must not grow."""
     from node.cli.app import spore
 
     def taken(parameter: Any) -> Table:
@@ -72,7 +73,7 @@ def commands() -> Table:
 
 
 def requests() -> Table:
-    """By command of the local socket: its arguments."""
+    """Return the arguments of each command of the socket API."""
     from node.ipc.requests import ROUTES
 
     return {
@@ -86,7 +87,7 @@ def requests() -> Table:
 
 
 def settings() -> Table:
-    """By setting of the hosts file: what stands there."""
+    """Return the type of each setting of the hosts file."""
     from node.config.schema import all_settings
 
     return {f"{setting.section}.{setting.name}": setting.unit for setting in all_settings()}
@@ -106,7 +107,7 @@ RELEASED_IMPORTS = {
 
 
 @pytest.mark.parametrize("table", [commands, requests, settings, metrics])
-def test_nothing_that_the_released_version_has_is_gone(table: Callable[[], Table], released_code: Path) -> None:
+def test_nothing_from_the_released_interface_was_removed(table: Callable[[], Table], released_code: Path) -> None:
     program = f"from __future__ import annotations\nimport json\n{inspect.getsource(table)}\n"
     for current, then in RELEASED_IMPORTS.items():
         program = program.replace(current, then)
@@ -119,10 +120,10 @@ def test_nothing_that_the_released_version_has_is_gone(table: Callable[[], Table
     assert lost(released, json.loads(json.dumps(table()))) == []
 
 
-# --- what stands in other files ---
+# --- tables extracted from other files ---
 
 
-def test_every_variable_of_the_released_role_is_still_one() -> None:
+def test_every_variable_of_the_released_role_still_exists() -> None:
     for path, released in sources(COMMIT, "deploy/ansible/roles").items():
         if "/defaults/" in path:
             defaults = [yaml.safe_load(text) for text in (released, (ROOT / path).read_bytes())]
@@ -131,7 +132,7 @@ def test_every_variable_of_the_released_role_is_still_one() -> None:
             assert lost(before, after) == []
 
 
-def test_every_variable_of_the_environment_that_the_released_pages_name_is_still_read() -> None:
+def test_every_environment_variable_in_the_released_docs_is_still_read() -> None:
     released = variables(
         "".join(text.decode(errors="replace") for text in sources(COMMIT, "README.md", "docs").values())
     )
@@ -145,7 +146,7 @@ def variables(text: str) -> set[str]:
     return set(re.findall(r"\bSPORE_[A-Z_]+\b", text))
 
 
-# --- what agents answer ---
+# --- agent responses ---
 
 READING = ("status --cluster", "ls", "where model/models/one.pth", "risk --cluster", "peers", "events")
 
@@ -154,22 +155,24 @@ KINDS = {bool: "true or false", int: "number", float: "number", str: "text"}
 
 
 def shape(value: Any) -> Any:
-    """The fields of an answer and what stands in them; of a list, all that its rows have. None where nothing stands."""
+    """Return the fields and types of a response. The fields of a list's rows are merged, and an empty value gives
+    None.
+    """
     if isinstance(value, dict):
         return {name: shape(field) for name, field in value.items()}
     if isinstance(value, list) and value and isinstance(value[0], dict):
         fields = [field for row in value for field in shape(row).items()]
-        return {"each": dict(sorted(fields, key=lambda field: field[1] is not None))}  # what is known counts
+        return {"each": dict(sorted(fields, key=lambda field: field[1] is not None))}  # a known type overrides None
     return KINDS.get(type(value))
 
 
 @pytest.mark.processes
-def test_every_field_that_released_agents_answer_with_is_still_there(released_code: Path) -> None:
+def test_every_response_field_of_released_agents_still_exists(released_code: Path) -> None:
     hosts = {"a": {"provider": "one"}, "b": {"provider": "two"}}
     with running(hosts, only=("b",), linger_seconds=None, min_copies=2) as fleet:
         keep_released(fleet, released_code, "a")
         started(fleet, "a")
-        for node, name in (("a", "one"), ("b", "two")):  # of two copies each has one: both are at risk
+        for node, name in (("a", "one"), ("b", "two")):  # each has one of two required copies, so both are at risk
             written(fleet, node, f"models/{name}.pth", node.encode())
         fleet.until(lambda: all(len(fleet.rows(node, "ls")) == 2 for node in "ab"), "both know both", GENEROUS_SECONDS)
         for line in READING:

@@ -1,4 +1,6 @@
-"""Fleets of which one half still runs the released version: its own core, and what crosses between the two."""
+"""Tests simulated clusters in which half the nodes run the released core, and the conversion of values between
+versions.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,7 @@ HOLDING = values.Holding("a", bytes(16), bytes(32), 9)
 
 
 @pytest.mark.parametrize("first", range(1, SEEDS + 1, CHUNK))
-def test_a_fleet_that_is_half_upgraded_breaks_no_promise(first: int) -> None:
+def test_a_half_upgraded_cluster_violates_no_guarantee(first: int) -> None:
     for seed in range(first, first + CHUNK):
         report = run("half-upgraded", seed=seed)
         assert report.violations == (), report.reproduce
@@ -47,7 +49,7 @@ def test_a_fleet_that_is_half_upgraded_breaks_no_promise(first: int) -> None:
         pytest.param(644, id="both halves drop a version that has a name of its own, however few have its bytes"),
     ],
 )
-def test_a_seed_that_found_a_fault_stays_clean(seed: int) -> None:
+def test_a_seed_that_once_found_a_bug_still_passes(seed: int) -> None:
     assert run("half-upgraded", seed=seed).violations == ()
 
 
@@ -61,7 +63,7 @@ def test_every_second_node_runs_the_released_core() -> None:
     assert {type(core.members).__module__ for core in old} == {f"{PACKAGE}.membership"}
 
 
-def test_the_released_core_uses_nothing_of_todays() -> None:
+def test_the_released_core_uses_no_current_code() -> None:
     released()
     modules = [module for name, module in sys.modules.items() if name.partition(".")[0] == PACKAGE]
     homes = {str(getattr(value, "__module__", "")) for module in modules for value in vars(module).values()}
@@ -69,7 +71,7 @@ def test_the_released_core_uses_nothing_of_todays() -> None:
     assert [home for home in homes if home.partition(".")[0] == "protocol"] == []
 
 
-# --- what crosses ---
+# --- conversion between versions ---
 
 
 @pytest.mark.parametrize(
@@ -84,13 +86,13 @@ def test_the_released_core_uses_nothing_of_todays() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_value_comes_back_as_it_went(value: Any) -> None:
+def test_a_value_survives_a_round_trip(value: Any) -> None:
     there = released().out(value)
     assert type(there).__module__.startswith(f"{PACKAGE}.")
     assert released().back(there) == value
 
 
-def test_a_message_crosses_by_the_codecs_of_both(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_message_is_converted_by_the_codecs_of_both_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     frames: list[bytes] = []
     crossing = Crossing("protocol", PACKAGE)
     monkeypatch.setattr(crossing, "_encode", lambda message: frames.append(wire.encode(message)) or frames[-1])
@@ -100,7 +102,7 @@ def test_a_message_crosses_by_the_codecs_of_both(monkeypatch: pytest.MonkeyPatch
 
 @pytest.fixture
 def versions() -> Iterator[tuple[ModuleType, ModuleType]]:
-    """The values of two versions: the later one has a field more and a class more, and has moved another."""
+    """Yield two versions of a module of values. The later one adds a field and a class, and moves another class."""
     made = []
     for name in ("earlier", "later"):
         for module in ("", ".wire", ".messages", ".values", ".effects"):
@@ -125,26 +127,26 @@ def put(module: ModuleType, name: str, fields: list[Any]) -> None:
     setattr(module, name, make_dataclass(name, fields, frozen=True, namespace={"__module__": module.__name__}))
 
 
-def test_a_field_that_the_other_version_lacks_is_left_out_and_has_its_default_on_the_way_back(versions: Any) -> None:
+def test_a_field_that_the_other_version_lacks_is_dropped_and_gets_its_default_on_the_way_back(versions: Any) -> None:
     earlier, later = versions
     there = Crossing("later", "earlier")(later.Row("a", more=9))
     assert there == earlier.Row("a")
     assert Crossing("earlier", "later")(there) == later.Row("a", more=5)
 
 
-def test_a_class_is_found_where_it_has_moved_and_a_member_of_an_enumeration_by_its_name(versions: Any) -> None:
+def test_a_moved_class_is_found_and_an_enum_member_is_matched_by_name(versions: Any) -> None:
     earlier, later = versions
     there = Crossing("earlier", "later")(earlier.Moved((earlier.Row("a"), earlier.State.GONE)))
     assert type(there).__module__ == "later.effects"
     assert there.rows == (later.Row("a"), later.State.GONE)
 
 
-def test_a_class_that_the_other_version_lacks_is_named(versions: Any) -> None:
+def test_a_class_that_the_other_version_lacks_is_reported(versions: Any) -> None:
     with pytest.raises(Unknown, match="earlier has no Added"):
         Crossing("later", "earlier")(versions[1].Added())
 
 
-def test_what_the_released_agent_does_not_know_its_core_never_hears_of() -> None:
+def test_input_unknown_to_the_released_agent_never_reaches_its_core() -> None:
     catalog = MemoryCatalog("cluster", "a")
     core = ReleasedCore("a", bytes(16), Fleet("cluster", hosts={"a": Host("a")}), catalog, Random(1), 1)
     core.handle(events.Boot((), 0), 1_000)
@@ -155,7 +157,7 @@ def test_what_the_released_agent_does_not_know_its_core_never_hears_of() -> None
 # --- files ---
 
 
-def test_the_released_agent_accepts_a_file_that_it_does_not_know_before_it_replaces_it() -> None:
+def test_the_released_agent_ingests_an_unknown_file_before_replacing_it() -> None:
     fleet = Fleet("cluster", hosts={"a": Host("a")})
     disk, store = LocalDisk(MemoryCatalog("cluster", "a")), StoreDisk(bytes(16), False, 1 << 40)
     blobstore = ReleasedBlobStore("a", store, disk, fleet.routing_for("a"), Random(1))
@@ -167,10 +169,10 @@ def test_the_released_agent_accepts_a_file_that_it_does_not_know_before_it_repla
     assert store.files["models/a"].digest == b"u" * 32
 
 
-# --- without a history ---
+# --- without git history ---
 
 
-def test_where_there_is_no_history_the_scenario_is_refused_in_a_sentence(tmp_path: Path) -> None:
+def test_without_git_history_the_scenario_fails_with_a_one_line_error(tmp_path: Path) -> None:
     for package in ("protocol", "simulations", "node"):
         shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))
     ended = subprocess.run(

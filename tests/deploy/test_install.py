@@ -1,4 +1,4 @@
-"""Bundles: what is in them, and what a host says when it is sent one that cannot be installed there."""
+"""Tests the contents of installation bundles, and the error for a bundle that does not fit the host."""
 
 import shutil
 import subprocess
@@ -16,11 +16,11 @@ from tests.support.paths import ROOT
 INSTALL = ROOT / "deploy/ansible/roles/spore_agent/files/install.py"
 
 
-def test_a_bundle_has_a_package_for_each_python_and_machine_that_was_named(
+def test_a_bundle_has_a_package_for_each_requested_python_and_architecture(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fetched(*arguments: str) -> None:
-        """As pip does: one wheel of a package at a time, the first that fits."""
+        """Emulate pip, which downloads the first compatible wheel of a package."""
         words = dict(pairwise(arguments))
         if arguments[0] == "wheel":
             (Path(words["--wheel-dir"]) / "spore_agent-1-py3-none-any.whl").touch()
@@ -42,7 +42,7 @@ def test_a_bundle_has_a_package_for_each_python_and_machine_that_was_named(
     }
 
 
-def test_a_bundle_for_hosts_of_another_kind_is_refused_with_the_line_that_makes_the_right_one(tmp_path: Path) -> None:
+def test_a_bundle_for_another_platform_is_rejected_with_the_command_that_builds_the_right_one(tmp_path: Path) -> None:
     wheel = shutil.make_archive(str(tmp_path / "pip"), "zip", Path(pip.__file__).parent.parent, "pip")
     wanted = tmp_path / "requirements.txt"
     wanted.write_text(f"aiohttp==3.13.0 --hash=sha256:{'0' * 64}\n")

@@ -1,4 +1,4 @@
-"""Which Python a host installs with, and from where: real pips, and a wheel that has nothing but our name."""
+"""Tests which Python and which package index a host installs from, using real pip and a stub wheel."""
 
 import os
 import shutil
@@ -17,7 +17,7 @@ DEPLOY = ROOT / "deploy"
 
 
 def wheel(folder: Path, version: str) -> Path:
-    """Its command prints its version."""
+    """Build a stub wheel whose command prints its version."""
     folder.mkdir(parents=True, exist_ok=True)
     path, info = folder / f"spore_agent-{version}-py3-none-any.whl", f"spore_agent-{version}.dist-info"
     with zipfile.ZipFile(path, "w") as made:
@@ -30,7 +30,7 @@ def wheel(folder: Path, version: str) -> Path:
 
 
 def bundle(folder: Path, python: str) -> Path:
-    """One with a compiled package for that Python, which nothing needs."""
+    """Build a bundle that includes an unused compiled package for that Python version."""
     ours, tag = wheel(folder / "bundle/wheels", "1"), f"cp{python.replace('.', '')}"
     packed = shutil.make_archive(str(folder / "pip"), "zip", Path(pip.__file__).parent.parent, "pip")
     Path(packed).rename(ours.with_name("pip-0-py3-none-any.whl"))
@@ -43,7 +43,9 @@ def bundle(folder: Path, python: str) -> Path:
 
 
 def pythons(folder: Path, *versions: str) -> str:
-    """A PATH with this Python under other names; the file `used` tells which made an environment."""
+    """Return a PATH that offers this Python under other version names. The file `used` records which one created a
+    venv.
+    """
     for version in versions:
         path = folder / f"python{version}"
         path.write_text(f'#!/bin/sh\n[ "$2" != venv ] || echo {version} >{folder}/used\nexec {sys.executable} "$@"\n')
@@ -52,28 +54,28 @@ def pythons(folder: Path, *versions: str) -> str:
 
 
 def installed_by_the_script(folder: Path, **env: str) -> str:
-    """The version."""
+    """Run the install script, and return the installed version."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("SPORE_", "PIP_"))}
     env = {**kept, "SPORE_PREFIX": str(folder / "prefix"), **env}
     subprocess.run(["sh", DEPLOY / "spot/spore-spot.sh", "install"], env=env, check=True)
     return subprocess.check_output([folder / "prefix/current/bin/spore"], text=True).strip()
 
 
-def test_of_several_pythons_the_script_takes_the_one_that_the_bundle_is_for(tmp_path: Path) -> None:
+def test_the_script_picks_the_python_that_matches_the_bundle(tmp_path: Path) -> None:
     path = pythons(tmp_path, "3.12", "3.14")
     assert installed_by_the_script(tmp_path, PATH=path, SPORE_BUNDLE=str(bundle(tmp_path, "3.12"))) == "1"
     assert (tmp_path / "used").read_text() == "3.12\n"
 
 
-def test_of_several_pythons_the_role_takes_the_one_that_the_bundle_is_for(tmp_path: Path) -> None:
+def test_the_role_picks_the_python_that_matches_the_bundle(tmp_path: Path) -> None:
     install = DEPLOY / "ansible/roles/spore_agent/files/install.py"
     command = [sys.executable, install, bundle(tmp_path, "3.99"), tmp_path / "release", tmp_path / "current"]
     subprocess.run(command, env={**os.environ, "PATH": pythons(tmp_path, "3.99")}, check=True)
     assert (tmp_path / "used").read_text() == "3.99\n"
 
 
-def test_a_further_index_that_the_machine_knows_is_not_asked_for_our_name(tmp_path: Path) -> None:
-    """pip takes the highest version of all indexes."""
+def test_an_extra_index_configured_on_the_machine_is_not_queried_for_our_package(tmp_path: Path) -> None:
+    """pip would install the highest version from any index."""
     for index, version in (("own", "1"), ("public", "2")):
         made = wheel(tmp_path / index / "spore-agent", version)
         made.with_name("index.html").write_text(f'<!DOCTYPE html><a href="{made.name}">{made.name}</a>')

@@ -1,4 +1,4 @@
-"""The Ansible inventory is the hosts file: how a host is reached, in which groups it is, and who may stop together."""
+"""Tests the Ansible inventory derived from the hosts file: connection settings, groups and restart batches."""
 
 import importlib.util
 import json
@@ -47,7 +47,7 @@ def variables(name: str, text: str = HOSTS) -> dict[str, Any]:
     return found
 
 
-def test_ssh_goes_where_the_entry_says_and_else_where_the_node_is_dialled() -> None:
+def test_ssh_uses_the_configured_address_and_defaults_to_the_nodes_address() -> None:
     assert (variables("gh-a")["ansible_host"], variables("gh-a")["ansible_port"]) == ("10.0.0.2", 2222)
     assert variables("gh-a")["ansible_user"] == "ubuntu"
     assert (variables("vast-1")["ansible_host"], variables("vast-1")["ansible_port"]) == ("ssh4.vast.ai", 30123)
@@ -63,7 +63,7 @@ def test_a_pinned_host_key_is_the_only_one_accepted() -> None:
     assert "accept-new" in variables("gh-b")["ansible_ssh_common_args"]
 
 
-def test_the_role_is_told_what_depends_on_the_entry() -> None:
+def test_the_role_gets_the_variables_that_depend_on_the_host_entry() -> None:
     facts = variables("gh-a")
     assert (facts["spore_root"], facts["spore_mates"], facts["spore_flush_seconds"]) == (
         "/nfs/training",
@@ -73,12 +73,12 @@ def test_the_role_is_told_what_depends_on_the_entry() -> None:
     assert facts["spore_domain"] == "lambda"
 
 
-def test_a_service_is_given_the_time_that_the_provider_leaves_for_the_last_flush() -> None:
+def test_the_service_stop_timeout_matches_the_providers_notice_period() -> None:
     stated_nowhere = HOSTS.replace("  flush_seconds: 20\n", "").replace("provider: hetzner", "provider: aws")
     assert variables("boss", stated_nowhere)["spore_flush_seconds"] == 110.0
 
 
-def test_the_command_line_shows_groups_and_refuses_a_bad_file_with_every_mistake(tmp_path: Path) -> None:
+def test_the_cli_lists_groups_and_rejects_a_bad_file_with_every_error(tmp_path: Path) -> None:
     command = shutil.which("ansible-inventory", path=str(Path(sys.executable).parent))
     assert command is not None
     (tmp_path / "distributed_hosts.yaml").write_text(HOSTS)
@@ -88,7 +88,7 @@ def test_the_command_line_shows_groups_and_refuses_a_bad_file_with_every_mistake
         return subprocess.run(words, cwd=PLAYBOOKS, capture_output=True, text=True, check=False)
 
     groups = json.loads(listed().stdout)
-    assert groups["spore"]["hosts"] == ["gh-a", "gh-b", "vast-1", "boss"]  # the issuer last
+    assert groups["spore"]["hosts"] == ["gh-a", "gh-b", "vast-1", "boss"]  # the issuer comes last
     assert groups["unreachable"]["hosts"] == ["home"]
     assert groups["nfs_gh_a"]["hosts"] == ["gh-a", "gh-b"]
     assert groups["ephemeral"]["hosts"] == ["vast-1"]
@@ -108,7 +108,7 @@ FLEETS = st.dictionaries(st.from_regex(r"[a-z][a-z0-9]{0,5}", fullmatch=True), s
 
 
 @given(FLEETS, st.integers(0, 3))
-def test_batches_never_span_domains_and_hold_every_host_once(domains: dict[str, str], issuers: int) -> None:
+def test_batches_never_span_domains_and_contain_every_host_once(domains: dict[str, str], issuers: int) -> None:
     last = sorted(domains)[:issuers]
     made = inventory.batches(domains, last)
     assert sorted(name for batch in made for name in batch) == sorted(domains)
@@ -122,21 +122,21 @@ def test_batches_never_span_domains_and_hold_every_host_once(domains: dict[str, 
         )
 
 
-def test_a_fleet_in_one_domain_stops_one_host_at_a_time() -> None:
+def test_a_cluster_in_one_domain_stops_one_host_at_a_time() -> None:
     made = inventory.batches({f"n{number:02}": "one" for number in range(40)})
     assert {len(batch) for batch in made} == {1}
 
 
-def test_a_large_fleet_takes_about_ten_batches() -> None:
+def test_a_large_cluster_takes_about_ten_batches() -> None:
     made = inventory.batches({f"n{number:03}": f"d{number % 4}" for number in range(400)})
     assert 10 <= len(made) <= 15
 
 
 @pytest.mark.parametrize("has_pydantic", [True, False])
-def test_an_ansible_in_an_environment_of_its_own_reads_the_file_or_says_what_to_install(
+def test_ansible_in_a_separate_environment_reads_the_file_or_says_what_to_install(
     tmp_path: Path, has_pydantic: bool
 ) -> None:
-    """As `pipx install ansible-core` makes one: what this project needs besides is not there."""
+    """`pipx install ansible-core` creates such an environment, without this project's dependencies."""
     site = tmp_path / "site"
     site.mkdir()
     absent = ("__editable__", "spore_agent") + ("pydantic",) * (not has_pydantic)

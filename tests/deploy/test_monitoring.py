@@ -1,4 +1,4 @@
-"""The files for Prometheus say what the hosts file says, and name no metric that does not exist."""
+"""Tests that the generated Prometheus files match the hosts file and use only existing metrics."""
 
 import importlib.util
 import json
@@ -35,7 +35,7 @@ def files(folder: Path) -> dict[str, str]:
     return {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
 
 
-def test_every_node_that_can_be_dialled_is_watched_by_its_own_name(tmp_path: Path) -> None:
+def test_every_reachable_node_is_scraped_under_its_own_name(tmp_path: Path) -> None:
     jobs = yaml.safe_load(files(tmp_path)["spore-scrape.yml"])["scrape_configs"]
     assert [job["job_name"] for job in jobs] == ["spore/a", "spore/odd_name", "spore/spot-1"]
     assert jobs[0]["tls_config"] == {
@@ -48,7 +48,7 @@ def test_every_node_that_can_be_dialled_is_watched_by_its_own_name(tmp_path: Pat
     assert jobs[0]["file_sd_configs"] == [{"files": ["targets/a.json"]}]
 
 
-def test_targets_are_where_others_dial_the_node_with_what_the_hosts_file_says(tmp_path: Path) -> None:
+def test_targets_use_the_advertised_address_and_labels_from_the_hosts_file(tmp_path: Path) -> None:
     (found,) = json.loads(files(tmp_path)["targets/spot-1.json"])
     assert found["targets"] == ["203.0.113.5:40001"]
     assert found["labels"]["ephemeral"] == "true"
@@ -58,13 +58,13 @@ def test_targets_are_where_others_dial_the_node_with_what_the_hosts_file_says(tm
     }  # fmt: skip
 
 
-def test_targets_of_hosts_that_are_gone_are_removed(tmp_path: Path) -> None:
+def test_targets_of_removed_hosts_are_deleted(tmp_path: Path) -> None:
     (tmp_path / "targets").mkdir()
     (tmp_path / "targets/gone.json").write_text("[]")
     assert "targets/gone.json" not in files(tmp_path)
 
 
-def test_every_alert_is_about_metrics_that_exist_and_says_what_to_do(tmp_path: Path) -> None:
+def test_every_alert_uses_existing_metrics_and_says_what_to_do(tmp_path: Path) -> None:
     (group,) = yaml.safe_load(files(tmp_path)["spore-alerts.yml"])["groups"]
     for rule in group["rules"]:
         named = set(re.findall(r"spore_[a-z_]+", rule["expr"]))
@@ -75,15 +75,15 @@ def test_every_alert_is_about_metrics_that_exist_and_says_what_to_do(tmp_path: P
         assert rule["annotations"]["action"]
 
 
-def test_there_is_an_alert_for_each_way_in_which_a_fleet_fails_silently() -> None:
+def test_there_is_an_alert_for_each_silent_failure_mode() -> None:
     rules = yaml.safe_load((ROOT / "deploy/monitoring/spore-alerts.yml").read_text())["groups"][0]["rules"]
     asked = " ".join(rule["expr"] for rule in rules)
     for metric in ("at_risk_oldest", "not_running", "accepting", "session_received", "certificate", "members_alive"):
         assert f"spore_{metric}" in asked
 
 
-def test_prometheus_tells_of_a_node_that_fails_and_not_of_one_that_is_well() -> None:
-    """By its own checker, on hours of made-up readings."""
+def test_prometheus_alerts_on_a_failing_node_and_not_on_a_healthy_one() -> None:
+    """Runs promtool on hours of synthetic samples."""
     asked = subprocess.run(
         [tool("promtool"), "test", "rules", "alerts_test.yml"],
         cwd=ROOT / "tests/deploy",
@@ -94,7 +94,7 @@ def test_prometheus_tells_of_a_node_that_fails_and_not_of_one_that_is_well() -> 
     assert asked.returncode == 0, asked.stdout + asked.stderr
 
 
-def test_every_alert_was_seen_to_be_told() -> None:
+def test_every_alert_fires_in_a_rule_test() -> None:
     rules = yaml.safe_load((ROOT / "deploy/monitoring/spore-alerts.yml").read_text())["groups"][0]["rules"]
     told = set(re.findall(r'alertname="(\w+)"', (ROOT / "tests/deploy/alerts_test.yml").read_text()))
     assert told == {rule["alert"] for rule in rules}

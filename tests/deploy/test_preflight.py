@@ -1,4 +1,4 @@
-"""What the role checks on a host before it installs anything: every failure is one sentence that says what to do."""
+"""Tests the role's preflight checks. Each failure must be a single sentence that says what to do."""
 
 import json
 import os
@@ -20,7 +20,7 @@ SCRIPT = ROOT / "deploy/ansible/roles/spore_agent/files/preflight.py"
 
 @pytest.fixture
 def facts(tmp_path: Path) -> Iterator[dict[str, Any]]:
-    """A host on which nothing is wrong, and an agent runs."""
+    """Yield the facts of a healthy host with a running agent."""
     prefix = tmp_path / "opt"
     (prefix / "releases/1.0").mkdir(parents=True)
     (prefix / "current").symlink_to("releases/1.0")
@@ -44,7 +44,7 @@ def facts(tmp_path: Path) -> Iterator[dict[str, Any]]:
 
 
 def says(stage: str, facts: dict[str, Any]) -> str:
-    """What is wrong; nothing if the exit code is 0. Then only a host says more: what is there."""
+    """Return the error message, or "" on success. On success, only the `host` stage may print anything."""
     code, said = run(stage, facts)
     assert code or stage == "host" or said == ""
     return said if code else ""
@@ -63,7 +63,7 @@ def run(stage: str, facts: dict[str, Any]) -> tuple[int, str]:
     return done.returncode, done.stdout.strip()
 
 
-def test_a_host_on_which_nothing_is_wrong_says_what_is_there(facts: dict[str, Any], tmp_path: Path) -> None:
+def test_a_healthy_host_reports_what_is_installed(facts: dict[str, Any], tmp_path: Path) -> None:
     from node.pki.identity import init_identity
 
     systemd = {"systemd": Path("/run/systemd/system").is_dir(), "service": False, "running": False}
@@ -80,11 +80,11 @@ def test_a_host_on_which_nothing_is_wrong_says_what_is_there(facts: dict[str, An
     (tmp_path / "opt/previous").symlink_to("releases/0.9")
     there = systemd | {"identity": True, "authority": True, "releases": ["1.0", "2.0"], "in_use": ["1.0", "0.9"]}
     assert [json.loads(run(stage, facts)[1]) for stage in ("look", "host")] == [there, there | {"root": True}]
-    (tmp_path / "opt/current").unlink()  # somebody did that: the release is to be linked again
+    (tmp_path / "opt/current").unlink()  # after a manual deletion, the release must be linked again
     assert json.loads(run("look", facts)[1])["in_use"] == []
 
 
-def test_an_agent_that_runs_without_systemd_is_seen_by_the_process_of_its_script(
+def test_an_agent_without_systemd_is_detected_by_the_process_of_its_script(
     facts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     preflight = runpy.run_path(str(SCRIPT))
@@ -95,9 +95,9 @@ def test_an_agent_that_runs_without_systemd_is_seen_by_the_process_of_its_script
     with subprocess.Popen(["sh", "-c", "read line", "spore-spot.sh"], stdin=subprocess.PIPE) as script:
         (folder / "spot.pid").write_text(f"{script.pid}\n")
         while not Path(f"/proc/{script.pid}/cmdline").read_bytes():
-            time.sleep(0.01)  # it is named a moment after it has begun
+            time.sleep(0.01)  # the process gets its name shortly after it starts
         assert preflight["_runs"](facts)
-    (folder / "spot.pid").write_text(f"{os.getpid()}\n")  # somebody else has the number by now
+    (folder / "spot.pid").write_text(f"{os.getpid()}\n")  # another process has reused the pid
     assert not preflight["_runs"](facts)
 
 
@@ -110,15 +110,15 @@ def test_an_agent_that_runs_without_systemd_is_seen_by_the_process_of_its_script
         ({"mates": ["b"], "root": "/nowhere/shared"}, "/nowhere/shared does not exist: mount the folder shared with b"),
     ],
 )
-def test_what_is_wrong_is_said(facts: dict[str, Any], changed: dict[str, Any], message: str) -> None:
+def test_each_problem_is_reported(facts: dict[str, Any], changed: dict[str, Any], message: str) -> None:
     assert message in says("host", facts | changed)
 
 
-def test_an_excluded_host_needs_no_room_for_others(facts: dict[str, Any]) -> None:
+def test_an_excluded_host_needs_no_space_for_replicas(facts: dict[str, Any]) -> None:
     assert says("host", facts | {"excluded": True, "disk_cap_percent": 0.0}) == ""
 
 
-def test_an_identity_of_another_node_is_noticed(facts: dict[str, Any], tmp_path: Path) -> None:
+def test_the_identity_of_another_node_is_detected(facts: dict[str, Any], tmp_path: Path) -> None:
     from node.pki.identity import init_identity
 
     init_identity(tmp_path / "node", "fleet", "somebody", now=time.time())
@@ -126,7 +126,7 @@ def test_an_identity_of_another_node_is_noticed(facts: dict[str, Any], tmp_path:
     assert says("host", facts | {"node": "somebody"}) == ""
 
 
-def test_a_peer_that_does_not_answer_is_named_with_its_address(facts: dict[str, Any]) -> None:
+def test_an_unreachable_peer_is_reported_with_its_address(facts: dict[str, Any]) -> None:
     with socket.socket() as closed, socket.create_server(("127.0.0.1", 0)) as open_port:
         closed.bind(("127.0.0.1", 0))
         there, not_there = (f"127.0.0.1:{sock.getsockname()[1]}" for sock in (open_port, closed))
@@ -135,7 +135,7 @@ def test_a_peer_that_does_not_answer_is_named_with_its_address(facts: dict[str, 
     assert said.endswith("open that port, or correct its address")
 
 
-def test_mates_that_do_not_share_their_root_are_noticed(facts: dict[str, Any], tmp_path: Path) -> None:
+def test_group_members_that_do_not_share_their_root_are_detected(facts: dict[str, Any], tmp_path: Path) -> None:
     one, other = tmp_path / "one", tmp_path / "other"
     one.mkdir()
     other.mkdir()
@@ -156,7 +156,7 @@ def test_a_host_listens_for_its_peers_until_it_is_told_to_stop(facts: dict[str, 
         port = probe.getsockname()[1]
     there, peers = facts | {"port": port, "prefix": "/nothing/yet"}, {"b": f"127.0.0.1:{port}"}
     assert says("host", there) == ""
-    assert says("host", there) == ""  # a play that was cut short left it
+    assert says("host", there) == ""  # the listener is left over from an interrupted play
     assert says("peers", facts | {"peers": peers}) == ""
     says("end", there)
     deadline = time.monotonic() + 60
@@ -165,12 +165,12 @@ def test_a_host_listens_for_its_peers_until_it_is_told_to_stop(facts: dict[str, 
     assert said.startswith("b does not answer")
 
 
-def test_a_port_that_another_program_has_is_said(facts: dict[str, Any]) -> None:
+def test_a_port_used_by_another_program_is_reported(facts: dict[str, Any]) -> None:
     assert f"port {facts['port']} is used by another program" in says("host", facts | {"prefix": "/nothing/yet"})
-    assert says("host", facts) == ""  # it is our agent
+    assert says("host", facts) == ""  # our own agent has the port
 
 
-# What cannot be made wrong on the machine that runs the tests is made to look wrong to the script.
+# Problems that cannot be created on the test machine are faked for the script.
 LOOKS = {
     "Python 3.10.1 is too old: install Python 3.11 or later": """
         preflight.PYTHONS = (); sys.version_info = (3, 10, 1); platform.python_version = lambda: "3.10.1" """,
@@ -186,7 +186,7 @@ LOOKS = {
 
 
 @pytest.mark.parametrize("sentence", LOOKS)
-def test_what_is_wrong_with_a_machine_is_said(facts: dict[str, Any], message: str) -> None:
+def test_each_problem_of_the_machine_is_reported(facts: dict[str, Any], message: str) -> None:
     program = f"""
 import importlib.util, platform, shutil, sys
 specification = importlib.util.spec_from_file_location("preflight", {str(SCRIPT)!r})
@@ -203,8 +203,8 @@ print(*preflight.host(FACTS), sep="\\n")
 
 
 @pytest.mark.parametrize("beside", ["python3.12", ""])
-def test_a_newer_python_beside_an_old_one_is_used(facts: dict[str, Any], tmp_path: Path, beside: str) -> None:
-    """Ubuntu 22.04 has 3.10 as `python3`, RHEL 9 and Amazon Linux 2023 have 3.9; newer ones have names of their own."""
+def test_a_newer_python_is_used_when_the_default_is_too_old(facts: dict[str, Any], tmp_path: Path, beside: str) -> None:
+    """`python3` is 3.10 on Ubuntu 22.04, and 3.9 on RHEL 9 and Amazon Linux 2023. Newer ones have versioned names."""
     programs = tmp_path / "bin"
     programs.mkdir()
     for name, runs in {"python3.11": "exit 127", beside or "python3": f'exec {sys.executable} "$@"'}.items():

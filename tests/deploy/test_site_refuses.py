@@ -1,4 +1,4 @@
-"""`site.yml` hands a hosts file to nobody while one host runs a release that would refuse it."""
+"""Tests that `site.yml` distributes no hosts file while any host runs a release that would reject it."""
 
 import json
 import subprocess
@@ -14,7 +14,9 @@ ANSIBLE = ROOT / "deploy/ansible"
 
 
 @pytest.mark.parametrize(("kind", "taken"), [({"paths": ["runs/**"]}, True), ({"folders": ["runs/*/"]}, False)])
-def test_a_new_setting_waits_for_the_last_upgrade(tmp_path: Path, released_code: Path, kind: dict, taken: bool) -> None:
+def test_a_new_setting_is_not_distributed_until_every_host_is_upgraded(
+    tmp_path: Path, released_code: Path, kind: dict, taken: bool
+) -> None:
     hosts = {"cluster": "x", "hosts": {"a": {"address": "127.0.0.1"}}, "kinds": {"run": kind}}
     (tmp_path / "my hosts.yaml").write_text(json.dumps(hosts))
     for name, code in (("old", released_code), ("new", ROOT)):

@@ -1,7 +1,7 @@
-"""The script for machines that vanish, on one: a bare Debian in namespaces of its own, no systemd, no internet.
+"""Tests the spot bootstrap script on a minimal Debian in its own namespaces, without systemd or internet access.
 
-It installs from a bundle, joins a real agent with an ephemeral token, and runs as PID 1; twice in a row, each time a
-new machine. The root is the one that the roll-out's test hosts are made from, with an overlay in memory.
+The script runs as PID 1, installs from a bundle, and joins a real agent with an ephemeral token. The test does this on
+two new machines in a row. Each uses the root image of the rollout test hosts with an in-memory overlay.
 """
 
 import json
@@ -27,7 +27,7 @@ from tests.support.paths import ROOT
 
 ISSUER, NETWORK, BITS = "10.96.0.1", "10.96.0", 24
 JOIN_SECONDS = 20.0
-PATIENCE_SECONDS = 400.0  # only a fault, or a machine with much else to do, reaches it
+PATIENCE_SECONDS = 400.0  # reached only on a failure or on a very busy machine
 INNER = """
 mount --make-rprivate /
 mount -t proc proc "$1/proc"
@@ -46,7 +46,7 @@ def run(*command: str) -> str:
 
 @pytest.fixture(scope="module")
 def given() -> Iterator[Path]:
-    """What a provider hands to a new machine: the script and the bundle, in one folder."""
+    """Yield a directory with the script and the bundle, which a provider would pass to a new machine."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
     for name in ("mmdebstrap", "ip", "unshare"):
@@ -59,7 +59,7 @@ def given() -> Iterator[Path]:
 
 @contextmanager
 def networks(*numbers: int) -> Iterator[dict[int, str]]:
-    """A bridge in a network namespace of its own, which is the issuer's, and one namespace for each machine."""
+    """Create a bridge in the issuer's network namespace, and one namespace for each machine."""
     tag = f"sp{os.getpid() % 100_000}"
     names = {1: f"{tag}-1", **{number: f"{tag}-{number}" for number in numbers}}
     with ExitStack() as undo:
@@ -81,7 +81,7 @@ def networks(*numbers: int) -> Iterator[dict[int, str]]:
 
 @contextmanager
 def issuer(folder: Path, namespace: str) -> Iterator[Path]:
-    """A real agent that admits machines, in its own network namespace."""
+    """Run a real issuer agent in its own network namespace."""
     spore = [sys.executable, "-m", "node.cli"]
     begin = [*spore, "init", str(folder), "--node", "keeper", "--address", ISSUER]
     subprocess.run(begin, cwd=ROOT, check=True, capture_output=True)
@@ -98,7 +98,7 @@ def issuer(folder: Path, namespace: str) -> Iterator[Path]:
 
 
 def peers(folder: Path) -> dict[str, str] | None:
-    """By node, as the issuer sees them; None while it does not answer."""
+    """Return each peer's state as the issuer sees it, or None if the issuer does not answer."""
     try:
         with Client(folder) as client:
             return {row["node"]: row["state"] for row in client.ask("peers")}
@@ -116,7 +116,7 @@ def until(condition, what: str, seconds: float = PATIENCE_SECONDS) -> float:  # 
 
 @contextmanager
 def machine(namespace: str, given: Path, token: str, node: str) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
-    """A bare machine whose PID 1 is the script; its root is gone afterwards."""
+    """Start a minimal machine whose PID 1 is the script, and delete its root afterwards."""
     with tempfile.TemporaryDirectory(prefix="spore-spot-root-") as folder, ExitStack() as undo:
         run("mount", "-t", "tmpfs", "-o", "size=2g", "tmpfs", folder)
         undo.callback(run, "umount", "--lazy", folder)
@@ -144,7 +144,7 @@ def machine(namespace: str, given: Path, token: str, node: str) -> Iterator[tupl
 
 @pytest.mark.timeout(900)
 def test_a_bare_machine_is_in_the_cluster_within_twenty_seconds_twice_in_a_row(given: Path, tmp_path: Path) -> None:
-    """Of starting the script, the install included; then an artifact of it is safe, and SIGTERM to PID 1 ends it."""
+    """The time includes the installation. The machine then replicates an artifact, and exits on SIGTERM to PID 1."""
     base.root()
     with networks(2, 3) as names, issuer(tmp_path / "keeper", names[1]) as keeper:
         for number in (2, 3):
@@ -165,11 +165,11 @@ def test_a_bare_machine_is_in_the_cluster_within_twenty_seconds_twice_in_a_row(g
 
 
 def signal_inside(process: subprocess.Popen[bytes], number: int) -> None:
-    """To PID 1 of the machine: the only child of `unshare`."""
+    """Signal the machine's PID 1, which is the only child of `unshare`."""
     (child,) = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
     os.kill(int(child), number)
 
 
 def slowness() -> float:
-    """How many processes wait for each core here: the limit is for a machine that has nothing else to do."""
+    """Return the load per core, which scales a time limit that is meant for an idle machine."""
     return max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1))

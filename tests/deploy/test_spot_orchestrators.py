@@ -1,7 +1,7 @@
-"""Slurm's batch script and the pod of Kubernetes, run by stand-ins that signal as slurmd and the kubelet do.
+"""Tests the Slurm batch script and the Kubernetes pod, with fakes that send signals as slurmd and the kubelet do.
 
-The agents are real. Training saves a last checkpoint when it is told to end, which takes it a while; other nodes have
-it afterwards.
+The agents are real. When the training process is told to stop, it takes a while to save a last checkpoint, which must
+then reach other nodes.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ while True:
 
 @pytest.fixture(scope="module")
 def others() -> Iterator[LocalFleet]:
-    """Two nodes that stay; the first admits machines."""
+    """Yield two persistent nodes, of which the first is the issuer."""
     with running({"b": {"provider": "two"}, "c": {"provider": "three"}}) as fleet:
         yield fleet
 
 
 class Machine:
-    """Where a job or a pod runs: a folder to work in, our program, and the environment that joins it."""
+    """The host of a job or pod: a working directory, the `spore` program, and the environment for joining."""
 
     def __init__(self, folder: Path, others: LocalFleet, saving_seconds: float) -> None:
         self.folder, self.others = folder, others
@@ -79,7 +79,7 @@ class Machine:
         target.chmod(0o755)
 
     def trains(self, node: str) -> None:
-        """Wait until training has begun, and its node is in the cluster."""
+        """Wait until training has started and its node has joined the cluster."""
         self.others.until((self.folder / "trains").exists, "training has begun", GENEROUS_SECONDS)
         self.others.until(lambda: self._state(node) == "alive", f"{node} is in the cluster", GENEROUS_SECONDS)
 
@@ -87,7 +87,7 @@ class Machine:
         return {row["node"]: row["state"] for row in self.others.ask("b", "peers")}.get(node, "")
 
     def last_arrived(self, node: str) -> bool:
-        """Whether the others have the last checkpoint, once its own node has gone."""
+        """Return whether the other nodes have the last checkpoint after its node has exited."""
         self.others.until(lambda: self._state(node) == "left", f"{node} said goodbye", GENEROUS_SECONDS)
         return all(copies_below(self.others, other, self.last) for other in ("b", "c"))
 
@@ -109,7 +109,7 @@ SCANCEL = """#!/bin/sh
 
 
 class Job(Machine):
-    """A job of the batch script; `cancel` and `announce` are what slurmd does."""
+    """A run of the batch script. `cancel` and `announce` emulate slurmd."""
 
     def __init__(self, folder: Path, others: LocalFleet, saving_seconds: float) -> None:
         super().__init__(folder, others, saving_seconds)
@@ -128,18 +128,18 @@ class Job(Machine):
         os.kill(int((self.folder / "task").read_text()), number)
 
     def cancel(self) -> int:
-        """`scancel`, a preemption, or the time limit: the batch shell and the steps get SIGTERM."""
+        """Send SIGTERM to the batch shell and the steps, as `scancel`, a preemption or the time limit does."""
         self.shell.send_signal(signal.SIGTERM)
         self.task(signal.SIGTERM)
         return self.shell.wait(GENEROUS_SECONDS)
 
     def announce(self) -> int:
-        """What `#SBATCH --signal=B:USR1@90` asks for."""
+        """Send the signal that `#SBATCH --signal=B:USR1@90` requests."""
         self.shell.send_signal(signal.SIGUSR1)
         return self.shell.wait(90)
 
     def end(self) -> None:
-        """SIGKILL for all that is left, as at the end of KillWait."""
+        """Send SIGKILL to all remaining processes, as Slurm does after KillWait."""
         if self.shell.poll() is None:
             os.killpg(self.shell.pid, signal.SIGKILL)
             self.shell.wait()
@@ -166,7 +166,7 @@ def job(unsubmitted: Job) -> Job:
     return unsubmitted
 
 
-def test_training_that_is_over_sooner_than_a_node_can_join_loses_nothing(unsubmitted: Job) -> None:
+def test_training_that_finishes_before_the_node_can_join_loses_nothing(unsubmitted: Job) -> None:
     job = unsubmitted
     (job.folder / "train.py").write_text(TRAINING.format(saving_seconds=0).replace("while True:", "while save():"))
     job.submit()
@@ -183,33 +183,33 @@ def test_a_job_whose_agent_cannot_be_installed_fails_before_it_trains(unsubmitte
     assert not (job.folder / "trains").exists()
 
 
-def test_a_job_that_is_cancelled_saves_its_last_checkpoint_and_ends_as_training_did(unsubmitted: Job) -> None:
+def test_a_cancelled_job_saves_its_last_checkpoint_and_exits_with_the_status_of_training(unsubmitted: Job) -> None:
     job = unsubmitted
-    del job.env["SPORE_FLUSH_SECONDS"]  # here all depends on the last flush, which has the time that the script gives
+    del job.env["SPORE_FLUSH_SECONDS"]  # the result depends on the final flush, so use the script's default duration
     job.submit()
     job.trains(job.node)
     assert job.cancel() == 7
     assert job.last_arrived(job.node)
 
 
-def test_before_its_time_limit_a_job_has_the_time_that_it_asked_for(job: Job) -> None:
+def test_a_job_gets_the_requested_warning_time_before_its_time_limit(job: Job) -> None:
     assert job.announce() == 7
     assert job.last_arrived(job.node)
 
 
-def test_a_job_whose_training_fails_has_failed(job: Job) -> None:
+def test_a_job_fails_if_its_training_fails(job: Job) -> None:
     job.task(signal.SIGKILL)
     assert job.shell.wait(GENEROUS_SECONDS) != 0
 
 
 # --- Kubernetes ---
 
-PACE = 0.6  # the pod's seconds are shorter than ours
-SAVING_SECONDS = 30.0  # of the pod: longer than an agent stays that is told to end at the same time
+PACE = 0.6  # real seconds per second of the pod
+SAVING_SECONDS = 30.0  # in pod seconds; longer than an agent would stay up if it were signalled at the same time
 
 
 class Pod(Machine):
-    """The pod of the manifest; `delete` is what the kubelet does."""
+    """The pod from the Kubernetes manifest. `delete` emulates the kubelet."""
 
     def __init__(self, folder: Path, others: LocalFleet) -> None:
         super().__init__(folder, others, SAVING_SECONDS * PACE)
@@ -228,19 +228,20 @@ class Pod(Machine):
         else:
             stated = {entry["name"]: entry.get("value", "") for entry in container["env"]}
             flush_seconds = float(stated["SPORE_FLUSH_SECONDS"])
-            assert SAVING_SECONDS + flush_seconds < self.spec["terminationGracePeriodSeconds"]  # then comes SIGKILL
+            # SIGKILL follows the grace period
+            assert SAVING_SECONDS + flush_seconds < self.spec["terminationGracePeriodSeconds"]
             env = {"SPORE_DIR": str(self.folder / "node"), "SPORE_NODE": self.node}
             env["SPORE_FLUSH_SECONDS"] = str(flush_seconds * PACE)
             command = ["sh", str(ROOT / "deploy/spot/spore-spot.sh"), *container.get("command", image_command())[2:]]
         env = {**self.env, **env}
         process = subprocess.Popen(command, cwd=self.folder, env=env, start_new_session=True)
-        if probe := container.get("startupProbe"):  # the next container waits for it
+        if probe := container.get("startupProbe"):  # the next container waits for this probe
             words = [word.replace("/opt/spore/", f"{ROOT}/deploy/spot/") for word in probe["exec"]["command"]]
             self.others.until(lambda: subprocess.call(words, env=env) == 0, "the probe succeeds", GENEROUS_SECONDS)
         return process
 
     def delete(self) -> None:
-        """SIGTERM to all containers at once, and to the sidecars, the last first, when these have ended."""
+        """Send SIGTERM to all main containers at once. After they exit, send it to the sidecars in reverse order."""
         for together in (self.containers, *([each] for each in reversed(self.sidecars))):
             for process in together:
                 process.terminate()
@@ -255,7 +256,7 @@ class Pod(Machine):
 
 
 def image_command() -> list[str]:
-    """What the image runs."""
+    """Return the command that the container image runs."""
     last = (ROOT / "deploy/spot/Dockerfile").read_text().splitlines()[-1]
     command: list[str] = json.loads(last.removeprefix("CMD "))
     return command
@@ -274,8 +275,8 @@ def test_a_pod_that_is_deleted_saves_its_last_checkpoint(pod: Pod) -> None:
     assert pod.last_arrived(pod.node)
 
 
-def test_the_image_is_installed_from_a_bundle_and_asks_no_index(tmp_path: Path) -> None:
-    """The line of the Dockerfile that installs, run here."""
+def test_the_image_is_installed_from_a_bundle_without_a_package_index(tmp_path: Path) -> None:
+    """Runs the Dockerfile's install command locally."""
     build(ROOT, tmp_path / "dist")
     (line,) = [each for each in (ROOT / "deploy/spot/Dockerfile").read_text().splitlines() if each.startswith("RUN")]
     command = line.partition("target=/dist ")[2].replace("/dist/", f"{tmp_path}/dist/")

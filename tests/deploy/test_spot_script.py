@@ -1,6 +1,6 @@
-"""The script for machines that vanish, with a stand-in for `spore`: names, port mappings, signals, restarts, one of it.
+"""Tests the spot bootstrap script with a fake `spore`: names, port mappings, signals, restarts and locking.
 
-What it does on a bare machine is in deploy/test_spot_bootstrap.py.
+deploy/test_spot_bootstrap.py tests the script on a minimal machine.
 """
 
 import os
@@ -18,7 +18,7 @@ from tests.support.metadata_servers import AwsService, serving
 from tests.support.paths import ROOT
 
 SCRIPT = ROOT / "deploy" / "spot" / "spore-spot.sh"
-PATIENCE_SECONDS = 90.0  # only a fault reaches it
+PATIENCE_SECONDS = 90.0  # reached only on a failure
 STAND_IN = """#!/bin/sh
 # Notes what it is asked and told; `agent` lives until TERM, or ends at once with the code or signal in the file `ends`.
 echo "$@" >>"{notes}/calls"
@@ -44,7 +44,7 @@ while :; do sleep 0.05 & wait $!; done
 
 
 class Machine:
-    """A folder with an installed stand-in, and the script run on it."""
+    """A directory with the fake `spore` installed, in which the script runs."""
 
     def __init__(self, folder: Path, shell: tuple[str, ...] = ("sh",)) -> None:
         self.notes, self.shell = folder / "notes", shell
@@ -75,7 +75,7 @@ class Machine:
         return path.read_text().splitlines() if path.exists() else []
 
     def until(self, name: str, *wanted: str, count: int = 1) -> None:
-        """Wait until a note has these lines, or so many."""
+        """Wait until the file `name` contains the wanted lines and has at least `count` lines."""
         deadline = time.monotonic() + PATIENCE_SECONDS
         while not (set(wanted) <= set(self.read(name)) and len(self.read(name)) >= count):
             assert time.monotonic() < deadline, f"{name} has {self.read(name)}"
@@ -91,7 +91,7 @@ class Machine:
 
 @pytest.fixture(params=["sh", "busybox"])
 def machine(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Machine]:
-    """Under the system's sh, and under that of BusyBox where it is installed."""
+    """Yield a machine for the system's sh, and one for BusyBox's sh if it is installed."""
     if request.param == "busybox" and shutil.which("busybox") is None:
         pytest.skip("busybox is not installed")
     made = Machine(tmp_path, ("busybox", "sh") if request.param == "busybox" else ("sh",))
@@ -99,7 +99,7 @@ def machine(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Machine]
     made.end()
 
 
-def test_it_joins_once_and_tells_the_agent_no_secret(machine: Machine) -> None:
+def test_the_script_joins_once_and_passes_no_secret_to_the_agent(machine: Machine) -> None:
     machine.run(SPORE_NODE="spot-1")
     assert machine.read("calls") == [f"join - {machine.directory} --node spot-1", f"agent {machine.directory}"]
     assert machine.read("token") == ["spore1-x"]
@@ -115,7 +115,7 @@ def test_it_joins_once_and_tells_the_agent_no_secret(machine: Machine) -> None:
         ({"RUNPOD_POD_ID": "straße!"}, "runpod-stra--e"),
     ],
 )
-def test_names_are_made_of_what_the_provider_calls_the_machine(tmp_path: Path, env: dict[str, str], name: str) -> None:
+def test_node_names_are_derived_from_the_providers_machine_name(tmp_path: Path, env: dict[str, str], name: str) -> None:
     machine = Machine(tmp_path)
     machine.run(**env)
     assert machine.read("calls")[0].endswith(f"--node {name}")
@@ -143,7 +143,7 @@ def test_the_mapped_address_and_port_are_advertised(
     machine.end()
 
 
-def test_the_metadata_service_is_asked_for_the_public_address_only_when_told_to(tmp_path: Path) -> None:
+def test_the_metadata_service_is_asked_for_the_public_address_only_on_request(tmp_path: Path) -> None:
     tool("curl")
     service = AwsService()
     service.put("/latest/meta-data/public-ipv4", "203.0.113.9")
@@ -159,7 +159,7 @@ def test_the_metadata_service_is_asked_for_the_public_address_only_when_told_to(
         machine.end()
 
 
-def test_signals_reach_the_agent_and_its_exit_code_comes_back(machine: Machine) -> None:
+def test_signals_are_forwarded_to_the_agent_and_its_exit_code_is_returned(machine: Machine) -> None:
     process = machine.run()
     process.send_signal(signal.SIGUSR1)
     machine.until("signals", "USR1")
@@ -171,32 +171,32 @@ def test_signals_reach_the_agent_and_its_exit_code_comes_back(machine: Machine) 
     assert machine.read("signals")[-1] == "TERM"
 
 
-def test_it_asks_whether_the_machine_may_end_and_hands_on_the_answer(machine: Machine) -> None:
+def test_the_script_asks_whether_the_machine_is_safe_and_returns_the_result(machine: Machine) -> None:
     assert machine.call("safe", "--deadline", "4").returncode == 1
     assert machine.read("calls")[-1] == f"safe --dir {machine.directory} --deadline 4"
 
 
 @pytest.mark.parametrize("how", ["1", "SIGKILL"])
-def test_an_agent_that_ends_by_itself_or_is_killed_is_started_again(machine: Machine, how: str) -> None:
+def test_an_agent_that_exits_or_is_killed_is_restarted(machine: Machine, how: str) -> None:
     (machine.notes / "ends").write_text(how)
     machine.run()
     assert machine.read("calls").count(f"agent {machine.directory}") == 2
 
 
-def test_an_agent_that_is_configured_wrongly_is_not(machine: Machine) -> None:
+def test_a_misconfigured_agent_is_not_restarted(machine: Machine) -> None:
     (machine.notes / "ends").write_text("2")
     done = machine.call("run")
     assert done.returncode == 2
     assert "cannot run as it is configured" in done.stderr
 
 
-def test_a_refused_join_is_tried_again(machine: Machine) -> None:
+def test_a_rejected_join_is_retried(machine: Machine) -> None:
     (machine.notes / "refusals").write_text("once\n")
     machine.run()
     assert len([line for line in machine.read("calls") if line.startswith("join")]) == 2
 
 
-def test_it_runs_once_however_often_it_is_started(machine: Machine) -> None:
+def test_only_one_instance_runs_however_often_the_script_is_started(machine: Machine) -> None:
     assert machine.call("status").returncode == 3
     assert "started" in machine.call("start").stdout
     machine.until("ready")
@@ -209,20 +209,20 @@ def test_it_runs_once_however_often_it_is_started(machine: Machine) -> None:
     assert len(machine.read("ready")) == 1
 
 
-def test_a_number_that_another_process_has_by_now_is_not_it(machine: Machine) -> None:
+def test_a_reused_pid_is_not_mistaken_for_the_script(machine: Machine) -> None:
     machine.directory.mkdir()
     (machine.directory / "spot.pid").write_text(f"{os.getpid()}\n")
     assert machine.call("status").returncode == 3
 
 
-def test_without_a_token_it_says_what_to_do(machine: Machine) -> None:
+def test_without_a_token_the_script_says_what_to_do(machine: Machine) -> None:
     done = machine.call("run", SPORE_TOKEN="")
     assert done.returncode == 2
     assert "SPORE_TOKEN is not set; make one with `spore token --ephemeral`" in done.stderr
 
 
-def test_it_is_never_installed_from_a_public_index_by_its_name(tmp_path: Path) -> None:
-    """Whoever registered that name there would be given the token. Images name mirrors of it in PIP_INDEX_URL."""
+def test_spore_is_never_installed_by_name_from_a_public_index(tmp_path: Path) -> None:
+    """The owner of that name on the index would get the token. Machine images set PIP_INDEX_URL to public mirrors."""
     machine = Machine(tmp_path)
     shutil.rmtree(tmp_path / "prefix")
     done = machine.call("run", PIP_INDEX_URL=(tmp_path / "mirror").as_uri(), PIP_NO_INDEX="1")
@@ -230,7 +230,7 @@ def test_it_is_never_installed_from_a_public_index_by_its_name(tmp_path: Path) -
     assert "SPORE_BUNDLE is not set; name a bundle" in done.stderr
 
 
-def test_without_python_it_says_what_to_do(tmp_path: Path) -> None:
+def test_without_python_the_script_says_what_to_do(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
     shutil.rmtree(tmp_path / "prefix")
     (tmp_path / "bin").mkdir()
@@ -242,7 +242,7 @@ def test_without_python_it_says_what_to_do(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["spore-spot.sh", "slurm.sbatch"])
-def test_the_scripts_are_clean(name: str) -> None:
+def test_the_scripts_pass_the_linter(name: str) -> None:
     done = subprocess.run(
         [tool("shellcheck"), "-s", "sh", str(SCRIPT.with_name(name))], capture_output=True, text=True, check=False
     )

@@ -81,7 +81,9 @@ def test_get_here_fetches_the_newest_version_and_keeps_the_existing_file(fleet: 
     holds(fleet, "c", "notes.txt", newer)
 
 
-def test_get_here_keeps_a_file_whose_versions_are_deleted_and_none_that_is_in_use(fleet: LocalFleet) -> None:
+def test_get_here_keeps_an_unrecorded_file_as_a_conflict_copy_and_refuses_to_replace_an_open_one(
+    fleet: LocalFleet,
+) -> None:
     own, theirs, name = os.urandom(70_000), os.urandom(80), "checkpoint/checkpoints/here"
     target = written(fleet, "c", "checkpoints/here", own)
     durable(fleet, "c", name, plain(own))

@@ -1,4 +1,4 @@
-"""What the fleet test makes on a machine goes away with it: when it succeeds, fails, and is killed."""
+"""Tests that the fleet test cleans up after itself when it succeeds, fails or is killed."""
 
 import os
 import shutil
@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.skipif(not all(map(shutil.which, ("unshare", "ip"))), reason="needs unshare and ip"),
 ]
 GENEROUS_SECONDS = 60.0
-# A mount, a bridge, a named network namespace, a cgroup with a process in it, and one that outlives its parent.
+# Creates a mount, a bridge, a named network namespace, a cgroup with a process, and an orphaned process.
 INSIDE = f"""
 set -e
 mkdir -p "${ENCLOSED}/mounted" && mount -t tmpfs enclosed "${ENCLOSED}/mounted" && touch "${ENCLOSED}/mounted/file"
@@ -41,7 +41,7 @@ with cgroups() as top:
 
 
 def enclosed(folder: Path, last: str) -> subprocess.Popen[bytes]:
-    """A run whose last command inside is this one."""
+    """Start an enclosed run that ends with the command `last`."""
     return subprocess.Popen([sys.executable, "-c", OUTSIDE, INSIDE, last, str(folder)], start_new_session=True)
 
 
@@ -53,19 +53,19 @@ def until(condition: Callable[[], bool]) -> None:
 
 
 def processes(folder: Path) -> list[str]:
-    """Whatever still runs of a run in this folder, told by its environment."""
+    """Return the remaining processes of a run in this directory, identified by their environment."""
     found = []
     for path in Path("/proc").glob("[0-9]*/environ"):
         try:
             if f"{ENCLOSED}={folder}".encode() in path.read_bytes():
                 found.append(path.parent.name)
-        except OSError:  # it has just ended
+        except OSError:  # the process has just exited
             continue
     return found
 
 
 def left(folder: Path, number: int) -> list[str]:
-    """Everything of this run that is still on the machine."""
+    """Return the resources of this run that still exist on the machine."""
     with cgroups() as top:
         groups = [str(group) for group in top.glob(f"{PREFIX}{number}*")]
     mounts = [line for line in Path("/proc/self/mounts").read_text().splitlines() if str(folder) in line]
@@ -82,7 +82,7 @@ def left(folder: Path, number: int) -> list[str]:
 
 
 @pytest.mark.parametrize(("last", "code"), [("exit 0", 0), ("exit 3", 3)])
-def test_nothing_is_left_however_the_inside_ends(tmp_path: Path, last: str, code: int) -> None:
+def test_nothing_is_left_however_the_enclosed_command_exits(tmp_path: Path, last: str, code: int) -> None:
     run = enclosed(tmp_path, last)
     assert run.wait(GENEROUS_SECONDS) == code
     assert (tmp_path / f"ready-{PREFIX}{run.pid}").exists()
@@ -104,6 +104,6 @@ def test_a_run_that_is_killed_leaves_no_process_and_the_next_one_removes_the_res
     run.kill()
     run.wait(GENEROUS_SECONDS)
     until(lambda: processes(tmp_path) == [])
-    assert left(tmp_path, run.pid) != []  # a folder and a cgroup, which nobody lived to remove
+    assert left(tmp_path, run.pid) != []  # the killed run could not remove its directory and its cgroup
     sweep(tmp_path)
     assert left(tmp_path, run.pid) == []

@@ -1,6 +1,6 @@
-"""The shape of the project: imports run downwards, the core is pure, one module knows each library, files are short.
+"""Tests the project's structure: layered imports, a pure core, isolated libraries and short functions.
 
-Everything here reads the source with `ast`; nothing is imported, so that a deferred import is seen like any other.
+These tests parse the source with `ast` instead of importing it, so they also see deferred imports.
 """
 
 import ast
@@ -15,9 +15,9 @@ import pytest
 from tests.support.paths import ROOT
 
 PACKAGES = ("protocol", "storage", "simulations", "node")
-FUNCTION_LINES_MAX = 70  # of a function: what a screen shows at once
+FUNCTION_LINES_MAX = 70  # fits on one screen
 
-# What each package may import of ours. The command line alone reaches the simulator, for `spore simulate`.
+# The project packages that each package may import. Only the CLI imports the simulator, for `spore simulate`.
 BELOW = {
     "protocol": {"protocol"},
     "storage": {"storage", "protocol"},
@@ -26,7 +26,7 @@ BELOW = {
     "node/cli": {"node", "storage", "protocol", "simulations"},
 }
 
-# The rooms of a package from below, a floor a line: each room imports only from floors under its own.
+# The subpackages of each package, one layer per line from the bottom up. Each may import only from lower layers.
 FLOORS = {
     "protocol": """
         errors
@@ -51,21 +51,22 @@ FLOORS = {
     """,
 }
 
-# The core decides and does nothing: what it may know of the world besides itself. (numpy: for sketches, in one module.)
+# The external modules that the core may import. None performs I/O. One module uses numpy, for sketches.
 PURE = {
     "__future__", "array", "collections", "collections.abc", "dataclasses", "enum", "errno", "fnmatch", "functools",
     "hashlib", "heapq", "itertools", "json", "math", "random", "re", "struct", "typing", "unicodedata", "zlib",
     "blake3", "numpy", "numpy.typing",
 }  # fmt: skip
 
-# Libraries that one module of ours knows, so that all others speak of our values.
+# Libraries that only the listed modules may import, so that all other modules use the project's own types.
 ONLY = {
     "msgpack": "protocol/wire/codec.py",
     "cryptography": "node/pki/certificates.py",
     "yaml": "node/config/__init__.py",
     "prometheus_client": "node/agent/metrics.py",
     "pydantic": "node/config/schema.py",
-    "asyncinotify": "node/ingest/inotify.py node/mirror/inotify.py",  # on the agent's loop; in a user's thread
+    # one for the agent's event loop, one for a user's thread
+    "asyncinotify": "node/ingest/inotify.py node/mirror/inotify.py",
     "zstandard": "node/bulk/xor_delta.py",
     "cronsim": "node/config/cron.py",
 }
@@ -87,7 +88,7 @@ def place(path: Path) -> str:
 
 @cache
 def imports(path: Path) -> list[tuple[str, int]]:
-    """Every module that a file imports, anywhere in it, with the line."""
+    """Return every module that a file imports, at any depth, with the line number."""
     found = []
     for node in ast.walk(tree(path)):
         if isinstance(node, ast.Import):
@@ -113,7 +114,7 @@ def layer(path: str) -> set[str]:
     return BELOW["node/cli"] if path.startswith("node/cli/") else BELOW[path.partition("/")[0]]
 
 
-def test_imports_run_downwards() -> None:
+def test_packages_import_only_from_lower_layers() -> None:
     upwards = [
         f"{path}:{line} imports {name}"
         for path in modules()
@@ -124,7 +125,7 @@ def test_imports_run_downwards() -> None:
 
 
 @pytest.mark.parametrize("package", sorted(FLOORS))
-def test_a_room_imports_only_from_floors_under_its_own(package: str) -> None:
+def test_subpackages_import_only_from_lower_layers(package: str) -> None:
     floors = {room: at for at, line in enumerate(FLOORS[package].strip().splitlines()) for room in line.split()}
     upwards = [
         f"{path}:{line} imports {name}"
@@ -141,10 +142,10 @@ def room_of(path: str) -> str:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_no_modules_import_each_other_in_a_circle(package: str) -> None:
-    """The simulator's parts name each other in annotations; nowhere else even that."""
+def test_there_are_no_import_cycles(package: str) -> None:
+    """Only the simulator may have cycles, and only in imports for type annotations."""
     graph = {name_of(path): imported(ROOT / path, types=package != "simulations") for path in modules(package)}
-    TopologicalSorter(graph).prepare()  # raises CycleError, which names the circle
+    TopologicalSorter(graph).prepare()  # raises a CycleError that lists the cycle
 
 
 def name_of(path: str) -> str:
@@ -152,7 +153,7 @@ def name_of(path: str) -> str:
 
 
 def imported(path: Path, types: bool) -> set[str]:
-    """The modules of ours that a module imports; with `types`, those for annotations alone too."""
+    """Return the project modules that a module imports. With `types`, include imports used only for annotations."""
     body = [node for node in tree(path).body if types or not isinstance(node, ast.If)]
     froms = [node for part in body for node in ast.walk(part) if isinstance(node, ast.ImportFrom) and node.module]
     names = {f"{node.module}.{alias.name}" for node in froms for alias in node.names}
@@ -160,17 +161,17 @@ def imported(path: Path, types: bool) -> set[str]:
     return {name if name in known else name.rpartition(".")[0] for name in names} & known - {name_of(place(path))}
 
 
-def test_nothing_of_ours_imports_the_tests() -> None:
+def test_no_source_module_imports_the_tests() -> None:
     assert [place(path) for path in sources() for name, _ in imports(path) if name.partition(".")[0] == "tests"] == []
 
 
 @pytest.mark.parametrize("library", sorted(ONLY))
-def test_one_module_knows_each_library(library: str) -> None:
+def test_each_isolated_library_is_imported_only_by_its_modules(library: str) -> None:
     knowing = {place(path) for path in sources() for name, _ in imports(path) if name.partition(".")[0] == library}
     assert knowing == set(ONLY[library].split())
 
 
-def test_at_most_one_module_knows_psutil() -> None:
+def test_at_most_one_module_imports_psutil() -> None:
     knowing = {place(path) for path in sources() for name, _ in imports(path) if name.partition(".")[0] == "psutil"}
     assert len(knowing) <= 1
 
@@ -178,7 +179,7 @@ def test_at_most_one_module_knows_psutil() -> None:
 # --- purity of the core ---
 
 
-def test_the_core_knows_nothing_of_the_world() -> None:
+def test_the_core_imports_only_allowed_modules() -> None:
     foreign = [
         f"{path}:{line} imports {name}"
         for path in modules("protocol")
@@ -188,7 +189,7 @@ def test_the_core_knows_nothing_of_the_world() -> None:
     assert foreign == []
 
 
-def test_what_the_core_may_import_is_the_standard_library_but_for_the_hash_and_numpy() -> None:
+def test_the_core_may_import_only_the_standard_library_the_hash_and_numpy() -> None:
     foreign = {name.partition(".")[0] for name in PURE} - {*sys.stdlib_module_names}
     assert foreign == {"blake3", "numpy"}
     assert not PURE & {
@@ -206,15 +207,15 @@ def test_what_the_core_may_import_is_the_standard_library_but_for_the_hash_and_n
     }
 
 
-def test_one_module_of_the_core_knows_numpy_and_loads_it_late() -> None:
+def test_one_module_of_the_core_imports_numpy_and_does_so_lazily() -> None:
     knowing = {place(path) for path in sources("protocol") for name, _ in imports(path) if name.startswith("numpy")}
     assert knowing == {"protocol/sketch/batches.py"}
     at_once = [node for node in tree(ROOT / "protocol/sketch/batches.py").body if isinstance(node, ast.Import)]
     assert at_once == []
 
 
-def test_chance_is_handed_to_the_core() -> None:
-    """`Random` is a type there: nobody makes one, and nobody uses the module's own."""
+def test_randomness_is_passed_into_the_core() -> None:
+    """The core uses `Random` only as a type. It creates no instance and does not use the global generator."""
     for path in modules("protocol"):
         module = tree(ROOT / path)
         imported = [
@@ -229,7 +230,7 @@ def test_chance_is_handed_to_the_core() -> None:
         assert "Random" not in called(module), path
 
 
-def test_the_core_calls_nothing_that_differs_from_run_to_run() -> None:
+def test_the_core_calls_nothing_nondeterministic() -> None:
     differing = {"hash", "id", "open", "input", "print", "exec", "eval", "__import__", "vars"}
     assert {path: found for path in modules("protocol") if (found := called(tree(ROOT / path)) & differing)} == {}
 
@@ -238,15 +239,16 @@ def called(module: ast.Module) -> set[str]:
     return {node.func.id for node in ast.walk(module) if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)}
 
 
-# --- sets have no order that is the same in two runs ---
+# --- set iteration order differs between runs ---
 
-ORDERLESS = {"sorted", "set", "frozenset", "len", "any", "all", "min", "max", "sum", "bool"}  # the order does not show
+# results do not depend on the order
+ORDERLESS = {"sorted", "set", "frozenset", "len", "any", "all", "min", "max", "sum", "bool"}
 SET_METHODS = {"union", "intersection", "difference", "symmetric_difference"}
 ORDERING = {"list", "tuple", "iter", "enumerate", "next", "zip", "map", "filter", "dict", "extend", "join", "update"}
 
 
 class SetOrder(ast.NodeVisitor):
-    """Finds where the order of a set shows: loops over one, lists made of one. It goes by names and annotations."""
+    """Finds code that depends on set order, such as loops over a set. Sets are recognized by names and annotations."""
 
     def __init__(self, module: ast.Module) -> None:
         self.found: list[int] = []
@@ -254,7 +256,7 @@ class SetOrder(ast.NodeVisitor):
         self.visit(module)
 
     def _named_sets(self, node: ast.AST) -> list[str]:
-        """Variables, attributes and functions that are declared or made as sets."""
+        """Return the variables, attributes and functions that are annotated as sets or assigned a set."""
         if isinstance(node, ast.AnnAssign | ast.arg) and node.annotation is not None and _says_set(node.annotation):
             return [node.arg] if isinstance(node, ast.arg) else _names_of(node.target)
         if isinstance(node, ast.FunctionDef) and node.returns is not None and _says_set(node.returns):
@@ -293,13 +295,13 @@ class SetOrder(ast.NodeVisitor):
         self.generic_visit(node)
 
     def visit_Set(self, node: ast.Set) -> None:
-        for element in node.elts:  # what is unpacked into a set has no order to show
+        for element in node.elts:  # order does not matter when unpacking into a set
             self.visit(element.value if isinstance(element, ast.Starred) else element)
 
     def visit_Call(self, node: ast.Call) -> None:
         name = node.func.id if isinstance(node.func, ast.Name) else getattr(node.func, "attr", "")
         if name in ORDERLESS:
-            for argument in node.args:  # a generator here is consumed without its order showing
+            for argument in node.args:  # the order of a generator argument does not affect the result
                 for part in argument.generators if isinstance(argument, ast.GeneratorExp) else ():
                     self.visit(part.iter)
                 if not isinstance(argument, ast.GeneratorExp):
@@ -334,7 +336,7 @@ def _names_of(node: ast.expr) -> list[str]:
     return [node.id] if isinstance(node, ast.Name) else []
 
 
-def test_the_order_of_no_set_reaches_an_effect() -> None:
+def test_no_effect_depends_on_set_order() -> None:
     found = [f"{path}:{line}" for path in modules("protocol") for line in SetOrder(tree(ROOT / path)).found]
     assert found == []
 
@@ -359,7 +361,7 @@ def test_the_order_of_no_set_reaches_an_effect() -> None:
         "for x in a.union(b): pass",
     ],
 )
-def test_the_check_of_sets_sees_their_order(line: str) -> None:
+def test_the_set_check_finds_order_dependent_code(line: str) -> None:
     assert SetOrder(ast.parse(line)).found
 
 
@@ -378,11 +380,11 @@ def test_the_check_of_sets_sees_their_order(line: str) -> None:
         "min({a, b})",
     ],
 )
-def test_the_check_of_sets_leaves_alone_what_shows_no_order(line: str) -> None:
+def test_the_set_check_accepts_order_independent_code(line: str) -> None:
     assert SetOrder(ast.parse(line)).found == []
 
 
-# --- style as a test ---
+# --- style ---
 
 
 def test_a_function_fits_on_a_screen() -> None:
@@ -397,21 +399,21 @@ def test_a_function_fits_on_a_screen() -> None:
     assert long == []
 
 
-def test_a_module_opens_with_what_it_is_for() -> None:
+def test_every_module_has_a_docstring() -> None:
     assert [path for path in modules() if tree(ROOT / path).body and not ast.get_docstring(tree(ROOT / path))] == []
 
 
-def test_nothing_is_left_for_later() -> None:
+def test_the_source_has_no_todo_markers() -> None:
     later = re.compile(r"\bTODO\b|\bFIXME\b|\bXXX\b|NotImplementedError")
     assert [path for path in modules() if later.search((ROOT / path).read_text())] == []
 
 
-def test_no_module_is_a_drawer() -> None:
+def test_no_module_has_a_catch_all_name() -> None:
     assert [path for path in modules() if re.search(r"(utils?|helpers?|misc|mgr|manager|common)\.py$", path)] == []
 
 
 def shipped() -> list[str]:
-    """Everything that a reader of the repository meets, but for binaries and what tools leave behind."""
+    """Return every file of the repository except binaries and tool output."""
     kinds = ("*.py", "*.md", "*.toml", "*.yaml", "*.yml", "*.sh", "Makefile", ".ci/run")
     folders = (*PACKAGES, "client", "docs", "deploy", "tests", ".ci")
     paths = [path for kind in kinds for path in ROOT.glob(kind)]
@@ -422,7 +424,7 @@ def shipped() -> list[str]:
 MACHINE_PATHS = re.compile(r"(?<![\w.<{}/-])/(?:work|root|mnt/data|Users/\w+)(?:/|\b)")
 
 
-def test_no_file_knows_the_machine_it_was_written_on() -> None:
+def test_no_file_contains_details_of_a_development_machine() -> None:
     home = [
         f"{path}:{at}: {line.strip()[:80]}"
         for path in shipped()
@@ -433,7 +435,7 @@ def test_no_file_knows_the_machine_it_was_written_on() -> None:
     assert home == []
 
 
-def test_every_module_that_a_text_names_is_there() -> None:
+def test_every_module_mentioned_in_a_text_exists() -> None:
     there = {path.name for path in [*ROOT.glob("*/**/*.py")]}
     named = {
         f"{path}: {name}"
@@ -444,7 +446,7 @@ def test_every_module_that_a_text_names_is_there() -> None:
     assert named == set()
 
 
-def test_a_package_opens_with_its_charter() -> None:
-    """It says what belongs there, and where a reader begins."""
+def test_every_package_has_a_docstring() -> None:
+    """The docstring says what belongs in the package and where to start reading."""
     packages = [path for path in modules() if path.endswith("/__init__.py")]
     assert [path for path in packages if len(ast.get_docstring(tree(ROOT / path)) or "") <= 40] == []

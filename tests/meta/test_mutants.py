@@ -1,4 +1,6 @@
-"""The deliberate breakages of `make mutants` still fit the code: else the long run would find out, late."""
+"""Tests that the mutants of `make mutants` still apply to the code, so that a stale one is found before the long
+run.
+"""
 
 import sys
 
@@ -12,7 +14,7 @@ from run import ALL, Mutant
 
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)
-def test_a_breakage_is_one_place_of_the_code_and_leaves_it_readable(mutant: Mutant) -> None:
+def test_each_mutant_matches_exactly_once_and_produces_valid_code(mutant: Mutant) -> None:
     text = (ROOT / mutant.file).read_text()
     assert text.count(mutant.old) == 1
     compile(text.replace(mutant.old, mutant.new), mutant.file, "exec")

@@ -1,4 +1,4 @@
-"""What gets installed: every package, the command, the libraries that are imported; and nobody else owns the names."""
+"""Tests the installed distribution: its packages, its command, its dependencies and its top-level names."""
 
 import ast
 import os
@@ -17,18 +17,18 @@ from tests.support.paths import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGES = ("node", "protocol", "simulations", "storage")
-# The name under which a distribution is imported, where it is not its own in lower case with underscores.
+# Import names that differ from the distribution's name in lower case with underscores.
 IMPORTED_AS = {"pyyaml": "yaml"}
-BROUGHT_ALONG = {"pydantic_core"}  # the other half of pydantic, which requires it in exactly its own version
+BROUGHT_ALONG = {"pydantic_core"}  # installed by pydantic, which pins its exact version
 
 
 def folders() -> list[str]:
-    """Every folder of ours that holds Python, as a dotted name."""
+    """Return the dotted name of every project directory that contains Python files."""
     found = {path.parent.relative_to(ROOT) for package in PACKAGES for path in (ROOT / package).rglob("*.py")}
     return sorted(folder.as_posix().replace("/", ".") for folder in found)
 
 
-def test_the_packages_are_the_four() -> None:
+def test_there_are_exactly_four_top_level_packages() -> None:
     top = {folder.partition(".")[0] for folder in folders()}
     assert top == {*PACKAGES}
     include = PROJECT["tool"]["setuptools"]["packages"]["find"]["include"]
@@ -36,8 +36,8 @@ def test_the_packages_are_the_four() -> None:
 
 
 @pytest.mark.parametrize("folder", folders())
-def test_every_folder_with_python_is_a_package_that_gets_installed(folder: str) -> None:
-    """`packages.find` skips a folder without `__init__.py`, and all below it, without a word."""
+def test_every_directory_with_python_files_is_an_installed_package(folder: str) -> None:
+    """`packages.find` silently skips a directory without `__init__.py`, and everything below it."""
     parts = folder.split(".")
     for depth in range(1, len(parts) + 1):
         assert (ROOT.joinpath(*parts[:depth]) / "__init__.py").is_file()
@@ -45,8 +45,8 @@ def test_every_folder_with_python_is_a_package_that_gets_installed(folder: str) 
     assert any(fnmatchcase(folder, pattern) for pattern in include)
 
 
-def test_no_other_folder_would_be_taken_for_a_package_of_ours() -> None:
-    """The patterns end in `*`: a folder `node_notes` with an `__init__.py` would be installed too."""
+def test_no_other_directory_matches_the_package_patterns() -> None:
+    """The patterns end in `*`, so a directory `node_notes` with an `__init__.py` would also be installed."""
     include = PROJECT["tool"]["setuptools"]["packages"]["find"]["include"]
     matching = {path.parent.name for path in ROOT.glob("*/__init__.py")}
     assert {name for name in matching if any(fnmatchcase(name, pattern) for pattern in include)} == {*PACKAGES}
@@ -54,11 +54,11 @@ def test_no_other_folder_would_be_taken_for_a_package_of_ours() -> None:
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_other_distribution_owns_our_names(package: str) -> None:
-    """They are generic words; another distribution with one of them would replace ours, or be replaced."""
+    """The package names are generic, and two distributions with the same package would overwrite each other."""
     assert set(packages_distributions()[package]) == {"spore-agent"}
 
 
-def test_what_is_installed_is_this_source() -> None:
+def test_the_installed_package_is_this_source_tree() -> None:
     assert distribution("spore-agent").version == PROJECT["project"]["version"]
 
 
@@ -97,7 +97,7 @@ def declared(requirements: list[str]) -> set[str]:
 
 
 def imported() -> dict[str, str]:
-    """Top-level modules that our packages import and that are neither ours nor Python's, each with one importer."""
+    """Return the third-party top-level modules that the project imports, each with one importing file."""
     found = {}
     for package in PACKAGES:
         for path in sorted((ROOT / package).rglob("*.py")):
@@ -114,27 +114,27 @@ def test_every_library_that_is_imported_is_declared() -> None:
 
 
 def test_every_requirement_has_a_lower_bound_and_no_upper_one() -> None:
-    """An application in its own environment: what is newer is tried, what is older was never tested."""
+    """spore is an application with its own environment. Newer versions are allowed, and older ones are untested."""
     extras = [requirement for group in PROJECT["project"]["optional-dependencies"].values() for requirement in group]
     for requirement in [*PROJECT["project"]["dependencies"], *extras]:
         assert re.fullmatch(r"[A-Za-z0-9._-]+>=[0-9.]+(; .+)?", requirement), requirement
 
 
-def test_the_licence_and_the_read_me_that_the_metadata_names_are_there() -> None:
+def test_the_licence_and_the_readme_named_in_the_metadata_exist() -> None:
     named = [PROJECT["project"]["readme"], *PROJECT["project"]["license-files"]]
     assert [name for name in named if not (ROOT / name).is_file()] == []
 
 
-def test_psutil_is_one_that_needs_nothing_of_proc_but_processes() -> None:
-    """`Process()` asked /proc/stat for the time of boot until 7.1, and the systemd unit hides that file."""
+def test_the_required_psutil_needs_only_the_process_entries_of_proc() -> None:
+    """Before psutil 7.1, `Process()` read the boot time from /proc/stat, which the systemd unit hides."""
     (found,) = [each for each in PROJECT["project"]["dependencies"] if each.startswith("psutil")]
     assert tuple(map(int, found.removeprefix("psutil>=").split("."))) >= (7, 1)
 
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
-def test_the_metrics_of_the_process_are_read_where_proc_shows_processes_alone() -> None:
-    """As the unit's `ProcSubset=pid` mounts it."""
+def test_process_metrics_can_be_read_when_proc_shows_only_processes() -> None:
+    """The unit's `ProcSubset=pid` mounts /proc this way."""
     read = "from node.agent.metrics import Metrics; p = Metrics()._process; print(p.memory_info().rss, p.cpu_times())"
     script = 'mount -t proc -o subset=pid proc /proc && test ! -e /proc/stat && exec "$0" -c "$1"'
     enclosed = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", script, sys.executable, read]
@@ -151,7 +151,7 @@ print(writer_of(f.fileno()).name)"""
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="needs root and setpriv")
 def test_the_unit_lets_the_agent_see_that_another_user_is_writing(tmp_path: Path) -> None:
-    """Root with the unit's rights, and no other, asks about a file that somebody else has open for writing."""
+    """Root, with only the unit's capabilities, checks a file that another user has open for writing."""
     unit = (ROOT / "deploy/ansible/roles/spore_agent/templates/spore.service.j2").read_text()
     setting = dict(line.split("=", 1) for line in unit.splitlines() if re.match(r"[A-Z]\w+=", line))
     assert setting["AmbientCapabilities"] == setting["CapabilityBoundingSet"]

@@ -1,4 +1,4 @@
-"""The power-loss recorder itself: what it lets a crash take, and what it never lets it take."""
+"""Tests the power-loss recorder: which data a simulated crash may lose, and which data must survive."""
 
 import errno
 import os
@@ -18,7 +18,7 @@ def write(files: RecordingFiles, path: Path, content: bytes, sync: bool = True) 
 
 
 def last_states(files: RecordingFiles, seeds: int = 40) -> list[dict[str, bytes | None]]:
-    """The trees that a crash after the whole journal may leave."""
+    """Return the trees that a crash after the last journal entry may leave."""
     end = object()
     files.mark(end)
     ends = [state for state in crash_states(files, seeds) if end in state.marks]
@@ -29,7 +29,7 @@ def _contents(state: CrashState) -> dict[str, bytes | None]:
     return {path: file and bytes(file.content) for path, file in state.tree.items()}
 
 
-def test_what_is_synced_with_its_name_survives_always(tmp_path: Path) -> None:
+def test_a_file_with_synced_content_and_name_always_survives(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path / "disk")
     write(files, files.root / "a", b"content")
     files.fsync_dir(files.root)
@@ -56,7 +56,7 @@ def test_an_unsynced_file_under_a_synced_name_may_be_empty_zero_torn_or_whole(tm
 
 
 @pytest.mark.parametrize("synced_folders", [[], ["."], ["sub"], [".", "sub"]])
-def test_a_rename_across_folders_is_one_step_and_certain_when_both_are_synced(
+def test_a_rename_across_directories_is_atomic_and_durable_once_both_are_synced(
     synced_folders: list[str], tmp_path: Path
 ) -> None:
     (tmp_path / "disk" / "sub").mkdir(parents=True)
@@ -86,7 +86,7 @@ def test_an_unlink_or_link_may_have_happened_or_not(tmp_path: Path) -> None:
     assert last_states(files) == [{"b": b"x"}]
 
 
-def test_a_folder_whose_name_is_lost_takes_its_files_along(tmp_path: Path) -> None:
+def test_losing_a_directory_entry_loses_the_files_below_it(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path / "disk")
     files.mkdir(files.root / "sub")
     write(files, files.root / "sub" / "a", b"content")
@@ -112,7 +112,7 @@ def test_truncation_reservation_and_appending_are_replayed_as_they_happened(tmp_
     assert last_states(files) == [{"a": b"0123tail" + bytes(4)}]
 
 
-def test_syncfs_makes_everything_certain(tmp_path: Path) -> None:
+def test_syncfs_makes_everything_durable(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path / "disk")
     files.mkdir(files.root / "sub")
     write(files, files.root / "sub" / "a", b"content", sync=False)
@@ -122,7 +122,7 @@ def test_syncfs_makes_everything_certain(tmp_path: Path) -> None:
     assert last_states(files) == [{"sub": None, "sub/a": b"content"}]
 
 
-def test_every_prefix_is_visited_and_marks_come_with_what_precedes_the_crash(tmp_path: Path) -> None:
+def test_every_prefix_is_visited_with_the_marks_that_precede_the_crash(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path / "disk")
     write(files, files.root / "a", b"one")
     files.fsync_dir(files.root)
@@ -138,7 +138,7 @@ def test_every_prefix_is_visited_and_marks_come_with_what_precedes_the_crash(tmp
         assert "two is safe" not in state.marks or tree["b"] == b"two"
 
 
-def test_a_state_is_laid_down_as_ordinary_files_with_their_modes_and_times(tmp_path: Path) -> None:
+def test_a_state_is_written_as_ordinary_files_with_their_modes_and_times(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path / "disk")
     files.mkdir(files.root / "sub")
     fd = files.open(files.root / "sub" / "a", os.O_RDWR | os.O_CREAT)
@@ -161,7 +161,7 @@ def test_the_same_journal_gives_the_same_states(tmp_path: Path) -> None:
     assert [_contents(state) for state in crash_states(files)] == [_contents(state) for state in crash_states(files)]
 
 
-def test_a_write_that_fails_halfway_is_journalled_as_far_as_it_went(tmp_path: Path) -> None:
+def test_the_written_part_of_a_failed_write_is_journalled(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path / "disk", inner=FailingFiles(verbs={"writev"}, at=1, code=errno.ENOSPC))
     fd = files.open(files.root / "a", os.O_RDWR | os.O_CREAT)
     with pytest.raises(OSError, match="No space left"):
@@ -173,7 +173,7 @@ def test_a_write_that_fails_halfway_is_journalled_as_far_as_it_went(tmp_path: Pa
     assert last_states(files) == [{"a": b"01234"}]
 
 
-def test_files_outside_the_root_are_left_out(tmp_path: Path) -> None:
+def test_files_outside_the_root_are_not_recorded(tmp_path: Path) -> None:
     files = RecordingFiles(tmp_path / "disk")
     write(files, tmp_path / "elsewhere", b"x")
     files.rename(tmp_path / "elsewhere", tmp_path / "moved")

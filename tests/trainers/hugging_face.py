@@ -1,4 +1,4 @@
-"""A real Trainer on a tiny model: hugging_face.py OUTPUT_DIR STEPS. It saves every 20 steps and keeps one."""
+"""Runs a real Trainer on a tiny model: hugging_face.py OUTPUT_DIR STEPS. Saves every 20 steps, keeps one checkpoint."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""One of two ranks that share no disk: two_hosts.py RANK MEETING_FILE. Each saves in its own working directory."""
+"""Runs one of two ranks without a shared disk: two_hosts.py RANK MEETING_FILE. Each saves in its working directory."""
 
 import sys
 from pathlib import Path
@@ -24,7 +24,7 @@ def loaded(path):
     return [int(tensor.mean()) for tensor in both.values()]
 
 
-for step in (10, 20):  # the second time, the first rank has a shard of the other's that is out of date
+for step in (10, 20):  # at the second save, the first rank has a stale shard from the other rank
     dcp.save(state(step), checkpoint_id="last")
     run.after_save("last")
     print("save", loaded(run.resume("cache")))

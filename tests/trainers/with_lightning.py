@@ -1,4 +1,4 @@
-"""A real Lightning Trainer: with_lightning.py FOLDER NODE NODE. It fits on one node, and goes on at the other."""
+"""Runs a real Lightning Trainer: with_lightning.py FOLDER NODE NODE. It trains on one node and resumes on the other."""
 
 import sys
 
