@@ -1,4 +1,4 @@
-"""Fleets of real agents for the tests that need them, and what such tests look at: files, hashes, logs."""
+"""Helpers that run clusters of real agents and inspect their files, hashes and logs."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from blake3 import blake3
 
 from node.demo.local_fleet import LocalFleet, LocalFleetError
 
-GENEROUS_SECONDS = 90.0  # only a fault reaches it: two cores may be shared with much else
+GENEROUS_SECONDS = 90.0  # reached only on a failure, even when the test machine is busy
 HOSTS: Mapping[str, Mapping[str, Any]] = {
     "a": {"provider": "one"},
     "b": {"provider": "two"},
     "c": {"provider": "three"},
 }
-# Shortened, so that a rescan or a digest is not what a test waits for.
+# Short intervals, so that tests do not wait long for a rescan or a digest exchange.
 ROUTING: Mapping[str, Any] = {
     "auto_sync_interval_seconds": 2,
     "gossip_interval_seconds": 2,
@@ -43,8 +43,10 @@ def running(
     env: Mapping[str, str] | None = None,
     **routing: Any,
 ) -> Iterator[LocalFleet]:
-    """A fleet whose agents (or `only` these) run and are connected, in a folder of its own. A setting that is None is
-    left out of its hosts file."""
+    """Yield a connected cluster in a temporary directory, with all agents running or `only` these.
+
+    Settings that are None are omitted from the hosts file.
+    """
     stated = {name: value for name, value in {**ROUTING, **routing}.items() if value is not None}
     folder = Path(tempfile.mkdtemp(prefix="spore-agents-"))
     try:
@@ -56,32 +58,32 @@ def running(
 
 
 def started(fleet: LocalFleet, *names: str) -> None:
-    """Start these agents (none named: all); all that run are connected afterwards."""
+    """Start these agents (by default all), and wait until all running agents are connected."""
     fleet.start(*names)
     fleet.until(fleet.meshed, "the agents are connected", GENEROUS_SECONDS)
 
 
 def durable(fleet: LocalFleet, asked: str, name: str, plain: str = "") -> dict[str, Any]:
-    """Wait until one agent says that an artifact (with these bytes) is durable; what it says of it."""
+    """Wait until an agent reports an artifact as durable, and return its response. `plain` is the expected hash."""
 
     def found() -> dict[str, Any] | None:
         facts = fleet.where(asked, name)
         return facts if facts and facts["durable"] and plain in ("", facts["blake3"]) else None
 
     fleet.until(found, f"{name} is durable, says {asked}", GENEROUS_SECONDS)
-    # An answer reads the holders first and judges afterwards: the next one names all that made it durable.
+    # The agent reads the holders before it checks durability, so only the next response is sure to list them all.
     facts: dict[str, Any] = fleet.until(found, f"{name} is still durable, says {asked}", GENEROUS_SECONDS)
     return facts
 
 
 def holders(fleet: LocalFleet, asked: str, name: str) -> set[str]:
-    """Who holds an artifact, as one agent sees it; nobody while it has not heard of it."""
+    """Return the holders that one agent knows, or an empty set if it does not know the artifact."""
     facts = fleet.where(asked, name)
     return {holder["node"] for holder in facts["holders"]} if facts else set()
 
 
 def written(fleet: LocalFleet, node: str, path: str, content: bytes) -> Path:
-    """A file in a watched folder, as training code writes it: under a temporary name, then renamed."""
+    """Write a file into a watched directory as training code does: to a temporary name, followed by a rename."""
     target = fleet.nodes[node].root / path
     target.parent.mkdir(parents=True, exist_ok=True)
     temp_file = target.with_name(f".{target.name}.part")
@@ -101,10 +103,10 @@ def holds(fleet: LocalFleet, node: str, path: str, content: bytes) -> None:
 
 
 def copies_below(fleet: LocalFleet, node: str, *contents: bytes) -> list[Path]:
-    """The files below a node's root that have one of these contents, whatever comes and goes meanwhile.
+    """Return the files below a node's root that have one of these contents. Files may change during the scan.
 
-    The trash is left out: it keeps deleted data on purpose. A replica's protective hard link is listed only if no
-    other copy exists.
+    The trash is skipped, because it keeps deleted data on purpose. A replica's protective hard link is listed only if
+    no other copy exists.
     """
     sizes = {len(content) for content in contents}
 
@@ -125,7 +127,7 @@ def plain(content: bytes) -> str:
 
 
 def logged(fleet: LocalFleet, node: str, *words: str) -> str:
-    """Wait until a line of an agent's log has all these words; that line."""
+    """Wait until a line of an agent's log contains all these words, and return that line."""
 
     def line() -> str:
         return next((line for line in lines(fleet, node) if all(word in line for word in words)), "")
@@ -155,7 +157,7 @@ def signalled(fleet: LocalFleet, node: str, number: signal.Signals) -> None:
 
 @contextmanager
 def stopped(fleet: LocalFleet, *nodes: str) -> Iterator[None]:
-    """These agents are frozen, and go on afterwards."""
+    """Freeze these agents for the duration of the block."""
     for node in nodes:
         signalled(fleet, node, signal.SIGSTOP)
     try:
@@ -166,12 +168,12 @@ def stopped(fleet: LocalFleet, *nodes: str) -> Iterator[None]:
 
 
 def spore(*arguments: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
-    """The command line, as a person runs it."""
+    """Run the CLI in a subprocess."""
     return LocalFleet.run([sys.executable, "-m", "node.cli", *map(str, arguments)], stdin)
 
 
 def one_sentence(text: str) -> str:
-    """What a command said on stderr: one line, no traceback."""
+    """Check that a command's stderr is a single line without a traceback, and return it."""
     assert "Traceback" not in text
     (line,) = text.strip().splitlines()
     return line

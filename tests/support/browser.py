@@ -1,7 +1,8 @@
-"""Chromium for tests, pictures and benchmarks, driven over its DevTools protocol.
+"""Drives Chromium over its DevTools protocol, for tests, screenshots and benchmarks.
 
-With `--remote-debugging-pipe` it reads JSON from descriptor 3 and writes to 4, each message ended by a zero byte
-(components/devtools/devtools_pipe/devtools_pipe.h). So it opens no port, and ends when we do.
+With `--remote-debugging-pipe`, Chromium reads JSON from descriptor 3 and writes to descriptor 4, and a zero byte ends
+each message (components/devtools/devtools_pipe/devtools_pipe.h). It therefore opens no port and exits with this
+process.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class Browser:
 
     @contextmanager
     def tab(self, url: str, width: int = 1400, height: int = 900, script: str = "") -> Iterator[Tab]:
-        """`script` runs before those of the page."""
+        """Open a tab. `script` runs before the page's own scripts."""
         target = self.call("Target.createTarget", url="about:blank", newWindow=True)["targetId"]
         tab = Tab(self, self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"])
         for domain in ("Page", "Runtime", "Log", "Network"):
@@ -95,7 +96,7 @@ class Tab:
         return self._browser.call(method, self._session, **params)
 
     def events(self, method: str) -> list[Any]:
-        self.value("0")  # reads what has come
+        self.value("0")  # the round trip reads all pending events
         heard = self._browser.events
         return [each["params"] for each in heard if (each.get("sessionId"), each["method"]) == (self._session, method)]
 
@@ -118,7 +119,7 @@ class Tab:
         self.until(f"{_text(selector)}.includes({json.dumps(words)})")
 
     def press(self, within: str, label: str) -> None:
-        """Click the button whose words begin so, once it is there."""
+        """Wait for the button whose text starts with `label`, and click it."""
         buttons = f"[...document.querySelectorAll({json.dumps(f'{within} button')})]"
         found = f"{buttons}.find((each) => each.innerText.startsWith({json.dumps(label)}))"
         self.until(f"((button) => button && (button.focus(), button.click(), true))({found})")
@@ -144,7 +145,7 @@ class Tab:
         return base64.b64decode(self.call("Page.captureScreenshot")["data"])
 
     def faults(self) -> list[str]:
-        """Exceptions of scripts, and what the content security policy refused."""
+        """Return script exceptions and content security policy violations."""
         thrown = [str(each["exceptionDetails"]) for each in self.events("Runtime.exceptionThrown")]
         logged = [each["entry"] for each in self.events("Log.entryAdded")]
         return thrown + [each["text"] for each in logged if each["level"] == "error" and each["source"] != "network"]

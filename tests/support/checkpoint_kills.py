@@ -1,11 +1,10 @@
-"""A trainer that keeps one checkpoint, its agent and two receivers, each killed with SIGKILL again and again.
+"""Repeatedly kills a trainer that keeps one checkpoint, its agent and two receivers with SIGKILL.
 
     python tests/support/checkpoint_kills.py --kills 1000 --seed 1
 
-No complete checkpoint that was taken in may be lost, and half a one, or a mixture of two, may have the name of a
-checkpoint nowhere. Now and then a checkpoint is large enough to be guessed, and the next one travels as its difference
-from it; some kills are aimed at these. Process death only: what the kernel was given survives. Exit 0 when that holds,
-else 1.
+No ingested checkpoint may be lost, and no node may publish a partial checkpoint or a mixture of two. Some checkpoints
+are large enough for a speculative upload, and the next one is then sent as a delta. Some kills target those transfers.
+Only processes die, so data passed to the kernel survives. The exit code is 0 if all checks pass, and 1 otherwise.
 """
 
 from __future__ import annotations
@@ -43,18 +42,20 @@ ROUTING = {
     "settle_seconds": 0.3,
     "bandwidth_limit": SLOW_ENOUGH,
 }
-FORKED = multiprocessing.get_context("fork")  # begins at once, however busy the machine is
+FORKED = multiprocessing.get_context("fork")  # starts quickly even on a busy machine
 FOLDER, NAMES = "checkpoints/run", "checkpoint/checkpoints/run"
 LAST = "trainer_state.json"
-ROUND = 30  # steps, of which the first two have large weights: all checkpoints stay, and the disk is to hold them
+ROUND = 30  # steps per round; only the first two have large weights, because the disk must fit all checkpoints
 LARGE, LARGE_BYTES = "ema.pt", SIZE_BYTES_MIN + (1 << 20)
-PIECE_BYTES, PIECE_SECONDS = 1 << 15, 0.04  # of their end, which takes long enough for a guess
-AIMED_SHARE = 0.5  # of the kills come at once where a guess or a difference is seen under way
-SETTLE_SECONDS = 120.0  # only a fault reaches it
+PIECE_BYTES, PIECE_SECONDS = 1 << 15, 0.04  # the end of a large file is written slowly enough for a speculative upload
+AIMED_SHARE = 0.5  # share of kills that are sent as soon as a speculative upload or a delta is in progress
+SETTLE_SECONDS = 120.0  # reached only on a failure
 
 
 def files_of(step: int, life: int) -> dict[str, bytes]:
-    """What one life of the trainer saves at one step, in the order in which it does; no two lives save the same."""
+    """Return the files that one run of the trainer saves at one step, in write order. Each run saves different
+    content.
+    """
     random = Random(f"{step} {life}")
     large = {LARGE: weights(LARGE_BYTES, step // ROUND)} if step % ROUND in (1, 2) else {}
     return {
@@ -68,9 +69,11 @@ def files_of(step: int, life: int) -> dict[str, bytes]:
 
 
 def train(folder: Path, life: int) -> None:
-    """Save, delete the checkpoint before, and so on, as Hugging Face's Trainer does with `save_total_limit=1`. It goes
-    on after the last complete one, and writes into what its last life left half. The first large one stays a
-    step longer, as the best one does: a difference needs the version before."""
+    """Save checkpoints and delete each predecessor, as Hugging Face's Trainer does with `save_total_limit=1`.
+
+    Training resumes after the last complete checkpoint and overwrites any partial one. The first large checkpoint is
+    kept one step longer, like a best checkpoint, because a delta needs its base.
+    """
     random = Random(life)
     complete = [int(path.parent.name.rpartition("-")[2]) for path in folder.glob(f"checkpoint-*/{LAST}")]
     step, parent = max(complete, default=0), os.getppid()
@@ -97,7 +100,7 @@ def _write(path: Path, content: bytes) -> None:
 
 class Ordeal:
     def __init__(self, fleet: TalliedFleet, random: Random, pause_seconds: float) -> None:
-        """`pause_seconds`: at most, between two kills."""
+        """`pause_seconds` is the longest time between two kills."""
         self.fleet, self.random, self.pause_seconds = fleet, random, pause_seconds
         self.life = 0
         self.counts: Counter[str] = Counter()
@@ -133,23 +136,23 @@ class Ordeal:
             time.sleep(seconds)
 
     def settle(self) -> None:
-        """All agents run, and nothing that was taken in is at risk."""
+        """Wait until all agents are running and no ingested checkpoint is at risk."""
         self.fleet.until(self._is_settled, "all that was taken in is durable", SETTLE_SECONDS)
 
     def _is_settled(self) -> bool:
         for name, node in self.fleet.nodes.items():
             if not node.running:
                 self.fleet.start(name)
-        with suppress(CommandError):  # one is starting
+        with suppress(CommandError):  # an agent is still starting
             return self.fleet.meshed() and not any(self.fleet.ask(name, "risk") for name in self.fleet.nodes)
         return False
 
     def broken(self) -> Iterator[str]:
-        """One sentence for each checkpoint that is lost, or that is not one."""
+        """Yield a message for each checkpoint that is lost or inconsistent."""
         there = set()
         for node in ("b", "c"):
             for folder in sorted((self.fleet.nodes[node].root / FOLDER).glob("checkpoint-*")):
-                with suppress(FileNotFoundError):  # `keep` gives up second copies of older ones meanwhile
+                with suppress(FileNotFoundError):  # retention may be evicting extra copies of older checkpoints
                     if "~" in folder.name or is_whole(folder):
                         there.add(folder.name)
                     else:
@@ -179,7 +182,7 @@ def _step(path: Path) -> int:
 
 
 def is_whole(folder: Path, name: str = "") -> bool:
-    """Whether all its files are of one life of the trainer, and of the step in its name."""
+    """Return whether all files come from one run of the trainer and from the step in the directory's name."""
     files = read_folder(folder)
     try:
         life = json.loads(files[LAST])["life"]
@@ -189,13 +192,14 @@ def is_whole(folder: Path, name: str = "") -> bool:
 
 
 def ordeal(folder: Path, kills: int, seed: int) -> tuple[list[str], dict[str, int]]:
-    """What did not hold, and how often guesses and differences were met."""
+    """Run the test. Return the violations, and counts of speculative uploads and deltas."""
     fleet = TalliedFleet(folder, HOSTS, ROUTING)
     with fleet:
         began = time.monotonic()
         fleet.start()
         fleet.until(fleet.meshed, "the agents are connected")
-        start_seconds = time.monotonic() - began  # of three at once: on a busy machine nobody would live to work
+        # on a busy machine, pauses shorter than this would kill agents before they do any work
+        start_seconds = time.monotonic() - began
         trial = Ordeal(fleet, Random(seed), max(1.5, start_seconds))
         try:
             trial.run(kills)

@@ -1,4 +1,4 @@
-"""Files and folders as trainers write them, small and without their frameworks."""
+"""Builds small checkpoint files and directories in the formats of ML frameworks, without importing them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from node.ingest.checkpoints.frameworks import Checkpoint, writer_of
 from storage.archive.tree import read_tree
 from tests.support.folders import write_folder
 
-# What torch 2.13 wrote as `.metadata` when two ranks saved a tensor each: their files have 1,577 bytes.
+# The `.metadata` that torch 2.13 wrote when two ranks saved one tensor each. Each shard had 1,577 bytes.
 REAL_METADATA = zlib.decompress(
     base64.b85decode(
         "c-nnZO>fgc5VdF$H#9+r7KsBwLZYG-N@_PrX^yBA6h%qX4+#l@R%?5mUDdITcU{^_NN~uZ(%x8p7k`Oa+o=NxeDcn`dGp@Pe69TWxng9W+!R"
@@ -34,7 +34,7 @@ REAL_METADATA = zlib.decompress(
 
 @dataclass
 class _StorageInfo:
-    """As torch/distributed/checkpoint/filesystem.py has it; readers go by the name of the class."""
+    """Mimics the class in torch/distributed/checkpoint/filesystem.py. Readers identify it by its name."""
 
     relative_path: str
     offset: int
@@ -42,13 +42,13 @@ class _StorageInfo:
 
 
 def metadata(shards: dict[str, int]) -> bytes:
-    """A `.metadata` that names these files, each with two pieces that end at its size."""
+    """Return a `.metadata` that lists these files, each with two pieces that end at the file's size."""
     pieces = [piece for name, size in shards.items() for piece in ((name, 0, size // 2), (name, size // 2, size // 2))]
     return pickle.dumps({"storage_data": {place: _StorageInfo(*piece) for place, piece in enumerate(pieces)}})
 
 
 def safetensors(tensors: dict[str, int]) -> bytes:
-    """A file with tensors of these sizes, in bytes."""
+    """Return a safetensors file with tensors of these sizes in bytes."""
     at, header = 0, dict[str, object](__metadata__={"format": "pt"})
     for name, size in tensors.items():
         header[name] = {"dtype": "U8", "shape": [size], "data_offsets": [at, at + size]}
@@ -58,7 +58,7 @@ def safetensors(tensors: dict[str, int]) -> bytes:
 
 
 def saved(content: object) -> bytes:
-    """As `torch.save` writes it."""
+    """Return the content in the format of `torch.save`."""
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
         archive.writestr("archive/data.pkl", pickle.dumps(content, protocol=2))
@@ -68,7 +68,7 @@ def saved(content: object) -> bytes:
 
 
 def wandb_log(*records: bytes) -> bytes:
-    """The log of a run (LevelDB's format): a record that does not fit into its block goes on in the next."""
+    """Return a wandb run log (LevelDB's log format), in which a record may span several blocks."""
     log = bytearray(struct.pack("<4sHB", b":W&B", 0xBEE1, 0))
     for record in records:
         rest, begun = record, False
@@ -94,7 +94,7 @@ def below(folder: str, files: dict[str, bytes]) -> dict[str, bytes]:
     return {f"{folder}/{name}": content for name, content in files.items()}
 
 
-# writer → the folder as it lies below the watched root, with what lies beside it, when all is written
+# For each framework: the checkpoint directory below the watched root, and all files of a complete save.
 COMPLETE: dict[str, tuple[str, dict[str, bytes]]] = {
     "wandb": (
         "wandb/offline-run-20261221_092246-1pyrmq9e",
@@ -155,13 +155,13 @@ COMPLETE: dict[str, tuple[str, dict[str, bytes]]] = {
 
 
 def set_back(folder: Path, seconds: float) -> None:
-    """As if nothing in a folder was written for so long."""
+    """Move the modification times in a directory back by `seconds`."""
     for path in filter(Path.is_file, folder.rglob("*")):
         os.utime(path, (time.time() - seconds, time.time() - seconds))
 
 
 def write_checkpoint(root: Path, writer: str) -> Path:
-    """What this writer leaves, complete."""
+    """Write a complete checkpoint in this framework's format, and return its directory."""
     place, files = COMPLETE[writer]
     (root / place).mkdir(parents=True)
     return write_folder(root / place, files)
@@ -173,7 +173,7 @@ def named_writer(folder: Path) -> str:
 
 
 def lacks(folder: Path) -> str:
-    """What the writer of a folder says of it."""
+    """Return what the framework's completeness check finds missing in a directory."""
     checkpoint = Checkpoint(folder, read_tree(folder))
     writer = writer_of(folder.name, checkpoint.names)
     assert writer is not None, folder

@@ -1,4 +1,4 @@
-"""The page's HTTP as a tab speaks it, for tests that need no browser."""
+"""An HTTP client for the dashboard, for tests that need no browser."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support.agents import GENEROUS_SECONDS
 
 
 class Visitor:
-    """Somebody who has an address."""
+    """A client that has the dashboard's URL and token."""
 
     def __init__(self, url: str) -> None:
         self.port, self.token = urlsplit(url).port, url.partition("#token=")[2]
 
     def shown(self) -> str:
-        """The pass for the life of the agent that answers now."""
+        """Return the Authorization header for the current run of the agent."""
         life = json.loads(self.http("GET", "/api/nodes", Authorization="")[1])["life"]
         return f"Bearer {sha256((life + sha256(self.token.encode()).hexdigest()).encode()).hexdigest()}"
 
@@ -39,7 +39,7 @@ class Visitor:
             return response.status, response.read()
 
     def ask(self, **request: Any) -> Any:
-        """The last line of the answer."""
+        """Send a request, and return the last line of the response."""
         return json.loads(self.http("POST", "/api/ask", json.dumps(request).encode())[1].splitlines()[-1])
 
     @contextmanager
@@ -52,10 +52,10 @@ class Visitor:
 class Stream:
     def __init__(self, response: http.client.HTTPResponse) -> None:
         self.response = response
-        self.last: dict[str, Any] = {}  # of each name
+        self.last: dict[str, Any] = {}  # the latest frame of each name
 
     def until(self, name: str, condition: Callable[[Any], Any] = bool) -> Any:
-        """The next frame of this name that is so."""
+        """Return the next frame with this name that satisfies the condition."""
         deadline = monotonic() + GENEROUS_SECONDS
         while monotonic() < deadline:
             event, data, _ = (self.response.readline().decode() for _ in range(3))

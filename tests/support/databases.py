@@ -1,4 +1,4 @@
-"""A database that another process writes, and what copies of it are worth."""
+"""A database that another process writes, and checks of its snapshots."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-# Another process, because only that holds POSIX locks against us: it plays games and keeps their sum in a second table.
+# The writer is a separate process, because POSIX locks do not conflict within one process. It inserts games and keeps
+# their total score in a second table.
 WRITER = """
 import os, sqlite3, sys, threading, time
 path, journal = sys.argv[1:3]
@@ -84,7 +85,7 @@ for line in sys.stdin:
 
 
 class Writer:
-    """The other process, told what to do line by line."""
+    """Controls the writer process with one command per line."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
@@ -112,7 +113,7 @@ def writing(path: Path, journal: str) -> Iterator[Writer]:
 
 
 def games_in(snapshot: Path) -> int:
-    """The number of games in a snapshot that is sound in itself."""
+    """Check that a snapshot is consistent and self-contained, and return its number of games."""
     with closing(sqlite3.connect(f"file://{snapshot}?mode=ro", uri=True)) as connection:
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
         assert connection.execute("PRAGMA journal_mode").fetchone() == ("delete",)
@@ -123,7 +124,9 @@ def games_in(snapshot: Path) -> int:
 
 
 def folder_state(folder: Path) -> dict[str, tuple[int, int, int, bytes]]:
-    """Everything in a folder; of the shared-memory index, which readers mark by design, only that it is there."""
+    """Return the state of each file in a directory. Readers modify the shared-memory index, so only its presence
+    counts.
+    """
     state = {}
     for path in sorted(folder.iterdir()):
         status, shared = path.stat(), path.name.endswith("-shm")

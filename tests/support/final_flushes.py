@@ -1,4 +1,4 @@
-"""Real agents that must go: debts under a limited uplink, SIGTERM, and what the others have then, seen from outside."""
+"""Runs final flushes on real agents: builds a backlog on a limited uplink, signals the node, and inspects its peers."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from node.demo.local_fleet import LocalFleet
 from node.ipc.client import Client, request_line
 from tests.support.agents import process_id, signalled, started, stopped
 
-GOING = "a"  # who must go; the others stay
+GOING = "a"  # the node that shuts down
 UPLINK_MBPS = 2.0
 SIZES = (300, 4_000, 30_000, 120_000, 400_000)
-SLOW_SECONDS = (0.45, 0.05)  # a slow neighbour stands still for so long, then goes on for so long
+SLOW_SECONDS = (0.45, 0.05)  # a slow peer alternates between being frozen and running for these times
 
 
 def hosts(uplink_mbps: float) -> Mapping[str, Mapping[str, Any]]:
-    """Three that stay, in two domains, and the one that must go."""
+    """Return three persistent hosts in two failure domains, and the host that shuts down."""
     return {
         "b": {"provider": "two"},
         "c": {"provider": "three"},
@@ -40,14 +40,14 @@ HOSTS = hosts(UPLINK_MBPS)
 
 @dataclass(slots=True)
 class Farewell:
-    """What became of one last flush."""
+    """The outcome of one final flush."""
 
     seconds: float
     code: int
     backlog_bytes: int
-    backlog: dict[str, str]  # name → plain hash, of what was at risk when the signal was sent
-    lost: list[str]  # names whose bytes nobody else has, by looking at their disks
-    named: list[str]  # names that the log calls safe nowhere else
+    backlog: dict[str, str]  # name → plain hash of each artifact that was at risk at the signal
+    lost: list[str]  # names whose content is on no peer's disk
+    named: list[str]  # names that the log reports as having no remote copy
     log: list[str] = field(repr=False)
 
     @property
@@ -56,8 +56,10 @@ class Farewell:
 
     @property
     def told_truly(self) -> bool:
-        """Everything that is lost is named. What is named and is there had arrived, and its receipt had not: then the
-        log says to whom it was sent."""
+        """Return whether the log reports every lost artifact.
+
+        The log may also report an artifact that arrived but whose receipt did not. It must then name the receiver.
+        """
         arrived = [name for name in self.named if name not in self.lost]
         explained = [n for n in arrived if any(_says_sent(line, n) for line in self.log)]
         return set(self.lost) <= set(self.named) and explained == arrived
@@ -68,7 +70,7 @@ def _says_sent(line: str, name: str) -> bool:
 
 
 def contents(seed: int, total_bytes: int) -> dict[str, bytes]:
-    """Artifacts of many sizes, the names of which say the run."""
+    """Return artifacts of mixed sizes whose names include the seed."""
     random, made, left = Random(seed), {}, total_bytes
     while left > 0:
         size = min(left, random.choice(SIZES))
@@ -78,7 +80,7 @@ def contents(seed: int, total_bytes: int) -> dict[str, bytes]:
 
 
 def put_all(fleet: LocalFleet, node: str, artifacts: Mapping[str, bytes]) -> None:
-    """Many to one connection, without waiting for one before the next; all are accepted afterwards."""
+    """Pipeline all puts over one connection, and wait until all are accepted."""
     with Client(fleet.nodes[node].folder) as client:
         for number, (name, content) in enumerate(artifacts.items()):
             facts = {"kind": "npz", "name": name, "size": len(content)}
@@ -88,7 +90,7 @@ def put_all(fleet: LocalFleet, node: str, artifacts: Mapping[str, bytes]) -> Non
 
 
 def end(fleet: LocalFleet, artifacts: Mapping[str, bytes], number: int, budget_seconds: float) -> Farewell:
-    """Signal the node that must go, and look what the others have once it has gone."""
+    """Signal the departing node, wait for its exit, and check which artifacts its peers have."""
     risks = {row["name"]: row["size"] for row in fleet.ask(GOING, "risk")}
     hashes = {f"npz/{name}": blake3(content).hexdigest() for name, content in artifacts.items()}
     node = fleet.nodes[GOING]
@@ -109,7 +111,7 @@ def end(fleet: LocalFleet, artifacts: Mapping[str, bytes], number: int, budget_s
 
 @contextmanager
 def troubled(fleet: LocalFleet, trouble: str) -> Iterator[None]:
-    """One neighbour is `dead`, `stalled` or `slow` meanwhile; none is where there is no trouble."""
+    """Make one peer `dead`, `stalled` or `slow` during the block. An empty `trouble` does nothing."""
     if trouble == "dead":
         fleet.kill("d")
         yield
@@ -126,7 +128,7 @@ def troubled(fleet: LocalFleet, trouble: str) -> Iterator[None]:
 
 @contextmanager
 def _slowed(fleet: LocalFleet, name: str) -> Iterator[None]:
-    """Most of the time it is not scheduled."""
+    """Keep an agent frozen for most of the time."""
     over = threading.Event()
 
     def slow() -> None:
@@ -144,7 +146,7 @@ def _slowed(fleet: LocalFleet, name: str) -> Iterator[None]:
 
 
 def held_by(fleet: LocalFleet, name: str) -> set[str]:
-    """The hashes of all whole files below a node's root, its private versions too; staging does not count."""
+    """Return the hashes of all complete files below a node's root, including private copies but not staging."""
     root = fleet.nodes[name].root
     found = set()
     for path in sorted(root.rglob("*")):
@@ -158,11 +160,11 @@ def _hash(path: Path) -> set[str]:
     try:
         facts = path.stat()
         return {_hash_of(path, (facts.st_ino, facts.st_size, facts.st_mtime_ns))}
-    except FileNotFoundError:  # it was renamed meanwhile
+    except FileNotFoundError:  # the file was renamed during the scan
         return set()
 
 
 @lru_cache(maxsize=200_000)
 def _hash_of(path: Path, state: tuple[int, int, int]) -> str:
-    """Read once for each state of a file."""
+    """Hash a file. `state` is part of the cache key, so a changed file is read again."""
     return str(blake3(path.read_bytes()).hexdigest())

@@ -1,4 +1,4 @@
-"""Helpers for tests of folders as artifacts: folders on the disk, and one brought from a depot to another."""
+"""Helpers that write and read directory artifacts and transfer them between blob stores."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def write_folder(folder: Path, files: dict[str, bytes] = CHECKPOINT) -> Path:
 
 
 def read_folder(folder: Path) -> dict[str, bytes]:
-    """Every file in a folder: path → content."""
+    """Return the content of every file in a directory, by path."""
     return {
         path.relative_to(folder).as_posix(): path.read_bytes() for path in sorted(folder.rglob("*")) if path.is_file()
     }
@@ -41,7 +41,7 @@ def record_of(accepted: Accepted, name: str = NAME, hlc: int = 1) -> Record:
 
 
 def bring(origin: Bench, receiver: Bench, accepted: Accepted, name: str = NAME, hlc: int = 1) -> Record:
-    """Let the archive of an accepted folder arrive at another depot."""
+    """Transfer the archive of an accepted directory to another blob store."""
     origin.manifest.places |= {place.path: place for place in _places(accepted)}
     content = origin.read(accepted.digest)
     assert content is not None

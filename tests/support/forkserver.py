@@ -1,11 +1,11 @@
-"""Agents and commands for tests, forked from a process that has imported everything already.
+"""Starts agents and commands for tests by forking a process that has already imported everything.
 
-Importing is most of what a start costs, and the tests start hundreds of agents and more commands. What runs afterwards
-is the same: a process of its own in a session of its own, killed by its id. Started from a command line, as users do
-it, are those of the demo, of the roll-out and of the spot script.
+Imports dominate the startup time, and the tests start hundreds of agents and even more commands. Each child is still a
+separate process in its own session, and is killed by its pid. The tests of the demo, the rollout and the spot script
+start agents from a real command line instead.
 
-`popen` stands in for `subprocess.Popen` where a fleet starts programs (see `LocalFleet.popen`). As a program this
-file is the server: it forks for each request a minder, which forks what was asked for and says how it ended.
+`popen` replaces `subprocess.Popen` for a test cluster (see `LocalFleet.popen`). Run as a program, this file is the
+server. For each request it forks a monitor, which forks the requested program and reports its exit code.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ PRELOADED = ("node.daemon", "numpy", "rich.progress", *COMMANDS)
 
 
 class Forked(subprocess.Popen[bytes]):
-    """A process that our server forked for us: `told` says its id, and later its exit code."""
+    """A process forked by the server. The descriptor `told` delivers its pid and later its exit code."""
 
     def __init__(self, command: Sequence[str], told: int) -> None:
         self.args, self.stdin, self.stdout, self.stderr = command, None, None, None
@@ -62,7 +62,7 @@ class Forked(subprocess.Popen[bytes]):
 def popen(
     command: Sequence[str], *, stdin: IO[Any] | int, stdout: IO[Any], stderr: IO[Any], **options: Any
 ) -> subprocess.Popen[bytes]:
-    """Start what is asked for: `spore` by a fork, anything else (in another network namespace, say) as it is."""
+    """Start `spore` through the fork server, and any other command (such as `ip netns exec`) as a normal subprocess."""
     env = options.get("env", os.environ)
     for_a_start = [name for name in env if name.startswith(("PYTHON", "LD_")) and env[name] != os.environ.get(name)]
     if list(command[: len(SPORE)]) != SPORE or for_a_start:
@@ -78,18 +78,18 @@ def popen(
 
 @cache
 def _server() -> socket.socket:
-    """To the server of this process, which ends when this end is closed."""
+    """Return the socket to this process's fork server, which exits when the socket is closed."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     command = [sys.executable, "-m", "tests.support.forkserver", str(theirs.fileno())]
     server = subprocess.Popen(command, cwd=ROOT, pass_fds=[theirs.fileno()], stdin=subprocess.DEVNULL)
     theirs.close()
     atexit.register(server.wait)
-    atexit.register(ours.close)  # what was registered last is done first
+    atexit.register(ours.close)  # atexit handlers run in reverse order
     return ours
 
 
 def _serve(requests: socket.socket) -> bool:
-    """Fork until nobody can ask any more. True in a process that is to be what `sys.argv` says."""
+    """Serve fork requests until the socket closes. Return True in a child that must run the command in `sys.argv`."""
     while True:
         request, passed, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4)
         if not request:
@@ -102,15 +102,15 @@ def _serve(requests: socket.socket) -> bool:
             return True
         for number in passed:
             os.close(number)
-        with suppress(ChildProcessError):  # minders that have said all
+        with suppress(ChildProcessError):  # reap finished monitors
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
 
 
 def _mind(stdin: int, stdout: int, stderr: int, tells: int) -> bool:
-    """Fork once more. The child returns True; the parent says the child's id, and how it ended, and ends itself.
+    """Fork again and return True in the child. The parent reports the child's pid and exit code, and then exits.
 
-    The server ends with the tests, we with the server, and the child with us.
+    The server exits with the tests, the monitor with the server, and the child with the monitor.
     """
     die_with_the_parent()
     pid = os.fork()
@@ -127,19 +127,19 @@ def _mind(stdin: int, stdout: int, stderr: int, tells: int) -> bool:
 
 
 def _end() -> None:
-    """Last of all that runs at an end: to take a thousand modules apart would take as long as most commands."""
+    """Exit without interpreter cleanup, because unloading a thousand modules takes as long as most commands."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
 
 
 if __name__ == "__main__":
-    code = 1  # of an exception
-    atexit.register(_end)  # what was registered first is done last
+    code = 1  # the exit code after an exception
+    atexit.register(_end)  # registered first, so it runs last
     for module in PRELOADED:
         __import__(module)
     gc.freeze()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # a person who interrupts the tests ends them, and they us
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C stops the tests, and the server exits with them
     if _serve(socket.socket(fileno=int(sys.argv[1]))):
         signal.signal(signal.SIGINT, signal.default_int_handler)
         try:

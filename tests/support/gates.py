@@ -1,6 +1,7 @@
-"""A server on loopback that stands before a test's object store: it sees every request, and fails as it is told to.
+"""A loopback proxy in front of a test's object store, which records every request and injects failures.
 
-It checks what moto does not and S3 does: Content-MD5, the signature (by botocore's reckoning), the clock, the token.
+It also makes the checks that S3 makes and moto omits: Content-MD5, the signature (computed by botocore), clock skew and
+the session token.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ class Asked:
     target: str
     headers: dict[str, str]
     body: bytes = field(repr=False)
-    size: int = 0  # of the body as it arrived, which is not kept
-    status: int = 0  # of the store's own answer; 0: it was not asked
+    size: int = 0  # of the request body, which is not kept
+    status: int = 0  # of the object store's response; 0 if the request was not forwarded
 
     @property
     def key(self) -> str:
-        """With the bucket before it."""
+        """Return the object key, prefixed with the bucket."""
         return unquote(urlsplit(self.target).path[1:])
 
     @property
@@ -48,7 +49,7 @@ class Reply:
     status: int
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
-    cut_at: int | None = None  # the connection breaks after so many bytes of the body; -1: before any answer
+    cut_at: int | None = None  # close the connection after this many body bytes; -1 closes it before the response
 
 
 def error(status: int, code: str, **headers: str) -> Reply:
@@ -56,7 +57,7 @@ def error(status: int, code: str, **headers: str) -> Reply:
     return Reply(status, named, f"<Error><Code>{code}</Code><Message>As the test says.</Message></Error>".encode())
 
 
-Rule = Callable[[Asked, Callable[[], Reply]], Reply]  # is given the request, and the way to the store
+Rule = Callable[[Asked, Callable[[], Reply]], Reply]  # takes the request and a function that forwards it
 
 
 class Gate:
@@ -72,10 +73,10 @@ class Gate:
 
     def reset(self) -> None:
         self.seen: list[Asked] = []
-        self.down = False  # every connection is closed without an answer
+        self.down = False  # if set, every connection is closed without a response
         self.rule: Rule = lambda asked, store: store()
-        self.clock_seconds = 0.0  # ahead of ours
-        self.token: str | None = None  # the one session token that has not expired
+        self.clock_seconds = 0.0  # how far the server's clock is ahead
+        self.token: str | None = None  # the only valid session token
 
     def close(self) -> None:
         self._server.shutdown()
@@ -83,13 +84,13 @@ class Gate:
         self._server.server_close()
 
     def cut(self) -> None:
-        """Break every connection that there is."""
+        """Close every open connection."""
         for sock in list(self._open):
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
 
     def fail(self, times: int, how: Rule | Reply, when: Callable[[Asked], object] = bool) -> None:
-        """The next so many requests of a sort are answered in another way."""
+        """Answer the next `times` requests that match `when` with `how`."""
         earlier, left = self.rule, [times]
 
         def rule(asked: Asked, store: Callable[[], Reply]) -> Reply:
@@ -103,7 +104,7 @@ class Gate:
         self.rule = rule
 
     def uploaded_bytes(self, url: str = "") -> int:
-        """Below an address: requests of an earlier test may still arrive."""
+        """Return the bytes uploaded below `url`. The filter excludes late requests from an earlier test."""
         below = url.partition("://")[2]
         return sum(asked.size for asked in list(self.seen) if asked.method == "PUT" and below in asked.key)
 
@@ -116,7 +117,8 @@ class Gate:
 
     def _refusal(self, asked: Asked) -> Reply | None:
         md5 = base64.b64encode(hashlib.md5(asked.body).digest()).decode()
-        if asked.headers.get("content-md5", md5) != md5:  # Azurite refuses it too, with a code that is not Azure's
+        # Azurite also rejects this, but with a different code than Azure
+        if asked.headers.get("content-md5", md5) != md5:
             return error(400, "Md5Mismatch" if self.scheme == "az" else "BadDigest")
         if self.scheme != "s3":
             return None
@@ -138,7 +140,8 @@ class Gate:
         return reply
 
     def _passed_on(self, asked: Asked, headers: dict[str, str]) -> Reply:
-        copies_or_completes = "x-amz-copy-source" in headers or asked.method == "POST"  # where moto heeds no condition
+        # moto ignores preconditions on these requests
+        copies_or_completes = "x-amz-copy-source" in headers or asked.method == "POST"
         if copies_or_completes and headers.keys() & {"if-match", "if-none-match"}:
             look = Asked("HEAD", asked.target.partition("?")[0], {}, b"")
             there = self._passed_on(look, {"authorization": headers["authorization"]})
@@ -151,7 +154,9 @@ class Gate:
                 return Reply(answer.status, {name.lower(): value for name, value in answer.getheaders()}, answer.read())
 
     def _as_google(self, asked: Asked) -> Reply:
-        """Generations in the place of conditions on ETags, none for uploads in parts, and no MD5 of those."""
+        """Emulate GCS: preconditions use generations instead of ETags, and multipart uploads have no preconditions or
+        MD5.
+        """
         if any(name.startswith("x-amz-") for name in asked.headers) or "if-none-match" in asked.headers:
             return error(400, "InvalidArgument")
         headers = {re.sub("x-goog-(?=meta|copy)", "x-amz-", name): value for name, value in asked.headers.items()}
@@ -170,7 +175,7 @@ class Gate:
 
 
 def is_signed(asked: Asked, service: str) -> bool:
-    """Whether botocore comes to the same signature."""
+    """Return whether botocore computes the same signature."""
     from botocore.auth import S3SigV4Auth, SigV4Auth
     from botocore.awsrequest import AWSRequest
     from botocore.credentials import Credentials
@@ -236,4 +241,4 @@ class _Handler(BaseHTTPRequestHandler):
     do_GET = do_PUT = do_POST = do_HEAD = do_DELETE = _serve
 
     def log_message(self, *_: Any) -> None:
-        """Nothing is printed."""
+        """Suppress request logging."""

@@ -1,10 +1,11 @@
-"""Three real agents, killed with SIGKILL again and again at random moments, under puts, watched files, weights and a
-live database; every fourth time while a guess or a difference is under way, every eighth while a fetched file is
-written past the page cache. An outside oracle keeps what was accepted and checks it at the end.
+"""Repeatedly kills three real agents with SIGKILL while they handle puts, watched files, weights and a live database.
 
     python tests/support/kills.py --kills 200 --seed 1
 
-Process death only: what the kernel was given survives. Exit 0 when every promise holds, else 1.
+Most kills come at random moments. Every fourth interrupts a speculative upload or a delta, and every eighth interrupts
+a direct write of a fetched file. An external oracle records what was accepted and checks it at the end.
+
+Only processes die, so data passed to the kernel survives. The exit code is 0 if all checks pass, and 1 otherwise.
 """
 
 from __future__ import annotations
@@ -55,28 +56,29 @@ ROUTING = {
     "gossip_interval_seconds": 2,
     "settle_seconds": 0.3,
     "snapshot_seconds_min": 1,
-    "wal_bytes_max": "8 MiB",  # segments of 2 MiB: compactions happen all the time
+    "wal_bytes_max": "8 MiB",  # 2 MiB segments, so compaction runs constantly
     "bandwidth_limit": SLOW_ENOUGH,
 }
-# A kind that is stated gives nothing up. Else `file-0` is an older step of `file-7`, and one copy of it is enough.
+# An explicitly configured kind evicts nothing. By default, `file-0` would count as an older step of `file-7` and need
+# only one copy.
 KINDS = {"kinds": {"checkpoint": {"versions": 3}}}
 DATABASE = "games/live.db"
-SMALL_SLOTS, LARGE_SLOTS, FILE_SLOTS = 60, 6, 8  # names that each writer goes round: the disk stays small
+SMALL_SLOTS, LARGE_SLOTS, FILE_SLOTS = 60, 6, 8  # each writer cycles through this many names, to limit disk use
 SMALL_BYTES_MAX, LARGE_BYTES_MIN, LARGE_BYTES_MAX = 60_000, 1 << 20, 8 << 20
 WEIGHTS, WEIGHTS_BYTES = "checkpoints/file-weights.pt", SIZE_BYTES_MIN + (2 << 20)
-PIECE_BYTES, PIECE_SECONDS = 16 << 10, 0.05  # of the end of a slow save: six seconds at most
-BATCH = 25  # small puts asked at once over one connection
+PIECE_BYTES, PIECE_SECONDS = 16 << 10, 0.05  # the end of a slow save takes at most six seconds
+BATCH = 25  # small puts pipelined over one connection
 TRACEBACK = "Traceback (most recent call last)"
-TRACEBACK_WORDS, TRACEBACK_LINES_MAX = 2, 200  # lines before it that say what it is about; lines after it
-LOGGED = re.compile(r"\d{4}-\d\d-\d\dT\S+Z ")  # how a line of an agent's own log begins
-FAULTS = (" fault: ", TRACEBACK, " lost: ", "quarantined:", "disk_failed")  # in a log: what no kill excuses
-SETTLE_SECONDS = 240.0  # for all that was accepted to become durable once every agent is up; only a fault reaches it
+TRACEBACK_WORDS, TRACEBACK_LINES_MAX = 2, 200  # lines of context before a traceback; lines after its start
+LOGGED = re.compile(r"\d{4}-\d\d-\d\dT\S+Z ")  # the start of an agent's log line
+FAULTS = (" fault: ", TRACEBACK, " lost: ", "quarantined:", "disk_failed")  # log text that a kill never justifies
+SETTLE_SECONDS = 240.0  # time for all accepted data to become durable once every agent is up; reached only on a failure
 
 
 class Writer(threading.Thread):
-    """Something that writes until it is told to end; what went wrong in it is kept."""
+    """A thread that writes until it is stopped, and records any exception."""
 
-    lull = threading.Event()  # the others rest: guesses travel only on an idle uplink
+    lull = threading.Event()  # pauses the other writers, because speculative uploads need an idle uplink
 
     def __init__(self, fleet: TalliedFleet, promises: Promises, node: str, random: Random) -> None:
         super().__init__(name=f"{type(self).__name__} {node}", daemon=True)
@@ -90,7 +92,7 @@ class Writer(threading.Thread):
                 if not self.lull.is_set():
                     self.write()
         except BaseException as error:
-            self.fault = error  # raised where the writers end
+            self.fault = error  # raised when the writers are stopped
 
     def write(self) -> None:
         raise NotImplementedError
@@ -101,7 +103,7 @@ class Writer(threading.Thread):
 
 
 class Putter(Writer):
-    """Puts over the local socket: batches of small artifacts, and large ones."""
+    """Puts batches of small artifacts and single large ones over the local socket."""
 
     def write(self) -> None:
         if self.random.random() < 0.3:
@@ -118,7 +120,7 @@ class Putter(Writer):
             self._put(puts, "small puts")
 
     def _put(self, puts: list[tuple[str, bytes]], what: str) -> None:
-        """Ask for all, then read the answers, in whatever order they come; stop where the agent dies."""
+        """Send all requests, then read the responses in any order. Stop if the agent dies."""
         waiting: dict[int, Attempt] = {}
         try:
             with Client(self.fleet.nodes[self.node].folder) as client:
@@ -134,7 +136,7 @@ class Putter(Writer):
                         self.promises.accepted(waiting.pop(line["id"]), what)
                 finally:
                     with suppress(OSError):
-                        client.sock.shutdown(socket.SHUT_RDWR)  # wakes the sender where the agent stopped reading
+                        client.sock.shutdown(socket.SHUT_RDWR)  # unblocks the sender if the agent stopped reading
                     sending.join()
         except TimeoutError as silent:
             raise AssertionError(f"{self.node} neither answered a put nor died in {SETTLE_SECONDS:g} s") from silent
@@ -152,7 +154,7 @@ def _send(client: Client, puts: list[tuple[str, bytes]]) -> None:
 
 
 class Files(Writer):
-    """Files in a watched folder: renamed into place when finished, or written in place a piece at a time."""
+    """Writes files into a watched directory, either by rename or in place in small pieces."""
 
     def write(self) -> None:
         slot = self.random.randrange(FILE_SLOTS)
@@ -187,8 +189,11 @@ class Files(Writer):
 
 
 class Weights(Files):
-    """New weights, saved slowly and in place with the header last, or never finished; then the same a little trained,
-    renamed over them. The first are guessed, the second travel as differences."""
+    """Writes weights that trigger speculative uploads and deltas.
+
+    New weights are saved slowly in place with the header last, or are never finished. They are uploaded speculatively.
+    A slightly changed version is then renamed over them and is sent as a delta.
+    """
 
     def write(self) -> None:
         path, content = self.fleet.nodes[self.node].root / WEIGHTS, weights(WEIGHTS_BYTES, self.random.getrandbits(32))
@@ -211,7 +216,7 @@ class Weights(Files):
         self.ending.wait(2 * self.random.random())
 
     def _grow(self, file: BinaryIO, content: bytes) -> None:
-        """Slowly, until both receivers have guessed its beginning."""
+        """Write slowly until both receivers have speculative chunks of the file."""
         enough = self.fleet.total(GUESSED) + 2 * (SIZE_BYTES_MIN >> 20)
         file.write(bytes(PIECE_BYTES - 1) + b"?" + content[PIECE_BYTES:SIZE_BYTES_MIN])
         self.lull.set()
@@ -233,7 +238,7 @@ class Weights(Files):
 
 @dataclass(slots=True)
 class Killer:
-    """Kills, and starts again: mostly once the agent works, sometimes while it still recovers."""
+    """Kills and restarts agents, usually while they are working and sometimes during recovery."""
 
     fleet: TalliedFleet
     random: Random
@@ -257,7 +262,7 @@ class Killer:
         return self.random.sample(list(HOSTS), 2) if self.random.random() < 0.15 else names
 
     def _amid(self, letter: bytes) -> list[str]:
-        """The writer, or who has just got such a chunk."""
+        """Wait for a chunk of this type, and return either the writer or the node that received it."""
         receiver = self.fleet.next_to_get(letter, self.random.randint(1, AIMED_CHUNKS_MAX), SETTLE_SECONDS)
         self.counts[AIMS[letter]] += bool(receiver)
         return [self.random.choice([WRITER, receiver or WRITER])]
@@ -271,7 +276,7 @@ class Killer:
         self.fleet.kill(name)
         self.counts[f"kills of {name}"] += 1
         self._look(name)
-        while self.random.random() < 0.2:  # again, somewhere in its start
+        while self.random.random() < 0.2:  # kill it again during startup
             self.fleet._launch(self.fleet.nodes[name])
             time.sleep(self.random.random() * 2.0)
             if self.fleet.nodes[name].running:
@@ -279,7 +284,7 @@ class Killer:
                 self.counts["kills at a start"] += 1
 
     def _look(self, name: str) -> None:
-        """What the agent was at when it died, as far as its folder tells."""
+        """Count what the agent was doing when it died, judging by its files."""
         node = self.fleet.nodes[name]
         if any(path.is_file() for path in (node.root / ".spore/staging").rglob("*")):
             self.counts["kills with bytes in staging"] += 1
@@ -295,7 +300,7 @@ class Killer:
 
 @contextmanager
 def _writing(fleet: TalliedFleet, promises: Promises, random: Random) -> Iterator[SelfPlay]:
-    """Everything that writes, until the end of the block."""
+    """Run all writers for the duration of the block."""
     writers: list[Writer] = [Putter(fleet, promises, node, Random(random.random())) for node in HOSTS]
     writers += [kind(fleet, promises, WRITER, Random(random.random())) for kind in (Files, Weights)]
     play = SelfPlay(fleet.nodes[WRITER].root / DATABASE, random.randrange(1 << 30))
@@ -312,7 +317,7 @@ def _writing(fleet: TalliedFleet, promises: Promises, random: Random) -> Iterato
 
 
 def run(kills: int, seed: int, folder: Path) -> tuple[list[str], dict[str, int]]:
-    """Kill so often; returns what does not hold (nothing, one hopes) and the counts."""
+    """Run the test with this many kills, and return the violations and the counts."""
     random, promises = Random(seed), Promises()
     fleet = TalliedFleet(folder, HOSTS, ROUTING, KINDS)
     with fleet:
@@ -339,8 +344,9 @@ def run(kills: int, seed: int, folder: Path) -> tuple[list[str], dict[str, int]]
 
 
 def settled(fleet: LocalFleet) -> Iterator[str]:
-    """Wait until every watched file is accepted as it lies there and nothing is at risk; one sentence for each that
-    does not come to be although all agents are up."""
+    """Wait until every watched file is accepted and nothing is at risk. Yield a message for each wait that times
+    out.
+    """
     fleet.until(fleet.meshed, "the agents are connected again", SETTLE_SECONDS)
     for path in sorted((fleet.nodes[WRITER].root / "checkpoints").glob("file-*")):
         wanted = blake3(path.read_bytes()).hexdigest()
@@ -355,7 +361,7 @@ def settled(fleet: LocalFleet) -> Iterator[str]:
 
 
 def left_behind(fleet: LocalFleet) -> Iterator[str]:
-    """Guesses go: at a start, at the word of their origin, or when their lease ends."""
+    """Report leftover speculative data. A restart, a cancellation by the origin or lease expiry must delete it."""
 
     def temp_files() -> list[Path]:
         return [path for node in fleet.nodes.values() for path in node.root.glob(".spore/staging/*/draft-*")]
@@ -382,7 +388,7 @@ def _agree(fleet: LocalFleet) -> bool:
 
 
 def _hashes(fleet: LocalFleet, name: str) -> dict[Path, str]:
-    """Plain BLAKE3 of every file below a root but staging, by path relative to the root."""
+    """Return the plain BLAKE3 hash of every file below a root except staging, by relative path."""
     root = fleet.nodes[name].root
     found = {}
     for path in sorted(root.rglob("*")):
@@ -394,7 +400,7 @@ def _hashes(fleet: LocalFleet, name: str) -> dict[Path, str]:
 
 
 def _unrecorded_copies(fleet: LocalFleet) -> Iterator[str]:
-    """A published copy of the database is a version that its manifest knows."""
+    """Report published copies of the database that are not a version in their node's manifest."""
     for name in (name for name in HOSTS if name != WRITER):
         copy = fleet.nodes[name].root / f"peers/{WRITER}" / DATABASE
         known = recorded_versions(fleet.nodes[name], f"game/{WRITER}/{DATABASE}")
@@ -403,7 +409,7 @@ def _unrecorded_copies(fleet: LocalFleet) -> Iterator[str]:
 
 
 def _faults(fleet: LocalFleet) -> Iterator[str]:
-    """What no kill excuses: an agent that failed at its own work."""
+    """Report internal errors in the agents' logs, which a kill never justifies."""
     for name in HOSTS:
         lines = fleet.nodes[name].log.read_text(errors="replace").splitlines()
         for number, line in enumerate(lines):
@@ -412,7 +418,7 @@ def _faults(fleet: LocalFleet) -> Iterator[str]:
 
 
 def _whole(lines: list[str], number: int) -> Iterator[str]:
-    """A line of a log with the traceback that belongs to it: the words before it, all frames, and what was raised."""
+    """Yield a log line with its traceback: the preceding context, all frames and the exception."""
     is_traceback = lines[number].startswith(TRACEBACK)
     yield from lines[max(0, number - TRACEBACK_WORDS) : number + 1] if is_traceback else [lines[number]]
     for line in lines[number + 1 : number + TRACEBACK_LINES_MAX] if is_traceback else []:
@@ -431,7 +437,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--folder", type=Path, help="Where the agents live; kept afterwards.")
     asked = parser.parse_args()
-    faulthandler.register(signal.SIGUSR1)  # where each thread is, for whoever wonders why it takes so long
+    faulthandler.register(signal.SIGUSR1)  # SIGUSR1 dumps all thread stacks, to diagnose a slow run
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the agents are stopped too
     folder = asked.folder or Path(tempfile.mkdtemp(prefix="spore-kills-"))
     began = time.monotonic()

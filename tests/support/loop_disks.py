@@ -1,4 +1,4 @@
-"""Small file systems of their own for tests, on loop devices: they fill up soon, and fail when they are told to."""
+"""Small file systems on loop devices, for tests of full and failing disks."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 MIB = 1 << 20
-EXT4_IOC_SHUTDOWN = 0x8004587D  # from then on, what reaches the disk is an input/output error
+EXT4_IOC_SHUTDOWN = 0x8004587D  # after this ioctl, disk access fails with EIO
 
 
 @dataclass(slots=True)
 class LoopDisk:
-    """An ext4, or another, in a file. `at` is where it is mounted, under a name of its own."""
+    """A file system (ext4 by default) in an image file, mounted at `at`."""
 
     image: Path
     at: Path
@@ -31,7 +31,7 @@ class LoopDisk:
         _run("mount", self.device, str(self.at))
 
     def fail(self) -> None:
-        """Reading and writing ends with EIO; what was synced is still there after `mend`."""
+        """Make reads and writes fail with EIO. Synced data is available again after `mend`."""
         folder = os.open(self.at, os.O_RDONLY)
         try:
             fcntl.ioctl(folder, EXT4_IOC_SHUTDOWN, struct.pack("I", 0))
@@ -39,7 +39,7 @@ class LoopDisk:
             os.close(folder)
 
     def unmount(self) -> None:
-        """Also while files are open: whoever has them keeps the failed disk."""
+        """Unmount even if files are open. Open descriptors keep referring to the failed disk."""
         _run("umount", "--lazy", str(self.at))
         _run("losetup", "--detach", self.device)
 
@@ -75,7 +75,7 @@ def _run(*command: str) -> str:
 
 @contextmanager
 def small_disk(folder: Path, size_mib: int) -> Iterator[Path]:
-    """A file system of its own, in memory."""
+    """Mount a tmpfs of this size."""
     if os.geteuid():
         pytest.skip("mounting a small disk needs root")
     folder.mkdir()

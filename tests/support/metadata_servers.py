@@ -1,7 +1,7 @@
-"""Small faithful servers of the metadata services of AWS, GCP and Azure, on loopback.
+"""Mock metadata services of AWS, GCP and Azure on loopback.
 
-They insist on what the real ones insist on: methods, headers, tokens, API versions; and they are late, wrong or gone
-when a test says so. `asked` lists every request.
+They require the same methods, headers, tokens and API versions as the real services. A test can make them slow, wrong
+or unavailable. `asked` lists every request.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
-LONG_SECONDS = 30.0  # no request of a test is kept for longer
+LONG_SECONDS = 30.0  # the longest time that a request is held open
 
 
 class Service:
-    """What all three share: paths with values, delays, failures."""
+    """Base class with the values by path, delays and injected failures."""
 
     def __init__(self) -> None:
         self.values: dict[str, str] = {}
         self.asked: list[tuple[str, str]] = []
         self.delay_seconds = 0.0
-        self.broken = 0  # so many requests are answered with 503
+        self.broken = 0  # the number of requests still to answer with 503
         self.changed = threading.Condition()
 
     def put(self, path: str, value: str | None) -> None:
@@ -43,7 +43,7 @@ class Service:
 
 
 class AwsService(Service):
-    """IMDSv2: a token by PUT, which every GET carries; what is not there is 404."""
+    """IMDSv2: a PUT returns a token that every GET must include. Unknown paths return 404."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ class AwsService(Service):
 
 
 class GcpService(Service):
-    """Answers when the value is no longer that of `last_etag`, or when `timeout_sec` is over."""
+    """Holds a request until the value no longer matches `last_etag` or `timeout_sec` has passed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -105,7 +105,7 @@ class GcpService(Service):
 
 
 class AzureService(Service):
-    """Wants `Metadata: true` and a version; the first question about events takes its time."""
+    """Requires `Metadata: true` and an API version. The first request for events is slow."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -133,7 +133,7 @@ class AzureService(Service):
 
 @contextmanager
 def serving(service: Service) -> Iterator[str]:
-    """The service on a port of loopback; its URL."""
+    """Serve on a loopback port, and yield the URL."""
 
     class Handler(BaseHTTPRequestHandler):
         def handle_one(self) -> None:
@@ -155,7 +155,7 @@ def serving(service: Service) -> Iterator[str]:
         do_GET = do_PUT = do_POST = handle_one
 
         def log_message(self, format: str, *arguments: object) -> None:
-            """Tests look at `asked`."""
+            """Suppress request logging. Tests use `asked` instead."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     server.daemon_threads = True
@@ -163,6 +163,6 @@ def serving(service: Service) -> Iterator[str]:
     try:
         yield f"http://127.0.0.1:{server.server_address[1]}"
     finally:
-        service.put("", "")  # whoever waits for a change is let go
+        service.put("", "")  # releases pending long polls
         server.shutdown()
         server.server_close()

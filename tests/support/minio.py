@@ -1,4 +1,4 @@
-"""MinIO as a test's store: fast enough for benchmarks, and with a disk, so that it can be killed and started again."""
+"""Runs MinIO as a test object store. It is fast enough for benchmarks and keeps its data when it is killed."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.buckets import CLOSED
 from tests.support.gates import KEY, SECRET
 from tests.support.orphans import die_with_the_parent
 
-QUIET = {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off", "MINIO_CALLHOME_ENABLE": "off"}  # it asks nobody outside
+QUIET = {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off", "MINIO_CALLHOME_ENABLE": "off"}  # disables outbound requests
 
 
 class Minio:
-    """`inside` stands before its command, to run it on a machine of its own."""
+    """A MinIO server. `inside` is a command prefix that runs it in another network namespace."""
 
     def __init__(self, folder: Path, host: str = "127.0.0.1", inside: tuple[str, ...] = ()) -> None:
         self.folder, self.host, self.inside, self.port = folder, host, inside, free_ports(1)[0]

@@ -1,4 +1,4 @@
-"""Nodes for network tests: real identities, real TLS on loopback, an in-memory store, and everything they report."""
+"""Nodes for network tests, with real identities, real TLS on loopback, an in-memory store and recorded events."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def joined(directory: Path, issuer: Identity, node: str, *, now: int = NOW) -> I
 
 
 class MemoryBlob:
-    """Bytes that are held; `changes_at` is the offset from which a read finds the file changed."""
+    """An in-memory blob. Reads from offset `changes_at` onward behave as if the file had changed."""
 
     def __init__(self, content: bytes, changes_at: int | None) -> None:
         self._content = content
@@ -79,7 +79,7 @@ class MemoryBlob:
 
 @dataclass
 class MemoryStore:
-    """What `Web` reads from; counts the blobs that were opened and never closed."""
+    """The blob source for `Web`. Counts blobs that were opened and not closed."""
 
     held: dict[Digest, bytes] = field(default_factory=dict)
     lists: dict[Digest, tuple[Digest, ...]] = field(default_factory=dict)
@@ -105,7 +105,7 @@ class MemoryStore:
 
 
 class Node:
-    """A node's whole network side on an ephemeral port; `async with` starts and stops it."""
+    """A node's network stack on an ephemeral port. `async with` starts and stops it."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class Node:
         self.listed: set[str] = {identity.node}
         self.alive: set[str] = set()
         self.hosts_file: Callable[[], bytes] = lambda: b"cluster: fleet\n"
-        self.is_behind = False  # with what it heard
+        self.is_behind = False  # whether the node has a backlog of received events
         self.reports: list[Report] = []
         self.events: list[Event] = []
         self.store = MemoryStore()
@@ -160,7 +160,7 @@ class Node:
         self._pace = pace
 
     def _challenged(self, on_event: Callable[[Event], None]) -> Callable[[Event], None]:
-        """Every event, with the core's answer to a newcomer: it is let in unless the test says otherwise."""
+        """Wrap an event handler so that it answers new peers as the core would. Peers are admitted by default."""
 
         def heard(event: Event) -> None:
             on_event(event)
@@ -232,7 +232,7 @@ class Node:
 
 
 def run(story: Callable[[], Awaitable[None]]) -> None:
-    """Run an async story; afterwards no task of it may be left."""
+    """Run an async test body, and check that it leaves no task running."""
 
     async def whole() -> None:
         async with asyncio.timeout(GENEROUS_SECONDS):
@@ -245,7 +245,7 @@ def run(story: Callable[[], Awaitable[None]]) -> None:
 
 
 async def until(condition: Callable[[], object], what: str = "the condition") -> None:
-    """Wait until the condition holds; the limit is generous, so that only a fault reaches it."""
+    """Wait until the condition holds. The timeout is long enough to be reached only on a failure."""
     deadline = time.monotonic() + GENEROUS_SECONDS / 2
     while not condition():
         assert time.monotonic() < deadline, f"waited in vain for {what}"
@@ -268,7 +268,7 @@ def get(
     headers: dict[str, str] | None = None,
     body: bytes | None = None,
 ) -> Answer:
-    """One request over a connection of its own, as any HTTPS client does it. Blocks: call it in a thread."""
+    """Send one HTTPS request over a new connection. This blocks, so call it in a thread."""
     connection = http.client.HTTPSConnection("127.0.0.1", port, context=context, timeout=GENEROUS_SECONDS)
     with contextlib.closing(connection):
         connection.request(method, path, body=body, headers=headers or {})
@@ -282,7 +282,7 @@ def plain_socket(port: int) -> socket.socket:
 
 
 def read_to_end(connection: socket.socket) -> bytes:
-    """Everything until the other side closes; a reset is an end too."""
+    """Read until the other side closes or resets the connection."""
     content = b""
     with contextlib.suppress(ConnectionError, ssl.SSLError):
         while piece := connection.recv(65536):
@@ -301,7 +301,7 @@ def b_fixture(tmp_path: Path, a: Identity) -> Identity:
 
 
 def client(identity: Identity, alpn: list[str] | None = None) -> ssl.SSLContext:
-    """A client that accepts any node of its own cluster."""
+    """Return a TLS client context that accepts any node of its own cluster."""
     return client_context(identity, alpn or WEB, lambda certificate: None)
 
 

@@ -1,6 +1,6 @@
-"""Machines of one fleet as network namespaces: a bridge, an address each, rates, and ports that can be blocked.
+"""Simulates machines as network namespaces on a bridge, with rate limits and blockable ports. Requires root.
 
-Names carry the process and a random word, so that two runs never meet; whatever is made is removed. Root only.
+Names include the pid and a random word, so concurrent runs do not collide. Everything is removed afterwards.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SECONDS_MAX = 30.0
 
 @dataclass
 class Machines:
-    """Namespaces `<word>-<node>` with addresses <range>.<net>.1 and on, joined by a bridge in `<word>-net`."""
+    """Namespaces `<word>-<node>` with addresses from <range>.<net>.1 upward, joined by a bridge in `<word>-net`."""
 
     nodes: Sequence[str]
     range: str = "10.95"
@@ -33,7 +33,7 @@ class Machines:
         return f"{self.range}.{self.net}.{self.nodes.index(node) + 1}"
 
     def inside(self, node: str) -> tuple[str, ...]:
-        """What stands before a command that runs on this machine."""
+        """Return the prefix that runs a command on this machine."""
         return ("ip", "netns", "exec", f"{self.word}-{node}")
 
     def run(self, node: str, *words: str, stdin: str = "") -> str:
@@ -58,10 +58,12 @@ class Machines:
             subprocess.run(["ip", "netns", "delete", f"{self.word}-{node}"], check=False, capture_output=True)
 
     def block(self, a: str, b: str, *ports: int, silently: bool = True) -> None:
-        """From now on no packet to or from these ports passes between the two, of standing connections neither. It is
-        dropped, or, not `silently`, answered by a reset as a closed port does."""
+        """Block these ports between two machines, also for established connections.
+
+        Packets are dropped if `silently` is set. Otherwise they are answered with a reset, as by a closed port.
+        """
         verdict = "drop" if silently else "reject with tcp reset"
-        ends = ("dport", "sport") if silently else ("dport",)  # else the resets themselves would not come back
+        ends = ("dport", "sport") if silently else ("dport",)  # blocking the source port would also block the resets
         listed = ", ".join(map(str, ports))
         for here, there in ((a, b), (b, a)):
             peer = self.address(there)
@@ -74,7 +76,7 @@ class Machines:
             self.run(node, "nft", "flush", "ruleset")
 
     def limit(self, node: str, rate: str) -> None:
-        """What leaves this machine, at most: `200mbit`."""
+        """Limit this machine's egress to a rate such as `200mbit`."""
         self.run(
             node, "tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", rate, "burst", "128kb", "latency", "50ms"
         )
@@ -95,7 +97,7 @@ def machines(*nodes: str) -> Iterator[Machines]:
 
 
 def spread(fleet: LocalFleet, made: Machines) -> None:
-    """Let each agent of a prepared fleet run on the machine of its name."""
+    """Assign each agent of a prepared cluster to the machine with the same name."""
     for name, node in fleet.nodes.items():
         node.prefix = made.inside(name)
 

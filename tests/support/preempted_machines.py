@@ -1,6 +1,6 @@
-"""Machines that end on the word of `spore safe`: under writes of every sort, killed, their disks gone.
+"""Runs mixed writes on a machine, asks `spore safe`, and then kills the machine and deletes its disk.
 
-What had been written before the question must be on the others whenever the answer was yes.
+If the answer was yes, other nodes must have everything that was written before the request.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ DATABASE = "games/live.db"
 
 @dataclass(slots=True)
 class Written:
-    """What the users of one machine have written: contents by their hash, and committed games."""
+    """The data written on one machine: content hashes and committed games."""
 
     contents: list[str] = field(default_factory=list)
     games: int = 0
 
 
 def ended(fleet: LocalFleet, name: str, random: Random, seconds: float) -> tuple[bool, list[str]]:
-    """One machine's life and end: whether it was called safe, and what of that was wrong."""
+    """Run and destroy one machine. Return whether it was reported safe, and the data that was lost nevertheless."""
     newcomer(fleet, name)
     written, stop = Written(), threading.Event()
     users = [threading.Thread(target=_until, args=(stop, use, fleet, name, written)) for use in (_play, _save, _put)]
@@ -64,7 +64,7 @@ def _missing(fleet: LocalFleet, name: str, before: Written) -> list[str]:
 def _games(path: str) -> int:
     with closing(sqlite3.connect(f"file:{path}?mode=ro&immutable=1", uri=True)) as database, suppress(sqlite3.Error):
         return int(database.execute("SELECT count(*) FROM games").fetchone()[0])
-    return 0  # its first snapshot came before its first game
+    return 0  # the first snapshot was taken before the first game
 
 
 def _until(
@@ -75,7 +75,7 @@ def _until(
     made: Written,
 ) -> None:
     number = 0
-    with suppress(CommandError, OSError, sqlite3.Error):  # its machine is gone
+    with suppress(CommandError, OSError, sqlite3.Error):  # the machine was destroyed
         while not stop.is_set():
             use(fleet, name, made, number)
             number += 1

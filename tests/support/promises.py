@@ -1,8 +1,8 @@
-"""An outside oracle of what agents promised: it hashes files itself and believes no agent about its own holdings.
+"""An external oracle for the agents' durability guarantees. It hashes files itself instead of trusting the agents.
 
-Writers state each attempt before it begins and each acceptance once it was answered. At the end every name must be
-held, in its newest accepted version or a later attempt, by enough other stores, and nothing may lie under a final
-name that nobody ever wrote.
+Writers record each attempt before it starts and each acceptance after the response. At the end, enough other stores
+must have each name in its newest accepted version or a later attempt. Every published file must have content that a
+writer wrote.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from pathlib import Path
 from node.demo.game import count_games
 from node.demo.local_fleet import LocalFleet, Node
 
-COPIES = 2  # receipts from other stores, as `min_copies` is by default
+COPIES = 2  # receipts from other stores; the default of `min_copies`
 SIDECARS = ("-wal", "-shm", "-journal")
 
 
 @dataclass(slots=True)
 class Attempt:
-    """One version that somebody tried to have accepted."""
+    """One version that a writer submitted."""
 
     blake3: str
     size: int
@@ -33,7 +33,7 @@ class Attempt:
 
 @dataclass(slots=True)
 class Promises:
-    """What was tried and what was answered, by name, in the order of the (single) writer of each name. Thread-safe."""
+    """The attempts and acceptances of each name, in the order of its single writer. Thread-safe."""
 
     attempts: dict[str, list[Attempt]] = field(default_factory=dict)
     origins: dict[str, str] = field(default_factory=dict)
@@ -57,7 +57,7 @@ class Promises:
             self.counts[f"{what} unanswered"] += count
 
     def current(self, name: str) -> set[str]:
-        """The hashes that may be current: the newest accepted version, or an attempt made after it."""
+        """Return the hashes that may be current: the newest accepted version and all later attempts."""
         attempts = self.attempts[name]
         accepted = [index for index, attempt in enumerate(attempts) if attempt.accepted]
         return {attempt.blake3 for attempt in attempts[accepted[-1] :]} if accepted else set()
@@ -66,12 +66,12 @@ class Promises:
         return {attempt.blake3 for attempt in self.attempts.get(name, ())}
 
     def unreplicated(self) -> list[str]:
-        """The names of which a version was accepted."""
+        """Return the names that have an accepted version."""
         return sorted(name for name in self.attempts if self.current(name))
 
 
 def broken_promises(fleet: LocalFleet, promises: Promises, hashes: dict[str, dict[Path, str]]) -> Iterator[str]:
-    """One sentence for each promise that does not hold. `hashes`: node → file below its root → plain BLAKE3."""
+    """Yield a message for each violated guarantee. `hashes` maps node → file below its root → plain BLAKE3."""
     risks = {row["name"]: row["why"] for node in fleet.nodes for row in fleet.ask(node, "risk")}
     held = {node: set(files.values()) for node, files in hashes.items()}
     for name in promises.unreplicated():
@@ -103,7 +103,7 @@ def _name_promises(
 
 
 def broken_databases(fleet: LocalFleet, origin: str, path: str, wanted: int) -> Iterator[str]:
-    """The copies of a live database: whole, of one moment, with every game, and of a version that somebody recorded."""
+    """Report copies of a live database that are corrupt, inconsistent, missing games or not a recorded version."""
     for node in (node for node in fleet.nodes if node != origin):
         copy = fleet.nodes[node].root / f"peers/{origin}" / path
         if not copy.exists():
@@ -119,7 +119,7 @@ def broken_databases(fleet: LocalFleet, origin: str, path: str, wanted: int) -> 
 
 
 def recorded_versions(node: Node, name: str) -> set[str]:
-    """Plain BLAKE3 of every live version of a name that a stopped node's manifest has."""
+    """Return the plain BLAKE3 hash of every live version of a name in a stopped node's manifest."""
     with closing(sqlite3.connect(f"file:{node.folder / 'manifest.db'}?mode=ro", uri=True)) as connection:
         rows = connection.execute("SELECT blake3 FROM records WHERE name = ? AND state = 0", (name,)).fetchall()
     return {bytes(row[0]).hex() for row in rows}
@@ -130,10 +130,12 @@ def _is_private(path: Path) -> bool:
 
 
 def _is_database(path: Path) -> bool:
-    """Live databases and their copies are checked by `broken_databases`: no writer knows their bytes beforehand."""
+    """Return whether `broken_databases` checks this file. Writers cannot know the bytes of a snapshot in advance."""
     return path.name.removesuffix("-wal").removesuffix("-shm").removesuffix("-journal").endswith(".db")
 
 
 def _name_of(path: Path) -> str:
-    """Which name a file stands for. Below `peers/` lies what met a file without history, as after a kill."""
+    """Return the artifact name of a file. A replica is stored below `peers/` if an unrecorded file occupied its
+    path.
+    """
     return path.as_posix().removeprefix("peers/") if path.parts[0] == "peers" else f"checkpoint/{path.as_posix()}"

@@ -1,30 +1,31 @@
-"""Power loss, rehearsed: a file layer that keeps a journal, and every disk that a crash could have left behind.
+"""Simulates power loss: a file layer journals operations, and `crash_states` yields each disk that a crash could leave.
 
-Use:
+Usage:
 
-    files = RecordingFiles(tmp_path / "disk")          # everything below this folder is journalled
+    files = RecordingFiles(tmp_path / "disk")          # journals everything below this directory
     wal = Wal.open(tmp_path / "disk" / "wal", files)   # run the code under test on it
-    files.mark("accepted 7")                           # note what was promised, at the moment of the promise
-    for state in crash_states(files, random_seeds=3):  # every prefix of the journal, several losses of each
-        state.write_to(tmp_path / "after" / str(n))    # an ordinary folder: open the code under test on it
+    files.mark("accepted 7")                           # record a guarantee at the moment it is given
+    for state in crash_states(files, random_seeds=3):  # every journal prefix, with several losses each
+        state.write_to(tmp_path / "after" / str(n))    # an ordinary directory for the code under test to open
         assert promises(state.marks) <= recovered      # `state.marks` are the marks that precede the crash
         # put `state.why` into the assertion message: it names the prefix, the losses and the last operation
 
-The operations really happen, below the folder given, so that reads see them; each is also journalled. Whatever lies
-in the folder when the recorder is made counts as durable. Operations outside the folder happen unrecorded.
+Operations are also performed on the real disk, so reads see their results. Files that exist when the recorder is
+created count as durable. Operations outside the directory are not recorded.
 
-What may be lost, at a crash after any operation of the journal:
+A crash may follow any journalled operation, and may lose the following:
 
-- content: each write, truncation or reservation of a file since the last `fsync`/`fdatasync` of that file may be
-  there, not be there, be torn at 512-byte sectors, or be zeros of the right length (the size got out, the bytes not);
-- names: each creation, link, rename, unlink and mkdir may have happened or not, whatever the order, until `fsync_dir`
-  of the folder (of both folders, for a rename across two). A rename is one step: never half. Syncing a file does not
-  make its name durable, though ext4 happens to do so;
-- `syncfs` makes everything durable, where it says so; `sync_file_range` nothing.
+- Content: each write, truncation or allocation since the file's last `fsync`/`fdatasync` may be present, absent, torn
+  at 512-byte sectors, or replaced by zeros (the size was persisted but the data was not).
+- Names: each create, link, rename, unlink and mkdir may be lost independently until `fsync_dir` of its directory (of
+  both directories, for a rename between two). A rename is atomic. Syncing a file does not make its name durable,
+  although ext4 happens to do so.
 
-For each prefix there are the state in which nothing unsynced survives, the one in which everything does, and
-`random_seeds` mixtures. Failing operations are journalled if they failed halfway (a short write), as the real file
-shows. `RecordingFiles(root, inner=FailingFiles(...))` combines recording with injected faults.
+A `syncfs` that returns True makes everything durable. `sync_file_range` makes nothing durable.
+
+Each prefix yields the state in which nothing unsynced survives, the state in which everything does, and `random_seeds`
+mixtures. A failed write is journalled as far as it reached the real file. `RecordingFiles(root,
+inner=FailingFiles(...))` combines recording with injected faults.
 """
 
 from __future__ import annotations
@@ -63,16 +64,16 @@ class RecordingFiles(FileLayer):
         self.journal: list[Operation] = []
         self.initial = Disk()
         self._inner = inner or FileLayer()
-        self._names: dict[tuple[int, str], int] = {}  # what the names lead to now
+        self._names: dict[tuple[int, str], int] = {}  # the current node of each directory entry
         self._nodes: dict[int, tuple[int, int]] = {}  # fd -> (node, open flags)
         self._next_node = 1
         self._adopt_folder(self.root, ROOT)
 
     def mark(self, mark: object) -> None:
-        """Note something in the journal: usually a promise that holds from here on."""
+        """Add a mark to the journal, usually for a guarantee that holds from this point on."""
         self.journal.append(Marked(mark))
 
-    # Numbers for names
+    # Node numbers
 
     def _adopt_folder(self, path: Path, node: int) -> None:
         self.initial.folders.add(node)
@@ -80,7 +81,7 @@ class RecordingFiles(FileLayer):
             self._adopt(path / name, node, name)
 
     def _adopt(self, path: Path, folder: int, name: str) -> int:
-        """Take what is on the disk already, unknown to the journal, as durable."""
+        """Record an existing file that the journal does not know as durable."""
         node = self._new_node()
         self._names[folder, name] = node
         self.initial.names[folder, name] = node
@@ -96,7 +97,7 @@ class RecordingFiles(FileLayer):
         return self._next_node - 1
 
     def _locate(self, path: Path) -> tuple[int, str] | None:
-        """The folder's number and the name in it; None outside the root."""
+        """Return the parent directory's node number and the entry name, or None outside the root."""
         try:
             parts = Path(os.path.abspath(path)).relative_to(self.root).parts
         except ValueError:
@@ -269,7 +270,7 @@ class RecordingFiles(FileLayer):
     def statvfs(self, path: Path) -> os.statvfs_result:
         return self._inner.statvfs(path)
 
-    # Copies inside the kernel are journalled as the bytes that arrived
+    # In-kernel copies are journalled as writes of the copied bytes
 
     def reflink(self, source_fd: int, target_fd: int) -> None:
         self._inner.reflink(source_fd, target_fd)
@@ -286,14 +287,14 @@ class RecordingFiles(FileLayer):
 
 @dataclass(frozen=True, slots=True)
 class CrashState:
-    """One disk that a power loss could leave. `marks` are those made before it, in order."""
+    """One disk state that a power loss could leave. `marks` lists the marks made before the crash, in order."""
 
     why: str
     tree: Tree
     marks: tuple[object, ...]
 
     def write_to(self, folder: Path) -> Path:
-        """Lay the tree down in a folder that does not exist yet, and return it."""
+        """Write the tree to a new directory, and return that directory."""
         folder.mkdir(parents=True)
         for path, file in self.tree.items():
             if file is None:
@@ -307,7 +308,7 @@ class CrashState:
 
 
 def crash_states(recorded: RecordingFiles, random_seeds: int = 3) -> Iterator[CrashState]:
-    """Every state worth looking at, each once: a tree that comes again with the same marks is left out."""
+    """Yield the possible crash states, skipping those that repeat an earlier tree with the same marks."""
     disk = recorded.initial
     disk = Disk(dict(disk.names), {node: file.copy() for node, file in disk.contents.items()}, set(disk.folders))
     marks: list[object] = []
@@ -341,9 +342,9 @@ def _fingerprint(tree: Tree) -> int:
 class FailingFiles(FileLayer):
     """Fails chosen calls: `FailingFiles(inner, verbs={"writev"}, at=3, code=errno.ENOSPC)` fails the third writev.
 
-    Calls of the named methods are counted from 1; call number `at` and the `times - 1` after it raise `OSError(code)`.
-    A failing write leaves half of its bytes in the file, as a disk that runs full does. `calls` counts what was seen,
-    so that a test can go through "fail the first, the second, ..." until nothing fails any more.
+    Calls of the named methods are counted from 1. Call number `at` and the next `times - 1` calls raise
+    `OSError(code)`. A failing write stores half of its bytes, as on a disk that fills up. `calls` counts the calls, so
+    a test can fail each call in turn until none is left.
     """
 
     def __init__(self, inner: FileLayer | None = None, *, verbs: set[str], at: int, code: int, times: int = 1) -> None:

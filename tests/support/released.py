@@ -1,7 +1,7 @@
-"""The released version as a program: its packages out of the repository's history, run beside those of the work tree.
+"""Runs the released version from packages extracted from the git history.
 
-It needs no installation of its own, for its dependencies are those of today: Python takes the packages of the folder in
-which it is started.
+It needs no installation: its dependencies are the same as the work tree's, and Python imports packages from the
+directory in which it is started.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ PACKAGES = ("protocol", "storage", "node", "simulations")
 
 
 def unpacked(folder: Path, *more: str) -> Path:
-    """The released packages, and `more` of that version, in this folder."""
+    """Extract the released packages, and the paths in `more`, into this directory."""
     for name, content in sources(COMMIT, *PACKAGES, *more).items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -27,23 +27,23 @@ def unpacked(folder: Path, *more: str) -> Path:
 
 
 def python(code: Path, *arguments: str, stdin: str = "") -> str:
-    """What a program says that runs on the released packages."""
+    """Run Python on the released packages, and return its output."""
     command = [sys.executable, *arguments]
     return subprocess.run(command, cwd=code, input=stdin, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
 def released_spore(fleet: LocalFleet, code: Path, node: str, *arguments: str) -> str:
-    """What the released command line says to an agent of whatever version."""
+    """Run the released CLI against an agent of any version, and return its output."""
     return python(code, "-m", "node.cli", *arguments, "--dir", str(fleet.nodes[node].folder))
 
 
 def keep_released(fleet: LocalFleet, code: Path, *nodes: str) -> None:
-    """The next start of these agents is one of the released version."""
+    """Make these agents run the released version from their next start."""
     for node in nodes:
         fleet.nodes[node].prefix = ("env", "-C", str(code))
 
 
 def upgrade(fleet: LocalFleet, *nodes: str) -> None:
-    """The next start of these agents is one of the work tree's version, on the same folders."""
+    """Make these agents run the work tree's version from their next start, on the same data directories."""
     for node in nodes:
         fleet.nodes[node].prefix = ()

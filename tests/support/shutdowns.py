@@ -1,7 +1,7 @@
-"""A node that must go, its uplink and its neighbours, in virtual time: for tests of the plan by which it leaves.
+"""Simulates a departing node, its uplink and its peers in virtual time, for tests of the final flush plan.
 
-Uploads to prompt neighbours share the uplink evenly. A neighbour is `prompt`, `dead` (its session stands and it never
-answers), `stalled` (it takes offers, and no byte more) or `slow` (it takes a fiftieth of the uplink).
+Uploads to prompt peers share the uplink evenly. A peer is `prompt`, `dead` (connected but never answering), `stalled`
+(accepts offers but no data) or `slow` (receives at a fiftieth of the uplink rate).
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ class Stream:
 
 @dataclass(slots=True)
 class World:
-    """`alpha` and its neighbours. `left` runs until alpha has gone."""
+    """Node `alpha` and its peers. `leave` runs until alpha has exited."""
 
     neighbours: dict[str, str]
     rate: int = RATE
     limit: int | None = RATE
     kinds: tuple[Kind, ...] = ()
-    answer_ms: int = 0  # a busy machine: so long all neighbours take to answer an offer,
-    sync_ms: int = 0  # and so long from the last byte to the receipt
-    newest_share: float = 0.0  # of the uplink, for the upload that began last: the rest is shared evenly
+    answer_ms: int = 0  # how long every peer takes to answer an offer
+    sync_ms: int = 0  # the delay between the last byte and the receipt
+    newest_share: float = 0.0  # share of the uplink for the most recent upload; the rest is shared evenly
     later: list[tuple[int, Callable[[], None]]] = field(default_factory=list)
     streams: list[Stream] = field(default_factory=list)
     has: dict[str, dict[bytes, None]] = field(default_factory=dict)
@@ -61,7 +61,7 @@ class World:
         return self
 
     def following(self, act: Callable[[], object]) -> None:
-        """Whatever the act makes alpha ask for happens."""
+        """Run `act`, and execute the effects that alpha produces."""
         before = len(self.alpha.effects)
         act()
         self.react(self.alpha.effects[before:])
@@ -72,7 +72,7 @@ class World:
         return self
 
     def owes(self, *sizes: int, kind: str = "npz") -> list[Record]:
-        """Artifacts of these sizes are accepted."""
+        """Accept artifacts of these sizes, and return their records."""
         made = []
         for size in sizes:
             number = len(self.alpha.core.backlog.open) + 10
@@ -84,7 +84,7 @@ class World:
         return made
 
     def leave(self, budget_ms: int) -> World:
-        """SIGTERM, and all that follows until the node has gone."""
+        """Send SIGTERM, and simulate until the node has exited."""
         began = self.alpha.now_ms
         self.react(self.alpha.done(e.Flush(0, began + budget_ms, leave=True)))
         while self.exit is None and self.alpha.now_ms < began + budget_ms + 5_000:
@@ -122,7 +122,7 @@ class World:
         self.after(self.sync_ms, e.Received(stream.peer, m.Receipt(stream.transfer, holdings)))
 
     def after(self, delay_ms: int, event: e.Event) -> None:
-        """It happens then, or now."""
+        """Deliver an event after a delay, or immediately if the delay is zero."""
         if delay_ms:
             self.later.append((self.alpha.now_ms + delay_ms, lambda: self.react(self.alpha.done(event))))
         else:
@@ -143,7 +143,7 @@ class World:
                 self.answer(effect.peer, effect.message)
 
     def abandoned(self, transfer: int) -> None:
-        """What came of a large one stays in staging."""
+        """Abort an upload. The received part of a large artifact stays in staging."""
         for stream in [stream for stream in self.streams if stream.transfer == transfer]:
             self.streams.remove(stream)
             if len(stream.records) == 1:
@@ -156,7 +156,7 @@ class World:
         self.after(self.answer_ms, e.Received(peer, m.Take(offer.transfer, refused, ((),) * len(refused))))
 
     def lost(self, records: list[Record]) -> list[Record]:
-        """What nobody else has, seen from outside."""
+        """Return the records that no peer has."""
         return [r for r in records if not any(r.digest in has for has in self.has.values())]
 
     def farewells(self) -> list[tuple[str, m.Farewell]]:

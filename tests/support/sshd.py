@@ -1,4 +1,4 @@
-"""A real sshd on loopback with keys of its own, for the tests of what goes over SSH."""
+"""Runs a real sshd on loopback with its own keys, for tests of the SSH transports."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ GENEROUS_SECONDS = 60.0
 
 @dataclass
 class Sshd:
-    """How it is reached: what stands in a hosts file under `ssh`."""
+    """The connection details of the server, as in the `ssh` section of a hosts file."""
 
     port: int
     key: Path
@@ -35,12 +35,14 @@ class Sshd:
         return Ssh("127.0.0.1", getpass.getuser(), self.port, str(self.key), self.host_key, command, directory)
 
     def section(self, **more: object) -> dict[str, object]:
-        """The same as a section of a hosts file."""
+        """Return the connection details as a hosts-file section."""
         found = {"user": getpass.getuser(), "port": self.port, "key": str(self.key), "host_key": self.host_key}
         return {**found, "host": "127.0.0.1", **more}
 
     def change_host_key(self, back: bool = False) -> None:
-        """As after a new installation; `back`: the first one is there again. Sessions that stand go on."""
+        """Replace the host key, as a reinstall does, or restore the first one if `back` is set. Open sessions
+        continue.
+        """
         here, before = self.folder / "host_key", self.folder / "host_key.before"
         if back:
             before.replace(here)
@@ -56,7 +58,7 @@ class Sshd:
             time.sleep(0.02)
 
     def kill_sessions(self) -> None:
-        """SIGKILL for all that anybody has started over it."""
+        """Send SIGKILL to every process that was started through this server."""
         daemon = int((self.folder / "pid").read_text())
         for process in below(daemon):
             with contextlib.suppress(ProcessLookupError):
@@ -64,20 +66,20 @@ class Sshd:
 
 
 def below(ancestor: int) -> list[int]:
-    """Processes that descend from this one."""
+    """Return the descendants of a process."""
     parents: dict[int, int] = {}
     for entry in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
             parents[int(entry.parent.name)] = int(entry.read_text().rpartition(")")[2].split()[1])
     found = [ancestor]
-    for process in found:  # grows while it is walked through
+    for process in found:  # the list grows during the iteration
         found += [child for child, parent in parents.items() if parent == process]
     return found[1:]
 
 
 @contextlib.contextmanager
 def sshd_in(folder: Path, address: str = "127.0.0.1", prefix: tuple[str, ...] = (), port: int = 0) -> Iterator[Sshd]:
-    """Run one; `prefix` is what stands before its command, such as `ip netns exec NAME`."""
+    """Run an sshd. `prefix` is a command prefix such as `ip netns exec NAME`."""
     program = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None or not shutil.which("ssh") or not shutil.which("rsync"):
         pytest.skip("sshd, ssh and rsync are not all installed")
@@ -112,14 +114,14 @@ def _key(path: Path) -> Path:
 
 def _until_up(process: subprocess.Popen[bytes], pid: Path) -> None:
     deadline = time.monotonic() + GENEROUS_SECONDS
-    while not pid.exists():  # written once it listens
+    while not pid.exists():  # sshd writes the file once it listens
         assert process.poll() is None, "sshd ended at once"
         assert time.monotonic() < deadline
         time.sleep(0.02)
 
 
 def closed_port() -> str:
-    """An address at which nobody listens."""
+    """Return an address on which nothing listens."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{probe.getsockname()[1]}"

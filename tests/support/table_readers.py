@@ -1,4 +1,4 @@
-"""A replica on a real manifest, which catches up with another manifest: by the table, or by the row."""
+"""A core on a real manifest that catches up with another manifest, by snapshot sync or row by row."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from storage.manifest.manifest import Manifest
 from storage.manifest.snapshot_pages import read_page
 from tests.support.cores import Bench, hello, only, sent
 
-MILLION = (1_000_000, 1)  # the fold of a peer that has much
+MILLION = (1_000_000, 1)  # the view checksum of a peer with a million rows
 
 
 class AtOnce:
-    """A manifest whose writing is over when the call returns."""
+    """A synchronous wrapper of a manifest: each write has finished when the call returns."""
 
     def __init__(self, runner: asyncio.Runner, manifest: Manifest) -> None:
         self.run, self.manifest = runner.run, manifest
@@ -71,7 +71,7 @@ def meets(alpha: Bench, peer: str = "beta", fold: tuple[int, int] = MILLION, tab
 
 
 def by_table(alpha: Bench, ours: AtOnce, theirs: AtOnce, out: list[f.Effect], group: int = 3) -> None:
-    """Answer what was asked, and all that follows; so many pages are committed together."""
+    """Answer the core's snapshot requests until none is left, committing `group` pages at a time."""
     asked, waiting = sent(out, m.TableWanted), list[f.TakeRows]()
     while asked or waiting:
         if asked and len(waiting) < group:

@@ -1,8 +1,9 @@
-"""Agents that keep a tally of guesses, differences and direct writes, so that kills can be aimed at them, and be known
-to meet them.
+"""Agents that count speculative chunks, deltas and direct writes, so that kills can target them and prove that they
+did.
 
-As a program this is `spore`, which appends a letter to `tally` in its folder for each chunk that came in such a way. It
-writes far smaller files past the page cache than `spore` does: a disk and two cores do not carry many of 64 MiB.
+Run as a program, this file is `spore` with instrumentation: it appends a letter to `tally` in the data directory for
+each such chunk. It also uses direct writes for much smaller files, because a small test machine cannot handle many
+files of 64 MiB.
 """
 
 from __future__ import annotations
@@ -34,12 +35,13 @@ COUNTED = {
 }
 AIMS = {GUESSED: "kills amid guesses", USED: "kills as a guess is used", MADE: "kills amid differences"}
 AMID_DIRECT = "kills amid direct writes"
-TRAP = "trap"  # a file beside the agents' folders; the agent that takes it away dies
-TRAP_SHARE = 0.3  # of direct writes look for it: so not always the first of a file is the last
+TRAP = "trap"  # a file next to the data directories; the agent that deletes it kills itself
+# share of direct writes that check for the trap, so that the kill is not always at a file's first write
+TRAP_SHARE = 0.3
 DIRECT_BYTES_MIN = 2 * CHUNK_BYTES
-AIMED_CHUNKS_MAX = 12  # of the sixteen that a file has at least, so many may have come before a kill
-SLOW_ENOUGH = "200 MB/s"  # on loopback itself whole chunks may be there sooner, and no differences are asked for
-POLL_SECONDS = 0.005  # a chunk takes about as long
+AIMED_CHUNKS_MAX = 12  # the most chunks received before a targeted kill; each file has at least sixteen
+SLOW_ENOUGH = "200 MB/s"  # at full loopback speed, whole chunks can be faster, and receivers request no deltas
+POLL_SECONDS = 0.005  # about the transfer time of one chunk
 
 
 def _tallying(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
@@ -61,7 +63,7 @@ class TalliedFleet(LocalFleet):
         return {what: self.total(letter) for letter, what in COUNTED.items()}
 
     def next_to_get(self, letter: bytes, count: int, seconds: float) -> str:
-        """Wait until a node has got so many more of such chunks, and name it; "" when none does in this time."""
+        """Wait until a node receives `count` more chunks of this type, and return its name, or "" on timeout."""
         wanted, until = {name: self.tally(name, letter) + count for name in self.nodes}, time.monotonic() + seconds
         while time.monotonic() < until:
             time.sleep(POLL_SECONDS)
@@ -70,7 +72,9 @@ class TalliedFleet(LocalFleet):
         return ""
 
     def killed_amid_a_direct_write(self, seconds: float) -> str:
-        """Wait until one of the agents, which all run, has been, and name it; "" when none is in this time."""
+        """Wait until an agent dies during a direct write, and return its name, or "" on timeout. All must be
+        running.
+        """
         trap, until = self.folder / TRAP, time.monotonic() + seconds
         trap.touch()
         while trap.exists() and time.monotonic() < until:
@@ -81,7 +85,7 @@ class TalliedFleet(LocalFleet):
 
 
 def writes_directly(folder: Path) -> bool:
-    """Whether agents do in this folder. Elsewhere these go the same way, but through the cache."""
+    """Return whether this directory supports direct writes. If not, the same code path uses the page cache."""
     fd = os.open(folder, os.O_RDONLY)
     try:
         return file_system_of(fd) in direct_writes.SUITED
@@ -102,7 +106,7 @@ def _tally(letters: bytes) -> None:
 
 
 class _FetchedDirectly(direct_writes.DirectWrites):
-    """The kill comes from within: from without it would be late, as a small file is whole within milliseconds."""
+    """Kills its own process. An external kill would be too late, because a small file is written in milliseconds."""
 
     def write(self, chunk: Bytes, offset: int) -> bool:
         written = super().write(chunk, offset)
@@ -122,7 +126,7 @@ def _write_small_files_directly() -> None:
 
 
 def _count(owner: type, method: str, letters: Callable[[Any], bytes]) -> None:
-    """From now on, what a method returns is tallied."""
+    """Wrap a method so that its results are tallied."""
     plain = getattr(owner, method)
 
     def counted(*arguments: Any) -> Any:

@@ -1,7 +1,7 @@
-"""Ephemeral nodes that are killed under load and never come back: what they had promised, and what the others have.
+"""Kills ephemeral nodes permanently under load, and compares what they acknowledged with what their peers have.
 
-Each is a new machine with a name of its own. Its users put 1 MiB at a time: some puts wait for two copies, for the
-others it is measured how long they take to the first copy. Then SIGKILL, and the disks of the others are looked at.
+Each node is a new machine with a unique name. Its users put 1 MiB at a time. Some puts wait for two copies, and for the
+others the time to the first copy is measured. After SIGKILL, the peers' disks are inspected.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ SIZE_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class Put:
-    """One artifact of a doomed node: when it was accepted, and when so many others had it."""
+    """One artifact of an ephemeral node, with the times of its acceptance and of its remote copies."""
 
     plain: str
     accepted_at: float = 0.0
@@ -39,7 +39,7 @@ class Put:
 
 @dataclass(slots=True)
 class Life:
-    """What one node did until it was killed."""
+    """The activity of one node until it was killed."""
 
     puts: list[Put] = field(default_factory=list)
     killed_at: float = 0.0
@@ -51,7 +51,7 @@ class Life:
 
 
 def newcomer(fleet: LocalFleet, name: str) -> None:
-    """A machine that the hosts file does not list, with an ephemeral certificate, running."""
+    """Start a machine that is not in the hosts file, with an ephemeral certificate."""
     issuer_node = next(iter(fleet.nodes))
     issuer = Identity.load(fleet.nodes[issuer_node].folder, now=time.time(), cluster="demo")
     (port,) = free_ports(1)
@@ -65,7 +65,7 @@ def newcomer(fleet: LocalFleet, name: str) -> None:
 
 
 def lived(fleet: LocalFleet, name: str, random: Random, seconds: float) -> Life:
-    """A life under load, its end, and what is left of it."""
+    """Run a node under load, kill it, and check which of its data survives."""
     newcomer(fleet, name)
     life, stop = Life(), threading.Event()
     users = [
@@ -88,7 +88,7 @@ def lived(fleet: LocalFleet, name: str, random: Random, seconds: float) -> Life:
 
 @contextmanager
 def _forgotten(fleet: LocalFleet, name: str) -> Iterator[None]:
-    """The node is gone for good."""
+    """Remove the node permanently after the block."""
     node = fleet.nodes.pop(name)
     yield
     assert not node.running
@@ -97,7 +97,7 @@ def _forgotten(fleet: LocalFleet, name: str) -> Iterator[None]:
 def _use(
     fleet: LocalFleet, name: str, life: Life, stop: threading.Event, random: Random, user: int, wait_copies: int
 ) -> None:
-    """Put, one after the other, until the node is gone; the next life's replace them, so that disks do not fill up."""
+    """Put artifacts one by one until the node dies. The next node overwrites them, so the disks do not fill up."""
     number = 0
     with suppress(CommandError, OSError), Client(fleet.nodes[name].folder) as client:
         while not stop.is_set():

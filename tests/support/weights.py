@@ -1,4 +1,4 @@
-"""Weights as trainers save them: bf16, normally distributed, and the same after some training."""
+"""Generates normally distributed bf16 weights, and changed versions that simulate training."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def weights(size: int, seed: int = 0) -> bytes:
 
 
 def trained(before: bytes, seed: int = 1, share: float = 0.01) -> bytes:
-    """This share of the elements, anywhere, has any other value: worse than a step, which changes their last bits."""
+    """Replace this share of the elements with random values. A real step changes only low bits, so this is harder."""
     chance = numpy.random.default_rng(seed)
     values = numpy.frombuffer(before, numpy.uint16).copy()
     places = chance.choice(len(values), int(len(values) * share), replace=False)
