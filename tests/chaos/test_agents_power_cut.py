@@ -32,9 +32,9 @@ def test_a_durable_file_that_its_user_deleted_just_before_the_cut_is_not_reporte
     with running(copy_max="1 MiB") as fleet:
         file = written(fleet, "a", PATH, content)
         durable(fleet, "a", NAME)
-        fleet.until(lambda: copies_below(fleet, "a", content) == [file], "its second name is gone", GENEROUS_SECONDS)
+        fleet.until(lambda: copies_below(fleet, "a", content) == [file], "its hard link is deleted", GENEROUS_SECONDS)
         file.unlink()
-        fleet.until(lambda: holders(fleet, "a", NAME) == {"b", "c"}, "a has it no more", GENEROUS_SECONDS)
+        fleet.until(lambda: holders(fleet, "a", NAME) == {"b", "c"}, "a no longer has it", GENEROUS_SECONDS)
         for node in fleet.nodes:
             fleet.kill(node)
         assert cut_releases(fleet.nodes["a"].folder / "wal") == 1

@@ -76,7 +76,7 @@ def test_no_file_is_partly_written_or_rolled_back_and_all_edits_arrive(tmp_path:
                     mirror = stack.enter_context(live(*arguments))
                 elif victim == "far end":
                     far = psutil.Process(process_id(fleet, "far"))
-                    for end in fleet.until(far.children, "there is a far end", GENEROUS_SECONDS):
+                    for end in fleet.until(far.children, "the remote endpoint is running", GENEROUS_SECONDS):
                         with suppress(psutil.NoSuchProcess):
                             end.kill()
                 else:

@@ -98,7 +98,9 @@ def test_checkpoints_in_a_half_upgraded_cluster_and_after_a_rollback(released_co
         for path in CHECKPOINT:
             durable(fleet, "a", f"checkpoint/{step}/{path}")
         fleet.spore("d", "put", str(put), "--kind", "checkpoint")
-        fleet.until(lambda: holders(fleet, "c", "checkpoint/checkpoint-7") >= {"c"}, "c has it whole", GENEROUS_SECONDS)
+        fleet.until(
+            lambda: holders(fleet, "c", "checkpoint/checkpoint-7") >= {"c"}, "c has a complete copy", GENEROUS_SECONDS
+        )
         for node in RELEASED:
             assert not (fleet.nodes[node].root / "checkpoint-7").exists()
         fleet.terminate("d")
@@ -122,7 +124,7 @@ def test_a_checkpoint_is_replicated_file_by_file_after_a_restart_while_the_older
             fleet.kill(node)
         write_folder(fleet.nodes["c"].root / step, CHECKPOINT)
         fleet.start("c")
-        fleet.until(lambda: fleet.ask("c", "risk"), "c has taken it in", GENEROUS_SECONDS)
+        fleet.until(lambda: fleet.ask("c", "risk"), "c has ingested it", GENEROUS_SECONDS)
         started(fleet, *RELEASED)
         for path in CHECKPOINT:
             durable(fleet, "c", f"checkpoint/{step}/{path}")

@@ -73,7 +73,7 @@ def test_the_role_gets_the_variables_that_depend_on_the_host_entry() -> None:
     assert facts["spore_domain"] == "lambda"
 
 
-def test_the_service_stop_timeout_matches_the_providers_notice_period() -> None:
+def test_the_default_flush_time_follows_the_providers_notice_period() -> None:
     stated_nowhere = HOSTS.replace("  flush_seconds: 20\n", "").replace("provider: hetzner", "provider: aws")
     assert variables("boss", stated_nowhere)["spore_flush_seconds"] == 110.0
 

@@ -150,7 +150,7 @@ def test_group_members_that_do_not_share_their_root_are_detected(facts: dict[str
 
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="the listener notes in /run, which is root's, that it listens")
-def test_a_host_listens_for_its_peers_until_it_is_told_to_stop(facts: dict[str, Any]) -> None:
+def test_a_host_listens_for_its_peers_until_it_is_stopped(facts: dict[str, Any]) -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]

@@ -161,7 +161,7 @@ def test_a_bare_machine_is_in_the_cluster_within_twenty_seconds_twice_in_a_row(g
                 assert (status["ephemeral"], status["ephemeral_by"]) == (True, "it joined with an ephemeral token")
                 signal_inside(process, signal.SIGTERM)
                 assert process.wait(PATIENCE_SECONDS) == 0
-            until(lambda node=node: (peers(keeper) or {}).get(node) == "left", f"{node} said goodbye")
+            until(lambda node=node: (peers(keeper) or {}).get(node) == "left", f"{node} has left the cluster")
 
 
 def signal_inside(process: subprocess.Popen[bytes], number: int) -> None:

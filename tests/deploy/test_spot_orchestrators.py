@@ -1,6 +1,6 @@
 """Tests the Slurm batch script and the Kubernetes pod, with fakes that send signals as slurmd and the kubelet do.
 
-The agents are real. When the training process is told to stop, it takes a while to save a last checkpoint, which must
+The agents are real. When the training process receives SIGTERM, it takes a while to save a last checkpoint, which must
 then reach other nodes.
 """
 
@@ -88,7 +88,7 @@ class Machine:
 
     def last_arrived(self, node: str) -> bool:
         """Return whether the other nodes have the last checkpoint after its node has exited."""
-        self.others.until(lambda: self._state(node) == "left", f"{node} said goodbye", GENEROUS_SECONDS)
+        self.others.until(lambda: self._state(node) == "left", f"{node} has left the cluster", GENEROUS_SECONDS)
         return all(copies_below(self.others, other, self.last) for other in ("b", "c"))
 
 

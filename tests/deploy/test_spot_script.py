@@ -242,7 +242,7 @@ def test_without_python_the_script_says_what_to_do(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["spore-spot.sh", "slurm.sbatch"])
-def test_the_scripts_pass_the_linter(name: str) -> None:
+def test_the_scripts_pass_shellcheck(name: str) -> None:
     done = subprocess.run(
         [tool("shellcheck"), "-s", "sh", str(SCRIPT.with_name(name))], capture_output=True, text=True, check=False
     )

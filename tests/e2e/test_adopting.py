@@ -137,6 +137,6 @@ def test_adopting_a_backup_restores_missing_artifacts_and_supersedes_none(tmp_pa
         )
         fleet.until(
             lambda: "nothing to adopt" in fleet.spore("c", "adopt", str(copy)).stdout,
-            "c has all that was copied, or newer",
+            "c has every backed-up artifact or a newer version",
             GENEROUS_SECONDS,
         )

@@ -97,7 +97,7 @@ def test_the_halves_of_a_partition_converge_after_it_heals(tmp_path: Path) -> No
                 down = dict.fromkeys(others, "down")
                 fleet.until(
                     lambda node=node, down=down: states(fleet, node).items() >= down.items(),  # type: ignore[misc]
-                    f"{node} sees the other half no more",
+                    f"{node} loses contact with the other half",
                     GENEROUS_SECONDS,
                 )
         put_many(fleet, "a", "npz", 50, tmp_path)
@@ -107,7 +107,9 @@ def test_the_halves_of_a_partition_converge_after_it_heals(tmp_path: Path) -> No
         )
         made.unblock(*fleet.nodes)
         fleet.until(
-            lambda: all(len(known(fleet, node)) == 100 for node in fleet.nodes), "all know all", GENEROUS_SECONDS
+            lambda: all(len(known(fleet, node)) == 100 for node in fleet.nodes),
+            "every node knows every artifact",
+            GENEROUS_SECONDS,
         )
         everything = known(fleet, "a")
         assert all(known(fleet, node) == everything for node in fleet.nodes)
@@ -138,7 +140,7 @@ def test_a_clone_of_a_running_node_is_rejected_and_reports_it() -> None:
         log = fleet.nodes[twin].log
         fleet.until(
             lambda: log.read_text().count("another machine runs as c and answers") >= 2,
-            "both others turn the copy away",
+            "both peers reject the clone",
             GENEROUS_SECONDS,
         )
         assert original is not None
@@ -153,7 +155,9 @@ def test_a_clone_of_a_running_node_is_rejected_and_reports_it() -> None:
             holds(fleet, node, "models/still.pth", b"the original works on")
         fleet.kill("c")  # a restarted machine must be admitted, so the rejection is not permanent
         fleet.until(
-            lambda: states_of_copy(fleet, twin) == {"a": "alive", "b": "alive"}, "the copy is let in", GENEROUS_SECONDS
+            lambda: states_of_copy(fleet, twin) == {"a": "alive", "b": "alive"},
+            "the clone is admitted",
+            GENEROUS_SECONDS,
         )
 
 

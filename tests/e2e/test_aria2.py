@@ -104,7 +104,7 @@ def test_the_download_continues_from_the_other_source_when_one_dies(world: World
     command = fleet.command("c", "get", "bulk/bulk/fifth", "-o", str(tmp_path / "got"))
     with subprocess.Popen(command, cwd=ROOT) as getting:
         workshop = world.disk / ".spore/transports/c"
-        fleet.until(lambda: written_below(workshop) > 10 * MIB, "aria2 brings some", GENEROUS_SECONDS)
+        fleet.until(lambda: written_below(workshop) > 10 * MIB, "aria2 has downloaded some data", GENEROUS_SECONDS)
         fleet.kill("b")
         fleet.spore("a", "limit", "default")
         assert getting.wait(GENEROUS_SECONDS) == 0

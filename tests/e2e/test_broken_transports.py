@@ -181,7 +181,7 @@ def test_a_disk_that_fills_during_a_transfer_is_reported_and_the_transfer_resume
 def under_way(world: World, path: str) -> None:
     """Wait until rsync has transferred part of the file to b."""
     workshop = world.disk / ".spore/transports/b"
-    world.fleet.until(lambda: written_below(workshop) > MIB, f"rsync brings {path}", GENEROUS_SECONDS)
+    world.fleet.until(lambda: written_below(workshop) > MIB, f"rsync is transferring {path}", GENEROUS_SECONDS)
 
 
 def written_below(workshop: Path) -> int:

@@ -151,7 +151,9 @@ def test_a_version_that_retention_drops_before_its_upload_is_reported(store: Sto
             fleet.spore("a", "flush", "--deadline", LONG)
         name = "npz/training/t.npz"
         for node in "ab":
-            fleet.until(lambda n=node: len(fleet.ask(n, "versions", name=name)) == 1, "one goes", GENEROUS_SECONDS)  # type: ignore[misc]
+            fleet.until(
+                lambda n=node: len(fleet.ask(n, "versions", name=name)) == 1, "one is evicted", GENEROUS_SECONDS
+            )  # type: ignore[misc]
         store.gate.down = False
         logged(fleet, "a", "external_passed_over", name)
         assert b"old" not in arrived(fleet, store, url, b"new").values()
@@ -173,7 +175,7 @@ def test_a_job_that_ends_after_its_last_write_has_its_outputs_in_the_bucket(stor
         files = job(link)
         with (link / "train.log").open("ab", buffering=0) as log:
             log.write(b"begun\n")
-            fleet.until(lambda: fleet.where("a", "output/outputs/train.log"), "the log is taken", GENEROUS_SECONDS)
+            fleet.until(lambda: fleet.where("a", "output/outputs/train.log"), "the log is ingested", GENEROUS_SECONDS)
             log.write(b"ended\n")
             files["train.log"] = b"begun\nended\n"
             said = fleet.spore("a", "safe", "--outside", "--deadline", LONG).stdout

@@ -33,18 +33,22 @@ def test_files_that_a_job_deletes_or_replaces_are_evicted_once_the_bucket_has_th
         store.gate.down = True
         files = [written(fleet, "a", f"outputs/{len(content)}.pt", content) for content in (small, large)]
         fleet.spore("a", "flush", "--deadline", "2", check=False)
-        fleet.until(lambda: len(fleet.rows("a", "ls")) == 3, "they are taken in", GENEROUS_SECONDS)
+        fleet.until(lambda: len(fleet.rows("a", "ls")) == 3, "they are ingested", GENEROUS_SECONDS)
         for file in files:
             file.unlink()
         written(fleet, "a", "outputs/last.pt", states[1])
-        fleet.until(lambda: not copies_below(fleet, "a", states[0]), "the older version goes", GENEROUS_SECONDS)
+        fleet.until(lambda: not copies_below(fleet, "a", states[0]), "the older version is evicted", GENEROUS_SECONDS)
         assert fleet.spore("a", "safe", "--deadline", "3", check=False).returncode == 1
         assert {copy.stat().st_size for copy in copies_below(fleet, "a", small, large)} == {len(small), len(large)}
         store.gate.down = False
         safe(fleet, "--outside")
-        fleet.until(lambda: not copies_below(fleet, "a", small, large), "the removed ones go", GENEROUS_SECONDS)
+        fleet.until(
+            lambda: not copies_below(fleet, "a", small, large), "the deleted files are evicted", GENEROUS_SECONDS
+        )
         assert {small, large, *states} <= {*store.contents(url).values()}
-        fleet.until(lambda: len(fleet.ask("a", "risk")) == 1, "they are not owed", GENEROUS_SECONDS)
+        fleet.until(
+            lambda: len(fleet.ask("a", "risk")) == 1, "their replication is no longer pending", GENEROUS_SECONDS
+        )
         safe(fleet)
         assert not [line for line in lines(fleet, "a") if "before it was sent" in line]
 

@@ -47,7 +47,7 @@ def known(fleet: LocalFleet, name: str, origin: str) -> None:
     digest = fleet.ask(origin, "where", name=name)["digest"]
     fleet.until(
         lambda: (fleet.where("desk", name) or {}).get("digest") == digest and holders(fleet, "desk", name) == there,
-        f"the desk knows {name}",
+        f"`desk` knows {name}",
         GENEROUS_SECONDS,
     )
 

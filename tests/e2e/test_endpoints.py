@@ -167,7 +167,7 @@ def test_a_certificate_that_is_due_is_renewed_without_a_restart(fleet: LocalFlee
     renewed = identity.certificate_path.read_text()
     assert _shown(fleet, "c") == ssl.PEM_cert_to_DER_cert(renewed[: renewed.index("-----END") + 25])
     assert process_id(fleet, "c") == running_as
-    fleet.until(fleet.meshed, "its sessions stand", GENEROUS_SECONDS)
+    fleet.until(fleet.meshed, "its sessions are established", GENEROUS_SECONDS)
 
 
 def _shown(fleet: LocalFleet, node: str) -> bytes | None:

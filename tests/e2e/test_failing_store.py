@@ -42,7 +42,7 @@ def test_a_failing_store_is_reported_and_skipped_and_catches_up_after_its_repair
             disk.fail()
             logged(fleet, "d", "store_failed", "input/output error")
             assert "input/output error" in fleet.spore("d", "status").stdout
-            fleet.until(lambda: not accepting(fleet.rows("a", "peers")), "a passes it over", GENEROUS_SECONDS)
+            fleet.until(lambda: not accepting(fleet.rows("a", "peers")), "a skips it", GENEROUS_SECONDS)
             written(fleet, "a", "models/during.pth", during)
             durable(fleet, "a", "model/models/during.pth", plain(during))
             # A small artifact is stored in the WAL, which is on another disk. A large one is rejected with an error.

@@ -87,4 +87,6 @@ def test_transfers_fail_over_to_rsync_then_to_a_relay_and_fail_back(
     fleet.until(lambda: len(holders(fleet, "c", "model/models/large-3.pth")) > 1, "c hears of both", GENEROUS_SECONDS)
     assert holders(fleet, "c", "model/models/large-3.pth") == {"a", "b"}  # c relayed the file without storing it
     made.unblock("a", "b")
-    fleet.until(lambda: set(brought(fleet, 4)) <= {"", "p2p_http"}, "the direct way is back", GENEROUS_SECONDS)
+    fleet.until(
+        lambda: set(brought(fleet, 4)) <= {"", "p2p_http"}, "the direct transport works again", GENEROUS_SECONDS
+    )

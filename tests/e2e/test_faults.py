@@ -123,7 +123,7 @@ def test_a_frozen_node_is_declared_down_and_catches_up(fleet: LocalFleet, tmp_pa
         def given_up() -> bool:
             return any(row["node"] == "c" and row["state"] == "down" for row in fleet.ask("a", "peers"))
 
-        fleet.until(given_up, "a gives c up", GENEROUS_SECONDS)
+        fleet.until(given_up, "a declares c down", GENEROUS_SECONDS)
         told = json.loads(fleet.spore("a", "events", "--json").stdout)
         assert any(row["event"] == "peer_down" and row["message"].startswith("c is down") for row in told)
         (risk,) = [row for row in fleet.ask("a", "risk") if row["name"] == name]
@@ -231,7 +231,7 @@ def test_a_node_with_a_full_disk_rejects_replicas_with_a_reason_is_replaced_and_
                 return found[0] if found and found[0].startswith("c: ") else ""
 
             assert "its cap is 50%" in fleet.until(why, "a says why c does not take it", GENEROUS_SECONDS)
-            fleet.until(lambda: fleet.where("a", name)["copies"] == 2, "b takes it", GENEROUS_SECONDS)  # type: ignore[index]
+            fleet.until(lambda: fleet.where("a", name)["copies"] == 2, "b stores it", GENEROUS_SECONDS)  # type: ignore[index]
             started(fleet, "d")
             facts = durable(fleet, "a", name, plain(too_large))
             assert {holder["node"] for holder in facts["holders"]} == {"a", "b", "d"}

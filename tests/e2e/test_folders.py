@@ -87,7 +87,7 @@ def test_replicas_stay_intact_when_the_trainer_dies_while_deleting_the_checkpoin
         folder = write_folder(fleet.nodes["a"].root / STEP, FILES)
         whole = durable(fleet, "a", NAME)["digest"]
         (folder / "model.safetensors").unlink()
-        fleet.until(lambda: "a" not in holders(fleet, "b", NAME), "a has it no more", GENEROUS_SECONDS)
+        fleet.until(lambda: "a" not in holders(fleet, "b", NAME), "a no longer has it", GENEROUS_SECONDS)
         fleet.kill("a")
         started(fleet, "a")
         (folder / "optimizer.pt").unlink()

@@ -82,7 +82,7 @@ def test_an_open_log_does_not_block_the_replication_of_a_complete_checkpoint(fle
     folder.mkdir(parents=True)
     with (folder / "train.log").open("w", buffering=1) as log:
         saved(fleet, "log", 7)
-        fleet.until(lambda: log.write("step\n") and fleet.where("b", name), "it is taken in", GENEROUS_SECONDS)
+        fleet.until(lambda: log.write("step\n") and fleet.where("b", name), "it is ingested", GENEROUS_SECONDS)
         assert not_safe(fleet) == []
         fleet.spore("b", "get", name, "-o", str(tmp_path / "back"))
     assert read_folder(tmp_path / "back") == read_folder(folder)
@@ -103,7 +103,7 @@ def test_new_weights_wait_for_open_data_files_but_not_for_an_open_log() -> None:
         folder, name = write_folder(fleet.nodes["a"].root / path, {"train.log": b""}), f"checkpoint/{path}"
         with (folder / "train.log").open("a"):
             saved(fleet, "run", 7)
-            first = fleet.until(lambda: fleet.where("b", name), "it is taken in", GENEROUS_SECONDS)["digest"]
+            first = fleet.until(lambda: fleet.where("b", name), "it is ingested", GENEROUS_SECONDS)["digest"]
             write_folder(folder, {"adapter.safetensors": safetensors({"w": 40})})
             saved(fleet, "run", 7)
             fleet.until(lambda: fleet.where("b", name)["digest"] != first, "and again", GENEROUS_SECONDS)

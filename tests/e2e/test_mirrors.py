@@ -54,7 +54,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def until(fleet: LocalFleet, condition: Callable[[], Any]) -> Any:
-    return fleet.until(condition, "it is so", GENEROUS_SECONDS)
+    return fleet.until(condition, "the condition holds", GENEROUS_SECONDS)
 
 
 def mirrors(fleet: LocalFleet, node: str, *arguments: str) -> list[dict[str, Any]]:

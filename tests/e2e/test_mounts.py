@@ -86,7 +86,7 @@ def test_an_undeclared_group_is_detected_and_stores_one_copy_that_every_member_s
             root_peers = sorted(set(GROUP) - {name})
             fleet.until(
                 lambda name=name, root_peers=root_peers: fleet.ask(name, "status")["store"]["mates"] == root_peers,  # type: ignore[misc]
-                f"{name} has seen its mates",
+                f"{name} has detected its shared-root peers",
                 GENEROUS_SECONDS,
             )
         content = os.urandom(3 * MIB)

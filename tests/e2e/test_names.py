@@ -127,7 +127,7 @@ def test_invalid_names_in_a_watched_directory_are_reported_and_skipped(fleet: Lo
     for words in ("not-utf8", "line-"):
         fleet.until(
             lambda words=words: [line for line in lines(fleet, "a") if words in line],  # type: ignore[misc]
-            f"{words} is told",
+            f"{words} is reported",
             GENEROUS_SECONDS,
         )
     listed = [row["name"] for row in fleet.rows("a", "ls")]

@@ -108,7 +108,7 @@ def test_expiry_deletes_only_old_artifacts_that_match(fleet: LocalFleet) -> None
     assert expired == {"removed": 2, "refused": [], "kept": ["checkpoint/old-3"]}
     fleet.until(
         lambda: not fleet.where("c", "checkpoint/old-1") and not fleet.where("c", "checkpoint/old-2"),
-        "the deletes are heard of",
+        "the deletions have propagated",
         GENEROUS_SECONDS,
     )
 
@@ -122,7 +122,7 @@ def test_deleting_a_watched_file_deletes_it_everywhere_only_if_its_kind_says_so(
         durable(fleet, "c", f"{kind}/{path}")  # c must know the artifact before we check for its deletion
         fleet.until(lambda file=file: file.exists() and not unknown(fleet, file), "it is known", GENEROUS_SECONDS)  # type: ignore[misc]
         file.unlink()
-    fleet.until(lambda: fleet.where("c", "notes/notes/gone") is None, "the delete is heard of", GENEROUS_SECONDS)
+    fleet.until(lambda: fleet.where("c", "notes/notes/gone") is None, "the deletion has propagated", GENEROUS_SECONDS)
     assert fleet.where("c", "checkpoint/checkpoints/kept") is not None
     fleet.until(
         lambda: not any((node.root / "notes/gone").exists() for node in fleet.nodes.values()),
@@ -157,7 +157,7 @@ def test_one_node_makes_the_backup_and_every_node_learns_that_it_is_done(tmp_pat
                 return bool(facts["done_for"]) and {"set.npz", "step"} <= set(copied(there))
 
             # A backup run starts every minute, possibly before the node knows both artifacts.
-            fleet.until(done, "the copies are made and told of", 3 * GENEROUS_SECONDS)
+            fleet.until(done, "the backups are made and announced", 3 * GENEROUS_SECONDS)
             last = fleet.until(
                 lambda: fleet.ask("c", "status")["external"][0]["last"], "c has heard of a run", GENEROUS_SECONDS
             )
@@ -165,7 +165,9 @@ def test_one_node_makes_the_backup_and_every_node_learns_that_it_is_done(tmp_pat
             assert last["state"] in ("done", "running")
             assert fleet.spore("a", "rm", "npz/set.npz").returncode == 0
             notes = there / ".spore-verified"
-            fleet.until(lambda: '"removed":true' in notes.read_text(), "its end is noted", 3 * GENEROUS_SECONDS)
+            fleet.until(
+                lambda: '"removed":true' in notes.read_text(), "the end of the run is recorded", 3 * GENEROUS_SECONDS
+            )
     found = copied(there)
     assert found["set.npz"] == b"npz/set.npz" * 100
     assert found["step"] == b"checkpoint/step" * 100

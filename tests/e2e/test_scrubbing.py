@@ -95,5 +95,5 @@ def test_a_corrupt_file_is_detected_and_repaired_automatically() -> None:
         assert status["damaged"] == 1
         assert status["period_seconds"] == 8.64
         fleet.until(
-            lambda: fleet.ask("a", "status")["scrub"]["last_round_ended_ms"], "a round is through", GENEROUS_SECONDS
+            lambda: fleet.ask("a", "status")["scrub"]["last_round_ended_ms"], "a round has finished", GENEROUS_SECONDS
         )

@@ -49,7 +49,7 @@ def test_the_disk_limit_holds_an_emergency_evicts_replicated_data_and_freed_spac
             fleet.until(
                 # no transfer is in progress
                 lambda: len(held(root)) >= 8 and not fleet.ask("d", "status")["transfers"],
-                "d holds what it may",
+                "d has reached its disk limit",
                 GENEROUS_SECONDS,
             )
             assert used_percent(root) <= CAP_PERCENT
@@ -68,7 +68,7 @@ def test_the_disk_limit_holds_an_emergency_evicts_replicated_data_and_freed_spac
                 "an emergency",
                 GENEROUS_SECONDS,
             )
-            fleet.until(lambda: disk(fleet)["excess_bytes"] == 0, "it is over", GENEROUS_SECONDS)
+            fleet.until(lambda: disk(fleet)["excess_bytes"] == 0, "the emergency is over", GENEROUS_SECONDS)
             left = held(root)
             assert set(left) < set(before)
             assert own.exists()

@@ -70,7 +70,7 @@ def test_a_new_node_gets_all_rows_although_its_peer_and_then_the_node_are_killed
         fleet.start()
         for victim in "ab":
             had = holdings(fleet, "b")
-            fleet.until(lambda had=had: had < holdings(fleet, "b") or had == 180_000, "rows come", GENEROUS_SECONDS)
+            fleet.until(lambda had=had: had < holdings(fleet, "b") or had == 180_000, "rows arrive", GENEROUS_SECONDS)
             fleet.kill(victim)
             fleet.start(victim)
         end_equal(fleet, 60_000)

@@ -87,7 +87,9 @@ def closed(file: BinaryIO) -> bytes:
 
 
 def nothing_is_left(fleet: LocalFleet) -> None:
-    fleet.until(lambda: not any(guessed(fleet, node) for node in fleet.nodes), "no guess is left", GENEROUS_SECONDS)
+    fleet.until(
+        lambda: not any(guessed(fleet, node) for node in fleet.nodes), "no speculative data is left", GENEROUS_SECONDS
+    )
 
 
 def test_after_the_close_only_the_header_and_the_tail_are_sent_to_the_speculative_receivers(fleet: LocalFleet) -> None:
@@ -131,10 +133,18 @@ def test_a_preallocated_file_that_is_filled_through_mmap_is_uploaded_speculative
             return mapping.write(os.urandom(min(size_bytes, len(mapping) - mapping.tell())))
 
         fill(SIZE_BYTES_MIN + 2 * MIB)
-        fleet.until(lambda: fill(MIB // 32) and len(receivers(fleet)) == 2, "it is guessed", GENEROUS_SECONDS)
+        fleet.until(
+            lambda: fill(MIB // 32) and len(receivers(fleet)) == 2,
+            "the speculative upload has started",
+            GENEROUS_SECONDS,
+        )
         with stopped(fleet, "a"):  # on a busy machine, the agent could read chunks that are mapped but not yet filled
             fill(len(mapping))
-        fleet.until(lambda: len(receivers(fleet, 60 * MIB)) == 2, "nearly all was guessed", GENEROUS_SECONDS)
+        fleet.until(
+            lambda: len(receivers(fleet, 60 * MIB)) == 2,
+            "nearly all chunks were uploaded speculatively",
+            GENEROUS_SECONDS,
+        )
         ahead, before, content = receivers(fleet), sent_bytes(fleet), mapping[:]
     for node in ahead:
         holds(fleet, node, "training/mapped.npy", content)

@@ -162,13 +162,13 @@ def test_an_aws_instance_saves_its_data_before_it_is_preempted(tmp_path_factory:
         fleet.terminate("a")
         fleet.env = {"SPORE_METADATA_URL": url}  # type: ignore[misc]
         started(fleet, "a")
-        fleet.until(lambda: fleet.ask("a", "status")["ephemeral"], "it knows that it can vanish", GENEROUS_SECONDS)
+        fleet.until(lambda: fleet.ask("a", "status")["ephemeral"], "it knows that it is ephemeral", GENEROUS_SECONDS)
         assert fleet.ask("a", "status")["ephemeral_by"] == "AWS calls it a spot instance"
         assert fleet.ask("a", "status")["notices"]["watched"] == ["aws"]
         seen = [row["ephemeral"] for row in fleet.ask("b", "peers") if row["node"] == "a"]
         fleet.until(
             lambda: [row["ephemeral"] for row in fleet.ask("b", "peers") if row["node"] == "a"] == [True],
-            f"b sees that a can vanish, {seen}",
+            f"b sees that a is ephemeral, {seen}",
             GENEROUS_SECONDS,
         )
         content = b"accepted before the notice" * 1_000

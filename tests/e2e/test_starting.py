@@ -153,7 +153,7 @@ def test_a_running_agent_admits_nodes_after_a_reload_that_finds_the_ca_key(fleet
     finally:
         key.unlink()
         signalled(fleet, "b", signal.SIGHUP)
-    fleet.until(lambda: spore("token", "--dir", folder).returncode != 0, "b makes none any more", GENEROUS_SECONDS)
+    fleet.until(lambda: spore("token", "--dir", folder).returncode != 0, "b no longer issues tokens", GENEROUS_SECONDS)
 
 
 def _put(fleet: LocalFleet, path: str) -> str:
@@ -187,4 +187,4 @@ def test_a_starting_agent_is_reported_as_starting_until_it_answers(fleet: LocalF
     fleet._launch(node)
     fleet.until(lambda: starting_at(node.folder), "c says that it starts", GENEROUS_SECONDS)
     fleet.until(lambda: fleet._answers("c"), "c answers", GENEROUS_SECONDS)
-    fleet.until(lambda: not (node.folder / NAME).exists(), "c starts no more", GENEROUS_SECONDS)
+    fleet.until(lambda: not (node.folder / NAME).exists(), "c is no longer starting", GENEROUS_SECONDS)

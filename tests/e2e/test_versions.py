@@ -81,7 +81,7 @@ def test_replicas_keep_the_mtime_of_their_originals_and_are_not_ingested_as_new_
             assert (fleet.nodes[node].root / path).stat().st_mtime == seconds
     fleet.kill("c")
     started(fleet, "c")
-    fleet.until(lambda: fleet.ask("c", "status")["watcher"]["scans"] > 1, "c has looked again", GENEROUS_SECONDS)
+    fleet.until(lambda: fleet.ask("c", "status")["watcher"]["scans"] > 1, "c has scanned again", GENEROUS_SECONDS)
     for path in saved:
         assert [row["origin"] for row in fleet.ask("c", "versions", name=f"checkpoint/{path}")] == ["a"]
 
@@ -122,7 +122,7 @@ def test_once_a_torn_save_is_removed_every_node_has_the_good_version_at_its_path
         assert (fleet.nodes[node].root / path).stat().st_mtime_ns == saved_ns
         assert [row["digest"] for row in fleet.ask(node, "versions", name=name)] == [digest(good)]
         assert fleet.ask(node, "where", name=name)["versions"] == 1
-        fleet.until(lambda node=node: not copies_below(fleet, node, torn), f"{node} has let it go", GENEROUS_SECONDS)
+        fleet.until(lambda node=node: not copies_below(fleet, node, torn), f"{node} has deleted it", GENEROUS_SECONDS)
     refused = fleet.spore("b", "rm", name, "--version", digest(good), check=False)
     assert "has no other version; `spore rm` alone deletes it" in refused.stderr
     newer = os.urandom(80)

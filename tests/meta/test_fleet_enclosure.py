@@ -90,7 +90,7 @@ def test_nothing_is_left_however_the_enclosed_command_exits(tmp_path: Path, last
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_nothing_is_left_when_the_run_is_told_to_stop(tmp_path: Path, number: signal.Signals) -> None:
+def test_nothing_is_left_when_the_run_is_stopped_by_a_signal(tmp_path: Path, number: signal.Signals) -> None:
     run = enclosed(tmp_path, "sleep 600")
     until((tmp_path / f"ready-{PREFIX}{run.pid}").exists)
     run.send_signal(number)

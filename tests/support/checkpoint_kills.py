@@ -137,7 +137,7 @@ class Ordeal:
 
     def settle(self) -> None:
         """Wait until all agents are running and no ingested checkpoint is at risk."""
-        self.fleet.until(self._is_settled, "all that was taken in is durable", SETTLE_SECONDS)
+        self.fleet.until(self._is_settled, "all ingested checkpoints are durable", SETTLE_SECONDS)
 
     def _is_settled(self) -> bool:
         for name, node in self.fleet.nodes.items():
@@ -156,16 +156,16 @@ class Ordeal:
                     if "~" in folder.name or is_whole(folder):
                         there.add(folder.name)
                     else:
-                        yield f"{node} has {folder.name}, which is no whole checkpoint: {sorted(os.listdir(folder))}"
+                        yield f"{node} has the incomplete checkpoint {folder.name}: {sorted(os.listdir(folder))}"
         listed = [row["name"] for row in self.fleet.rows("b", "ls", glob=f"{NAMES}/*") if "~" not in row["name"]]
         if not listed:
-            yield "no checkpoint was taken in at all"
+            yield "no checkpoint was ingested"
         for name in listed:
             copy = self.fleet.folder / "copy"
             shutil.rmtree(copy, ignore_errors=True)
             called = name.rpartition("/")[2]
             if not called.startswith("checkpoint-"):
-                yield f"{name} is a file by itself, of a checkpoint that went in pieces"
+                yield f"{name} was replicated as a single file instead of with its checkpoint"
                 continue
             if called in there:
                 continue
@@ -174,7 +174,7 @@ class Ordeal:
                 yield f"{name} is lost: {done.stderr.strip() or sorted(read_folder(copy))}"
         last = max((self.fleet.nodes["a"].root / FOLDER).glob(f"checkpoint-*/{LAST}"), key=_step, default=None)
         if last is not None and is_whole(last.parent) and f"{NAMES}/{last.parent.name}" not in listed:
-            yield f"{last.parent.name} is complete and was not taken in"
+            yield f"{last.parent.name} is complete but was not ingested"
 
 
 def _step(path: Path) -> int:

@@ -155,7 +155,7 @@ COMPLETE: dict[str, tuple[str, dict[str, bytes]]] = {
 
 
 def set_back(folder: Path, seconds: float) -> None:
-    """Move the modification times in a directory back by `seconds`."""
+    """Set the modification time of every file in a directory to `seconds` ago."""
     for path in filter(Path.is_file, folder.rglob("*")):
         os.utime(path, (time.time() - seconds, time.time() - seconds))
 

@@ -31,8 +31,8 @@ class Asked:
     target: str
     headers: dict[str, str]
     body: bytes = field(repr=False)
-    size: int = 0  # of the request body, which is not kept
-    status: int = 0  # of the object store's response; 0 if the request was not forwarded
+    size: int = 0  # bytes in the request body, which is not kept
+    status: int = 0  # the object store's HTTP status, or 0 if the request was not forwarded
 
     @property
     def key(self) -> str:

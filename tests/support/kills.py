@@ -352,12 +352,12 @@ def settled(fleet: LocalFleet) -> Iterator[str]:
         wanted = blake3(path.read_bytes()).hexdigest()
         name = f"checkpoint/checkpoints/{path.name}"
         if not _comes(fleet, lambda name=name, wanted=wanted: _is_current(fleet, name, wanted)):  # type: ignore[misc]
-            yield f"{path.name} is not accepted as it lies there"
+            yield f"the current content of {path.name} is not accepted"
     for node in HOSTS:
         if not fleet.ask(node, "flush", deadline_seconds=SETTLE_SECONDS)["durable"]:
             yield from (f"{node} has still at risk: {row}" for row in fleet.ask(node, "risk"))
     if not _comes(fleet, lambda: _agree(fleet)):
-        yield "the nodes do not come to agree about what there is"
+        yield "the nodes do not converge on the same artifacts"
 
 
 def left_behind(fleet: LocalFleet) -> Iterator[str]:
@@ -405,7 +405,7 @@ def _unrecorded_copies(fleet: LocalFleet) -> Iterator[str]:
         copy = fleet.nodes[name].root / f"peers/{WRITER}" / DATABASE
         known = recorded_versions(fleet.nodes[name], f"game/{WRITER}/{DATABASE}")
         if copy.exists() and blake3(copy.read_bytes()).hexdigest() not in known:
-            yield f"the copy of {DATABASE} at {name} is of no version that it knows"
+            yield f"the copy of {DATABASE} at {name} is not a recorded version"
 
 
 def _faults(fleet: LocalFleet) -> Iterator[str]:

@@ -82,7 +82,7 @@ def broken_promises(fleet: LocalFleet, promises: Promises, hashes: dict[str, dic
     for node, files in hashes.items():
         for path, digest in files.items():
             if not _is_private(path) and digest not in promises.ever(_name_of(path)) and not _is_database(path):
-                yield f"{node} has {path} under a final name, with bytes that nobody ever wrote there"
+                yield f"{node} published {path} with content that no writer wrote"
 
 
 def _name_promises(
@@ -112,7 +112,7 @@ def broken_databases(fleet: LocalFleet, origin: str, path: str, wanted: int) -> 
         try:
             games = count_games(copy)
         except (ValueError, sqlite3.Error) as error:
-            yield f"the copy of {path} at {node} is not whole: {error}"
+            yield f"the copy of {path} at {node} is corrupt: {error}"
             continue
         if games != wanted:
             yield f"the copy of {path} at {node} has {games} games of {wanted}"

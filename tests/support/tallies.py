@@ -28,12 +28,16 @@ from tests.support.orphans import die_with_the_parent
 
 GUESSED, USED, MADE, DIRECT = b"g", b"u", b"d", b"w"
 COUNTED = {
-    GUESSED: "chunks guessed",
-    USED: "guessed chunks used",
-    MADE: "chunks made of differences",
+    GUESSED: "speculative chunks received",
+    USED: "speculative chunks used",
+    MADE: "chunks rebuilt from deltas",
     DIRECT: "fetched chunks written directly",
 }
-AIMS = {GUESSED: "kills amid guesses", USED: "kills as a guess is used", MADE: "kills amid differences"}
+AIMS = {
+    GUESSED: "kills during speculative uploads",
+    USED: "kills while speculative data is used",
+    MADE: "kills during deltas",
+}
 AMID_DIRECT = "kills amid direct writes"
 TRAP = "trap"  # a file next to the data directories; the agent that deletes it kills itself
 # share of direct writes that check for the trap, so that the kill is not always at a file's first write
@@ -72,9 +76,7 @@ class TalliedFleet(LocalFleet):
         return ""
 
     def killed_amid_a_direct_write(self, seconds: float) -> str:
-        """Wait until an agent dies during a direct write, and return its name, or "" on timeout. All must be
-        running.
-        """
+        """Return the name of the next agent to die during a direct write, or "" on timeout. All must be running."""
         trap, until = self.folder / TRAP, time.monotonic() + seconds
         trap.touch()
         while trap.exists() and time.monotonic() < until:

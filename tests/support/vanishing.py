@@ -88,7 +88,7 @@ def lived(fleet: LocalFleet, name: str, random: Random, seconds: float) -> Life:
 
 @contextmanager
 def _forgotten(fleet: LocalFleet, name: str) -> Iterator[None]:
-    """Remove the node permanently after the block."""
+    """Remove a node from the test cluster, and check after the block that it is not running."""
     node = fleet.nodes.pop(name)
     yield
     assert not node.running
