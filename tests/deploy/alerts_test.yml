@@ -1,5 +1,5 @@
-# `promtool test rules`: for each way of failing one node that fails so, and is told for that reason; one that is well, and
-# one that was a moment ago not, are not told. Values are a minute apart.
+# Input for `promtool test rules`. Each failure mode has one node that must trigger the matching alert. A healthy node and
+# a node that has just recovered must trigger none. Samples are one minute apart.
 rule_files: [../../deploy/monitoring/spore-alerts.yml]
 evaluation_interval: 1m
 tests:
