@@ -64,7 +64,7 @@ def test_a_large_artifact_with_several_holders_is_fetched_by_aria2(world: World,
     content = world.put("first")
     assert world.get("first", content, tmp_path / "got") == [("aria2", "arrived")]
     shown = world.fleet.spore("c", "where", "bulk/bulk/first", "--transfers").stdout
-    assert f"{SIZE} bytes lie on 2 nodes that are reached" in shown
+    assert f"{SIZE} bytes are on 2 reachable nodes" in shown
 
 
 def test_data_that_is_corrupt_at_one_source_is_fetched_from_the_other(world: World, tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ def test_a_task_reads_its_buckets_once_and_writes_back(tmp_path: Path, monkeypat
         assert holds("gpu-1", "data") == holds("gpu-2", "data") == holds("gpu-2", "again") == DATA
         assert holds("gpu-1", "")["vocab.txt"] == b"words"
 
-        (entry,) = re.findall(r"~/outputs is left out: .* add (\{.*\}) to", first.stderr)
+        (entry,) = re.findall(r"~/outputs is skipped: .* add (\{.*\}) to", first.stderr)
         for name, node in fleet.nodes.items():
             text = fleet.hosts_file(allowed_external_storage=[yaml.safe_load(entry)])
             (node.folder / "distributed_hosts.yaml").write_text(text)

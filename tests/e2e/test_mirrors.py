@@ -81,14 +81,14 @@ def test_a_trailing_slash_mirrors_the_contents_and_the_remote_node_names_the_wri
 @pytest.mark.parametrize(
     ("words", "code", "says"),
     [
-        (["mirror", "missing", "gpu-1:"], 2, "there is no folder or file 'missing'"),
+        (["mirror", "missing", "gpu-1:"], 2, "there is no directory or file 'missing'"),
         (["mirror", "{}", "gpu-1"], 2, "write NODE:PATH"),
         (["mirror", "{}", "gpu-9:x"], 2, "no node gpu-9"),
-        (["mirror", "{}", "gpu-1:../identity", "--background"], 2, "lies outside the workspace"),
+        (["mirror", "{}", "gpu-1:../identity", "--background"], 2, "is outside the workspace"),
         (["mirror", "{}", "tpu-*:x", "--once"], 1, "no node matches tpu-*"),
-        (["mirror", "{}", "gpu-1:none", "--once", "--exclude", "*"], 1, "all in it is ignored"),
+        (["mirror", "{}", "gpu-1:none", "--once", "--exclude", "*"], 1, "all its files are ignored"),
         (["mirror", "{}", "gpu-1:x", "--limit", "fast"], 2, "--limit"),
-        (["fetch", "gpu-1:../identity", "{}"], 2, "lies outside the workspace"),
+        (["fetch", "gpu-1:../identity", "{}"], 2, "is outside the workspace"),
         (["fetch", "gpu-1:missing", "{}"], 2, "No such file"),
         (["mirrors", "stop", "nothing"], 1, "there is no mirror nothing"),
     ],
@@ -241,7 +241,7 @@ def test_a_released_agent_on_either_side_is_reported(released_code: Path, source
     with LocalFleet(source.parent / "f", {"new": {}, "old": {}}) as fleet:
         released.keep_released(fleet, released_code, "old")
         fleet.start()
-        for asker, says in (("new", "old runs a release of spore without"), ("old", "of this machine is a release")):
+        for asker, says in (("new", "old runs a release without"), ("old", "the local agent is a release")):
             assert says in one_sentence(fleet.spore(asker, "mirror", str(source), "old:", "--once", check=False).stderr)
             fleet.kill(asker)
 

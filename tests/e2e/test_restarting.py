@@ -20,13 +20,13 @@ pytestmark = pytest.mark.processes
 BUGGY_AGENT = """
 import os, sys
 from node.cli import main
-from protocol.core import Replica
+from protocol.core import NodeCore
 
-def handle(self, event, now_ms, correct=Replica.handle):
+def handle(self, event, now_ms, correct=NodeCore.handle):
     effects = correct(self, event, now_ms)
     return {}["bug"] if os.path.exists(os.path.join(sys.argv[2], "fail")) else effects
 
-Replica.handle = handle
+NodeCore.handle = handle
 main()
 """
 

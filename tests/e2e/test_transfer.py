@@ -214,7 +214,7 @@ def test_a_directory_and_a_file_are_not_uploaded_to_the_same_object(world: World
     for name in ("twin.tar", "twin"):
         world.fleet.spore("desk", "put", str(tmp_path / name), "--kind", "checkpoint")
     (message,) = world.transfer("--artifacts", "checkpoint/twin*", world.url, "--json").report(1)["failed_messages"]
-    assert "a file and a folder" in message
+    assert "a file and a directory" in message
     assert world.store.contents(world.url) == {"checkpoint/twin.tar": b"the file"}
 
 
@@ -229,8 +229,8 @@ def test_nodes_access_only_the_locations_that_their_hosts_file_allows(world: Wor
     world.store.write(f"{world.closed}/reading/a", b"a")
     assert "not among the `allowed_paths`" in refusal(f"{world.closed}/reading", world.folder)
     assert "may only be read" in refusal(world.folder, f"{world.closed}/read")
-    assert "lies outside the workspace" in refusal(tmp_path, world.url)
-    assert "lies outside the workspace" in refusal(
+    assert "is outside the workspace" in refusal(tmp_path, world.url)
+    assert "is outside the workspace" in refusal(
         f"{world.closed}/read", world.fleet.nodes["gpu-1"].folder / "identity"
     )
     assert (world.store.contents(world.url), world.store.contents(f"{world.closed}/read")) == ({}, {"a": b"a"})
@@ -310,5 +310,5 @@ def test_a_released_node_is_unaffected_and_is_reported(world: World, released_co
         keep_released(fleet, released_code, "gpu-2")
         started(fleet, "gpu-2")
         command = Command({}, "gpu-*:out", world.url, directory=fleet.nodes["desk"].folder)
-        assert "gpu-2: it did not answer; it may run a release without transfers" in command.ended().stderr
+        assert "gpu-2: the node did not answer; it may run a release without transfers" in command.ended().stderr
         assert [line for line in lines(fleet, "gpu-2") if "fault" in line or "quarantin" in line] == []

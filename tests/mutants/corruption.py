@@ -57,7 +57,7 @@ CORRUPTION_MUTANTS: tuple[Mutant, ...] = (
         CORRUPTING,
         "replaces a live database that has sidecar files",
         "storage/blobstore/destinations.py",
-        "            if possible and entry_status(self._files, around.folder.path / other):",
+        "            if possible and entry_status(self._files, parent_dir.folder.path / other):",
         "            if False:",
         "-x tests/storage/test_publication.py",
     ),

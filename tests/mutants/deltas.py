@@ -51,8 +51,8 @@ DELTA_MUTANTS: tuple[Mutant, ...] = (
         FILLING,
         "keeps replaced weights open on a disk that is at its limit",
         "storage/blobstore/disk_space.py",
-        "kept = any(self._spares)",
-        "kept = self._guessed_bytes()",
+        "kept = any(self._caches)",
+        "kept = self._speculative_bytes()",
         f"{_SAVES} -k room",
     ),
     Mutant(

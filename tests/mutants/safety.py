@@ -602,7 +602,7 @@ SAFETY_MUTANTS: tuple[Mutant, ...] = (
         RESTORE,
         "mirrors a database beside the log of a deleted one",
         "node/mirror/endpoint/commit.py",
-        "entry.kind == FILE and self._would_meet_log(path, staged)",
+        "entry.kind == FILE and self._has_leftover_log(path, staged)",
         "False",
         "-x tests/client/test_leftover_logs.py -k mirror",
     ),
