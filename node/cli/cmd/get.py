@@ -25,8 +25,7 @@ def get(name: str, output: str | None, here: bool, newest: bool, version: str, d
     The file or directory appears under its name only after every byte is verified and on disk. NAME may be a file
     inside a directory artifact. If NAME ends in "/", everything below it is downloaded.
     """
-    from node.workflows.get.download import fetch, fetch_below, fetch_newest
-    from node.workflows.get.folders import is_folder
+    from node.workflows.get.download import fetch, fetch_below, fetch_newest, is_folder
 
     if newest and (here or version):
         raise CommandError("--newest cannot be combined with --here or --version", EXIT_USAGE)
